@@ -46,4 +46,4 @@ pub use process::{MissingBin, Process, ProcessBuilder, Ready, Signal, SpawnError
 pub use relay::{Direction, TcpRelay, UdpRelay};
 pub use settings::{TIMEOUT, is_long};
 pub use transcript::Transcript;
-pub use wait::{eventually, eventually_some};
+pub use wait::{block_on, eventually, eventually_some, poll_blocking, wait_for, wait_until};

@@ -1,9 +1,12 @@
 //! Helpers that poll for a condition, to use instead of fixed sleeps.
 
 use std::future::Future;
+use std::panic::{Location, resume_unwind};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+
+use crate::TIMEOUT;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -39,6 +42,49 @@ where
             Ok(None) | Err(_) => return None,
         }
     }
+}
+
+/// Asserts that `condition` becomes true within [`TIMEOUT`].
+#[track_caller]
+pub fn wait_until(condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    wait_for("the condition", condition)
+}
+
+/// Like [`wait_until`], with a description for the failure.
+#[track_caller]
+pub fn wait_for(description: &str, condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    let caller = Location::caller();
+    async move {
+        let holds = eventually(condition, TIMEOUT).await;
+        assert!(holds, "{caller}: timed out waiting for {description}");
+    }
+}
+
+/// Like [`eventually_some`], for a test that blocks on other processes.
+pub fn poll_blocking<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let found = poll();
+        if found.is_some() || Instant::now() >= deadline {
+            return found;
+        }
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the test waits for another process"
+        )]
+        std::thread::sleep(4 * POLL_INTERVAL);
+    }
+}
+
+/// Runs a future of this kit for a test that blocks, also within an asynchronous one.
+pub fn block_on<T: Send>(future: impl Future<Output = T> + Send) -> T {
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        runtime.expect("a runtime starts").block_on(future)
+    };
+    std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 #[cfg(test)]

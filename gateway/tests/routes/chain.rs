@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use weida_engine::{Envelope, Outcome, Refusal};
+use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, TestGateway, TestSink, message, with_timeout};
 
 /// Longer than the `attempt_timeout` and the retry backoff that the site is configured with.
 const OUTAGE: Duration = Duration::from_millis(600);
@@ -81,7 +82,7 @@ async fn stalled_destination_behind_the_hub_gets_no_duplicates() {
     let hub = start_hub().await;
     let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(20));
-    eventually("delivery to the hub", || hub.counters("r").received == 20).await;
+    wait_for("delivery to the hub", || hub.counters("r").received == 20).await;
     sleep(OUTAGE).await;
     assert_eq!(
         (site.counters("r").in_flight, hub.counters("r").received),
@@ -101,7 +102,7 @@ async fn paused_hub_survives_connection_losses_without_rejections() {
     for losses in 0..5 {
         let is_resent =
             || site.route("r").stats().reconnects() >= losses && site.counters("r").in_flight == 1;
-        eventually("the resend", is_resent).await;
+        wait_for("the resend", is_resent).await;
         sleep(Duration::from_millis(50)).await;
         hub.disconnect(site.key);
     }
@@ -123,7 +124,7 @@ async fn missing_route_is_waited_for() {
     let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
     let has_reason = || site.state("r").1.contains("no route at this path");
-    eventually("the reason", has_reason).await;
+    wait_for("the reason", has_reason).await;
     sleep(OUTAGE).await;
     let counters = site.counters("r");
     assert_eq!(counters.queued + counters.in_flight, 200);
@@ -156,9 +157,9 @@ async fn messages_pending_at_a_stopping_hub_stay_at_the_site() {
     let hub = start_hub().await;
     let site = start_site(&hub).await;
     let _sent = site.offer("r", numbered(20));
-    eventually("delivery to the hub", || hub.counters("r").received == 20).await;
+    wait_for("delivery to the hub", || hub.counters("r").received == 20).await;
     hub.close_routes();
-    eventually("the rejection", || {
+    wait_for("the rejection", || {
         site.state("r").1.contains("cannot take messages")
     })
     .await;
@@ -213,7 +214,7 @@ async fn order_is_kept_without_a_round_trip_per_message() {
         let hub = start_hub().await;
         let site = TestGateway::start(&site_route(&hub, "r", rest)).await;
         let _sent = site.offer("r", numbered(200));
-        eventually("delivery to the hub", || hub.counters("r").received == 200).await;
+        wait_for("delivery to the hub", || hub.counters("r").received == 200).await;
         assert_received_in_order(&mut hub.sink("r"), 200).await;
     }
 }
@@ -255,7 +256,7 @@ async fn reload_of_the_hub_keeps_order_and_causes_no_duplicates() {
     let mut hub = TestGateway::start(&small(3)).await;
     let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
-    eventually("backpressure", || {
+    wait_for("backpressure", || {
         hub.route("r").engine().blocked_sources() > 0
     })
     .await;
@@ -272,7 +273,7 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
     let site = start_site(&hub).await;
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
-    eventually("delivery to the hub", || hub.counters("r").received == 10).await;
+    wait_for("delivery to the hub", || hub.counters("r").received == 10).await;
     hub.reload(&(hub_route("r", "").replace(r#""r""#, "'renamed'\nid = 'r'") + ANY_PEER))
         .await;
     let _rest = site.offer("r", messages);
@@ -293,7 +294,7 @@ async fn stalled_route_does_not_stall_its_neighbour() {
         "stalled",
         (0..24).map(|_| message("plant.1", payload.clone())),
     );
-    eventually("the stall", || {
+    wait_for("the stall", || {
         site.state("stalled").1.contains("has not acknowledged")
     })
     .await;
@@ -314,10 +315,10 @@ overflow = "reject""#;
     let topics = ["plant.a", "plant.held", "plant.refused"];
     let sent = site.offer("r", topics.map(|topic| message(topic, "x")));
     let is_refused = || site.state("r").1.contains("cannot take messages");
-    eventually("the rejection", is_refused).await;
+    wait_for("the rejection", is_refused).await;
     sink.accept().await;
     let pending = with_timeout("a delivery", sink.next()).await;
-    eventually("the resend", || hub.counters("r").queued == 1).await;
+    wait_for("the resend", || hub.counters("r").queued == 1).await;
     pending.settle(Outcome::Receipt);
     assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
     assert_eq!(sent.await, vec![Outcome::Accepted; 3]);

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida_engine::Outcome;
+use weida_testkit::wait_for;
 
-use crate::harness::{Peer, TestGateway, eventually, message, with_timeout};
+use crate::harness::{Peer, TestGateway, message, with_timeout};
 
 const MESSAGES: u32 = 10_000;
 
@@ -61,7 +62,7 @@ async fn pushes_arrive_exactly_once_without_failures() {
     gateway.wait_connected("up").await;
     let acknowledged = tokio::time::timeout(Duration::from_secs(120), send_all(&gateway, MESSAGES));
     assert_eq!(acknowledged.await.unwrap().len(), MESSAGES as usize);
-    eventually("all messages", || {
+    wait_for("all messages", || {
         seen.lock().unwrap().len() == MESSAGES as usize
     })
     .await;
@@ -108,7 +109,7 @@ async fn connection_losses_lose_no_acknowledged_message() {
         MESSAGES as usize,
         "an at-least-once route drops nothing"
     );
-    eventually("all messages", || {
+    wait_for("all messages", || {
         let seen = seen.lock().unwrap();
         acknowledged.iter().all(|number| seen.contains_key(number))
     })

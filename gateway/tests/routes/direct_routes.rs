@@ -5,8 +5,9 @@ use weida::TransferMeta;
 use weida_engine::engine::End;
 use weida_engine::metrics::RouteState;
 use weida_engine::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
+use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
 
 const BROKERS: &str = r#"
 [[broker]]
@@ -118,7 +119,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
     let idle = gateway.route("up").ends().source();
     gateway.reload(&archive_route(ANY_PEER)).await;
     let listener = gateway.listener(0).0;
-    eventually("a free path", || listener.puller("/down").is_ok()).await;
+    wait_for("a free path", || listener.puller("/down").is_ok()).await;
     gateway.reload(&archive_route(&routes)).await;
 
     let mut queue = gateway.sink("down");

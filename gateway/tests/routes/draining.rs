@@ -4,9 +4,9 @@ use tokio::task::JoinSet;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
 use weida_engine::metrics::RetryCause;
 use weida_engine::{DropCause, Outcome, Refusal};
-use weida_testkit::UdpRelay;
+use weida_testkit::{UdpRelay, wait_for};
 
-use crate::harness::{Peer, TIMEOUT, TestGateway, eventually, message, with_timeout};
+use crate::harness::{Peer, TIMEOUT, TestGateway, message, with_timeout};
 
 fn route(pattern: &str, url: &str, rest: &str) -> String {
     format!(
@@ -80,7 +80,7 @@ async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     let mut pending = None;
     let during = async {
         pending = Some(gateway.offer("up", [message("plant.1", body.clone())]));
-        eventually("the rejection", || {
+        wait_for("the rejection", || {
             gateway.state("up").1.ends_with("is shutting down")
         })
         .await;
@@ -132,7 +132,7 @@ async fn request_rejected_by_a_draining_peer_reaches_its_successor() {
     let mut pending = None;
     let during = async {
         pending = Some(gateway.offer("up", [message("plant.1", "open")]));
-        eventually("the rejection", || {
+        wait_for("the rejection", || {
             gateway.state("up").1.ends_with("is shutting down")
         })
         .await;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, ExtensionValue, TransferMeta};
 use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
+use weida_testkit::wait_for;
 
 use crate::chain::{assert_received_in_order, hub_route, numbered, site_route};
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
 use crate::reports::read_and_report;
 
 fn headers(count: usize, value_bytes: usize) -> Headers {
@@ -209,7 +210,7 @@ async fn malformed_wrapped_message_is_not_delivered() {
         pusher.send_with(meta.unwrap(), bytes).await.unwrap();
     }
     assert_eq!(sink.accept().await.payload, "payload");
-    eventually("the count", || {
+    wait_for("the count", || {
         hub.counters("r").dropped.of(DropCause::BadPayload) == 3
     })
     .await;

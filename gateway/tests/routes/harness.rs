@@ -30,19 +30,10 @@ use weida_gateway::route::RouteHandle;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
 use weida_mqtt::MQTT;
 use weida_native::Inspector;
-use weida_testkit::free_port;
+use weida_testkit::{free_port, wait_for};
 
 /// The time limit for any step on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(description: &str, condition: impl FnMut() -> bool) {
-    let holds = weida_testkit::eventually(condition, TIMEOUT).await;
-    assert!(
-        holds,
-        "timed out after {TIMEOUT:?} waiting for {description}"
-    );
-}
 
 /// Awaits `future`, and panics if it exceeds [`TIMEOUT`].
 pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
@@ -222,7 +213,7 @@ impl TestGateway {
 
     /// Waits until the peers have this many subscriptions at the gateway.
     pub(crate) async fn wait_for_subscriptions(&self, count: usize) {
-        eventually("the subscriptions", || {
+        wait_for("the subscriptions", || {
             let connections = self.state.peers().connections();
             let incoming = connections
                 .iter()
@@ -303,7 +294,7 @@ impl TestGateway {
     /// Waits until the route's destination is connected.
     pub(crate) async fn wait_connected(&self, name: &str) {
         let route = self.route(name);
-        eventually("the destination", || route.engine().is_connected()).await;
+        wait_for("the destination", || route.engine().is_connected()).await;
     }
 
     /// Offers messages to a route at once, and returns a future for their outcomes in that order.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use weida::{ExtensionItem, ExtensionValue, TransferMeta};
 use weida_engine::{DropCause, Level, Outcome, Reply};
+use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, eventually, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, with_timeout};
 
 fn pull_route(rest: &str) -> String {
     format!(
@@ -81,7 +82,7 @@ async fn pull_route_delivers_pushed_transfers() {
     // The route has added the gateway's own loop marker.
     assert_eq!(envelope.via.len(), 1);
     delivery.settle(Outcome::Receipt);
-    eventually("the delivery to be counted", || {
+    wait_for("the delivery to be counted", || {
         gateway.counters("down").delivered == 1
     })
     .await;
@@ -99,7 +100,7 @@ async fn oversized_message_is_counted_at_its_route() {
         .unwrap();
     let meta = TransferMeta::default().with_topic("a");
     pusher.send_with(meta, &[0; 1025]).await.unwrap();
-    eventually("the drop to be counted", || {
+    wait_for("the drop to be counted", || {
         gateway.counters("down").dropped.of(DropCause::TooLarge) == 1
     })
     .await;
@@ -166,7 +167,7 @@ publish = ["*"]
     };
     // The message is so short that the send may finish before the rejection arrives.
     let _result: Result<(), weida::Error> = push(1025).await;
-    eventually("the rejection", || {
+    wait_for("the rejection", || {
         use weida_engine::metrics::{RefusedCause, RefusedOp};
         gateway.rejection_count(1, RefusedOp::Publish, RefusedCause::TooLarge) == 1
     })
@@ -207,12 +208,12 @@ async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key()
         .send_with(marked(vec![&own_marker]), b"echo")
         .await
         .unwrap();
-    eventually("the echo", || gateway.counters("down").filtered == 1).await;
+    wait_for("the echo", || gateway.counters("down").filtered == 1).await;
     pusher
         .send_with(marked(vec![&[9; 8]; 17]), b"far")
         .await
         .unwrap();
-    eventually("the hop limit", || {
+    wait_for("the hop limit", || {
         gateway.counters("down").dropped.of(DropCause::Loop) == 1
     })
     .await;
@@ -294,7 +295,7 @@ async fn full_route_applies_backpressure_to_pushers() {
         pusher.send_with(meta, &number.to_be_bytes()).await.unwrap();
     }
     let route = gateway.route("down");
-    eventually("backpressure", || route.engine().blocked_sources() > 0).await;
+    wait_for("backpressure", || route.engine().blocked_sources() > 0).await;
     assert!(
         gateway.counters("down").received <= 4,
         "the route holds at most four messages"
@@ -307,7 +308,7 @@ async fn full_route_applies_backpressure_to_pushers() {
         ));
         delivery.settle(Outcome::Receipt);
     }
-    eventually("all deliveries to be counted", || {
+    wait_for("all deliveries to be counted", || {
         gateway.counters("down").delivered == 500
     })
     .await;
@@ -354,7 +355,7 @@ async fn reply_route_returns_the_destinations_reply() {
         (content_type.as_deref(), &payload[..]),
         (Some("text/plain"), &b"open"[..])
     );
-    eventually("the delivery to be counted", || {
+    wait_for("the delivery to be counted", || {
         gateway.counters("down").delivered == 1
     })
     .await;
@@ -446,7 +447,7 @@ delivery = "at-most-once"
         TestGateway::start(&(route("all", "plant.#") + &route("temps", "plant.*.temp"))).await;
     let mut all = gateway.sink("all");
     let mut temps = gateway.sink("temps");
-    eventually("both filters", || publisher.filter_count() == 2).await;
+    wait_for("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(
         publisher.publish("plant.7.temp", "21.5").unwrap(),
         1,

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_engine::{Level, Outcome, Refusal, Trace};
+use weida_testkit::wait_for;
 
 use crate::chain::AMQP_LISTENER;
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
 
 fn publish_route() -> String {
     format!(
@@ -48,7 +49,7 @@ async fn publish_reaches_weida_subscribers() {
         .await
         .unwrap();
     let route = gateway.route("up");
-    eventually("the subscription", || route.has_subscribers()).await;
+    wait_for("the subscription", || route.has_subscribers()).await;
 
     let mut envelope = message("plant.7.temp", "21.5");
     envelope.content_type = Some("text/plain".into());
@@ -112,7 +113,7 @@ async fn client_id_never_becomes_the_peer_identity() {
         .await
         .unwrap();
     let route = gateway.route("up");
-    eventually("the subscription", || route.has_subscribers()).await;
+    wait_for("the subscription", || route.has_subscribers()).await;
     let mut forged = message("plant.1", "x");
     // A client ID that looks like another peer's fingerprint.
     let session = weida_engine::SessionRef {
@@ -155,7 +156,7 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
         let gateway =
             TestGateway::start(&remote_route("push", &peer.url(&binding, "/late"), "")).await;
         let sent = gateway.offer("up", [message("plant.1", vec![7; bytes])]);
-        eventually("the reason", || {
+        wait_for("the reason", || {
             gateway.state("up").1.contains("no route at this path")
         })
         .await;
@@ -176,7 +177,7 @@ async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     let gateway = TestGateway::start(&remote_route("push", &url, r#"ack_on = "receipt""#)).await;
     let sent = gateway.offer("up", (0..3).map(|_| message("plant.1", "x")));
     let has_reason = || gateway.state("up").1.contains("no route at this path");
-    eventually("the reason", has_reason).await;
+    wait_for("the reason", has_reason).await;
     let puller = peer.listener.puller("/late").unwrap();
     for _ in 0..3 {
         let transfer = with_timeout("the push", puller.recv()).await.unwrap();
@@ -200,7 +201,7 @@ to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
         let numbered = (0..12).map(|number| message(topic, vec![number; 1 << 20]));
         let sent = gateway.offer("up", numbered);
         let has_reason = || gateway.state("up").1.contains("no matching subscriber");
-        eventually("the reason", has_reason).await;
+        wait_for("the reason", has_reason).await;
         let subscriber = TestGateway::start(&format!(
             r##"
 [[route]]
@@ -231,7 +232,7 @@ async fn unresponsive_destination_shows_in_the_route_state() {
     let gateway = TestGateway::start(&remote_route("push", &url, rest)).await;
     gateway.wait_connected("up").await;
     let _pending = gateway.offer("up", [message("plant.1", vec![0; 1 << 20])]);
-    eventually("the route state", || {
+    wait_for("the route state", || {
         gateway.state("up").1.contains("has not acknowledged")
     })
     .await;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use weida::{Subscriber, TransferMeta};
 use weida_engine::Outcome;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
 
 const PUBLISH: &str = r#"
 [[route]]
@@ -46,7 +47,7 @@ async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
     let peer = Peer::new();
     let mut gateway = TestGateway::start("").await;
     let subscriber = subscribe(&peer, &gateway).await;
-    eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
+    wait_for("the denial", || denied_subscriptions(&gateway) == 1).await;
     gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
     assert_eq!(
         gateway.send("up", message("plant.1", "tick")).await,
@@ -74,7 +75,7 @@ async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
     let peer = Peer::new();
     let mut gateway = TestGateway::start("").await;
     let _subscriber = subscribe(&peer, &gateway).await;
-    eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
+    wait_for("the denial", || denied_subscriptions(&gateway) == 1).await;
     let port = weida_testkit::free_port();
     let next = format!(
         "{PUBLISH}{PULL}{ANY_PEER}[[listener]]\nname = 'new'\nprotocol = 'weida'\n\
@@ -138,9 +139,9 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
         )
     };
     let mut gateway = TestGateway::start(&route("'a.#'")).await;
-    eventually("one filter", || publisher.filter_count() == 1).await;
+    wait_for("one filter", || publisher.filter_count() == 1).await;
     gateway.reload(&route("['a.#', 'b.*']")).await;
-    eventually("two filters", || publisher.filter_count() == 2).await;
+    wait_for("two filters", || publisher.filter_count() == 2).await;
     let mut sink = gateway.sink("r");
     for topic in ["a.1", "b.1"] {
         assert_eq!(publisher.publish(topic, topic).unwrap(), 1);

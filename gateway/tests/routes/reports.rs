@@ -10,8 +10,9 @@ use futures_util::FutureExt as _;
 use weida::{Acknowledgement, CursorLevel, Cursors, IncomingTransfer, Pusher, TransferMeta};
 use weida_engine::metrics::{RefusedCause, RefusedOp, RouteState};
 use weida_engine::{DropCause, Outcome, Refusal};
+use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, eventually, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, message, with_timeout};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 const STORED: CursorLevel = CursorLevel::Known(Acknowledgement::Stored);
@@ -85,7 +86,7 @@ async fn peer_that_never_reports_is_shown_in_the_route_state_and_gets_no_duplica
     let gateway = TestGateway::start(&route).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
     let transfer = with_timeout("the push", puller.recv()).await.unwrap();
-    eventually("the state", || gateway.state("up").0 == RouteState::Broken).await;
+    wait_for("the state", || gateway.state("up").0 == RouteState::Broken).await;
     let reason = gateway.state("up").1;
     assert!(reason.contains("sends no delivery reports"), "{reason}");
     assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
@@ -128,7 +129,7 @@ async fn report_below_the_requested_level_causes_no_resend_on_its_connection() {
     let next = async || with_timeout("the push", puller.recv()).await.unwrap();
     read_and_report(next().await, Acknowledgement::Accepted, None).await;
     let mentions_level = || gateway.state("up").1.contains("make it report `processed`");
-    eventually("the state", mentions_level).await;
+    wait_for("the state", mentions_level).await;
     assert!(puller.recv().now_or_never().is_none());
     binding.disconnect(gateway.key);
     read_and_report(next().await, Acknowledgement::Processed, None).await;
@@ -273,7 +274,7 @@ async fn oversized_transfer_ends_its_report() {
     let delivery = with_timeout("the delivery", fixture.sink.next()).await;
     delivery.settle(Outcome::Receipt);
     assert_eq!(final_cursors(good).await, [(ACCEPTED, 3)]);
-    eventually("the delivery to be counted", || {
+    wait_for("the delivery to be counted", || {
         fixture.gateway.counters("down").delivered == 1
     })
     .await;
@@ -290,6 +291,6 @@ async fn denied_transfer_ends_its_report() {
             .gateway
             .rejection_count(0, RefusedOp::Publish, RefusedCause::NotAuthorized)
     };
-    eventually("the rejection to be counted", || refused() == 1).await;
+    wait_for("the rejection to be counted", || refused() == 1).await;
     assert_eq!(fixture.gateway.counters("down").received, 0);
 }

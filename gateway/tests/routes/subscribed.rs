@@ -8,8 +8,9 @@ use weida::{Admission, Limits, Runtime, RuntimeConfig};
 use weida_engine::metrics::RouteState;
 use weida_engine::{DropCause, Outcome};
 use weida_gateway::config::load;
+use weida_testkit::wait_for;
 
-use crate::harness::{Peer, TestGateway, eventually, fast_reconnect_config, input, with_timeout};
+use crate::harness::{Peer, TestGateway, fast_reconnect_config, input, with_timeout};
 
 fn route(name: &str, url: &str, filter: &str) -> String {
     format!(
@@ -35,7 +36,7 @@ async fn routes_share_one_connection_and_deduplicate_filters() {
         .map(|n| route(&format!("r{n}"), &url, &format!("t.{}", n % 200)))
         .collect();
     let gateway = TestGateway::start(&tables).await;
-    eventually("every filter", || publisher.filter_count() == 200).await;
+    wait_for("every filter", || publisher.filter_count() == 200).await;
     assert_eq!(publisher.subscriber_count(), 1);
     let mut sinks = [199, 7, 207].map(|n: u32| gateway.sink(&format!("r{n}")));
     assert_eq!(publisher.publish("t.199", "last").unwrap(), 1);
@@ -61,12 +62,12 @@ async fn size_limit_of_one_route_does_not_affect_another() {
     let gateway = TestGateway::start(&(small + &route("large", &url, "t.*"))).await;
     let mut large = gateway.sink("large");
     let mut small = gateway.sink("small");
-    eventually("both filters", || publisher.filter_count() == 2).await;
+    wait_for("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.1", vec![7; 3000]).unwrap(), 1);
     let copy = with_timeout("the large copy", large.next()).await;
     assert_eq!(copy.envelope.payload.len(), 3000);
     copy.settle(Outcome::Receipt);
-    eventually("the drop to be counted", || {
+    wait_for("the drop to be counted", || {
         gateway.counters("small").dropped.of(DropCause::TooLarge) == 1
     })
     .await;
@@ -77,7 +78,7 @@ async fn size_limit_of_one_route_does_not_affect_another() {
         copy.settle(Outcome::Receipt);
     }
     for name in ["small", "large"] {
-        eventually("the deliveries to settle", || {
+        wait_for("the deliveries to settle", || {
             gateway.counters(name).in_flight == 0
         })
         .await;
@@ -102,7 +103,7 @@ async fn full_route_does_not_block_other_routes() {
     let mut before = sink("before");
     let mut after = sink("after");
     let _unread = sink("full");
-    eventually("the filters", || publisher.filter_count() == 3).await;
+    wait_for("the filters", || publisher.filter_count() == 3).await;
     const COPIES: u64 = 200;
     for n in 0..COPIES {
         assert_eq!(publisher.publish("t.1", format!("{n}")).unwrap(), 1);
@@ -115,7 +116,7 @@ async fn full_route_does_not_block_other_routes() {
     let lost = || gateway.counters("full").dropped.of(DropCause::QueueFull);
     // Two messages fit in the route (one in flight, one buffered), and sixteen more wait in front
     // of it.
-    eventually("the remaining messages to be dropped", || {
+    wait_for("the remaining messages to be dropped", || {
         lost() == COPIES - 18
     })
     .await;
@@ -180,11 +181,11 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     let mut sink = gateway.sink("b");
     // On each connection, the first filter reaches the admission callback and the second closes the
     // connection.
-    eventually("closes", || admissions.load(Ordering::Relaxed) >= 3).await;
+    wait_for("closes", || admissions.load(Ordering::Relaxed) >= 3).await;
     // The close may arrive during or after the subscribe. The routes report `retrying` in both
     // cases.
     let state = |name: &str| gateway.route(name).state(tokio::time::Instant::now()).0;
-    eventually("the retrying state", || {
+    wait_for("the retrying state", || {
         ["a", "b"].map(state) == [RouteState::Retrying; 2]
     })
     .await;
@@ -197,12 +198,12 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     };
     let publisher = lenient.listener.publisher("/md").unwrap();
     let _binding = lenient.bind(port).await;
-    eventually("both filters", || publisher.filter_count() == 2).await;
+    wait_for("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.b", "again").unwrap(), 1);
     let delivery = with_timeout("the copy", sink.next()).await;
     assert_eq!(delivery.envelope.payload, "again");
     delivery.settle(Outcome::Receipt);
-    eventually("the route flows", || state("b") == RouteState::Flowing).await;
+    wait_for("the route flows", || state("b") == RouteState::Flowing).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,10 +214,10 @@ async fn disconnected_publisher_shows_in_the_route_state() {
     let port = binding.local_addr().port();
     let gateway = TestGateway::start(&route("a", &peer.url(&binding, "/md"), "#")).await;
     let state = || gateway.route("a").state(tokio::time::Instant::now());
-    eventually("the connection", || state().0 == RouteState::Idle).await;
+    wait_for("the connection", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
     with_timeout("shutdown", peer.runtime.shutdown()).await;
-    eventually("the disconnect", || {
+    wait_for("the disconnect", || {
         gateway.state("a").1.contains("is disconnected")
     })
     .await;
@@ -227,5 +228,5 @@ async fn disconnected_publisher_shows_in_the_route_state() {
     };
     let _publisher = restarted.listener.publisher("/md").unwrap();
     let _binding = restarted.bind(port).await;
-    eventually("the reconnect", || state().0 == RouteState::Idle).await;
+    wait_for("the reconnect", || state().0 == RouteState::Idle).await;
 }

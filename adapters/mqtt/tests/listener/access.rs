@@ -9,10 +9,11 @@ use weida_engine::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config};
 use weida_mqtt::metrics::{Operation, RejectionCause};
+use weida_testkit::wait_for;
 
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, eventually, filters, password_config,
-    persistent_config, persistent_options,
+    Client, ConnectOptions, TestServer, allow, config, filters, password_config, persistent_config,
+    persistent_options,
 };
 
 #[tokio::test]
@@ -263,7 +264,7 @@ async fn publish_rate_limit_throttles_without_loss() {
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(500), "{elapsed:?}");
     let result = weida_mqtt::metrics::PublishResult::NoSubscriber;
-    eventually("all messages are processed", || {
+    wait_for("all messages are processed", || {
         server.metrics.published_in(QoS::AtMostOnce, result).get() == 80
     })
     .await;

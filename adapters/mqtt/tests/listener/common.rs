@@ -28,6 +28,7 @@ use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, ConnectOptions};
 pub(crate) use disk::Disk;
+use weida_testkit::wait_for;
 
 pub(crate) const HOUR: u32 = 3600;
 
@@ -178,7 +179,7 @@ impl TestServer {
     /// Waits until exactly `count` sessions are offline.
     pub(crate) async fn wait_offline(&self, count: u64) {
         let is_reached = || self.metrics.sessions_offline.get() == count;
-        eventually("the number of offline sessions", is_reached).await;
+        wait_for("the number of offline sessions", is_reached).await;
     }
 
     /// Starts a server that restores from and persists to `disk`.
@@ -296,18 +297,6 @@ pub(crate) async fn advance_clock(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
-}
-
-/// Waits until `condition` holds, with a deadline.
-pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
 }
 
 /// Like [`config`], with password authentication.

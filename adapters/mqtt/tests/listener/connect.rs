@@ -3,10 +3,11 @@
 use weida_engine::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Operation, RejectionCause};
+use weida_testkit::wait_for;
 
 use crate::common::client::user_properties;
 use crate::common::log::LogCapture;
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
+use crate::common::{Client, ConnectOptions, TestServer, config};
 
 /// When the handshake limit is reached, the oldest pending connection is closed.
 #[tokio::test]
@@ -27,7 +28,7 @@ async fn idle_handshakes_do_not_block_new_clients() {
             .refused(Operation::Connect, RejectionCause::RateLimited)
             .get()
     };
-    eventually("the displaced connections are counted", || displaced() >= 2).await;
+    wait_for("the displaced connections are counted", || displaced() >= 2).await;
     assert_eq!(silent[0].next().await, None, "closed");
 }
 
@@ -183,7 +184,7 @@ async fn sessions_are_bounded() {
         "return code 3"
     );
     a.disconnect(ReasonCode::Success).await;
-    eventually("a session has ended", || server.metrics.sessions.get() == 1).await;
+    wait_for("a session has ended", || server.metrics.sessions.get() == 1).await;
     let _c = server.client("c").await;
 }
 

@@ -6,9 +6,10 @@ use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
 use weida_mqtt::metrics::CloseCause;
+use weida_testkit::wait_for;
 
 use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, config, eventually, listener,
+    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, config, listener,
     password_config, persistent_options,
 };
 
@@ -143,7 +144,7 @@ async fn stalled_packets_do_not_displace_the_messages_of_others() {
     assert_eq!(reader.next_message().await.payload.len(), 300 << 10);
     advance_clock(Duration::from_secs(3)).await;
     let closed = || server.metrics.closed(CloseCause::Limit).get();
-    eventually("about a quarter of the budget is left", || closed() == 6).await;
+    wait_for("about a quarter of the budget is left", || closed() == 6).await;
     writer.ping().await;
 }
 

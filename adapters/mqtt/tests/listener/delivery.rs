@@ -9,10 +9,11 @@ use weida_engine::metrics::RetryCause;
 use weida_engine::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
+use weida_testkit::wait_for;
 
 use crate::common::{
-    Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
-    persistent_config, persistent_options,
+    Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, persistent_config,
+    persistent_options,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
@@ -102,7 +103,7 @@ impl RouteFixture {
             .await;
         client.disconnect(ReasonCode::Success).await;
         let offline = || self.server.metrics.sessions_offline.get();
-        eventually("the session is offline", || offline() == 1).await;
+        wait_for("the session is offline", || offline() == 1).await;
     }
 
     async fn reconnect_subscriber(&self) -> Client {
@@ -473,7 +474,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
             stalled.acknowledge(publish).await;
         }
         let delivered = || route.route_table.counters("out").delivered;
-        eventually("all are delivered", || delivered() == 251).await;
+        wait_for("all are delivered", || delivered() == 251).await;
         stalled.assert_silent_for(QUIET_PERIOD).await;
     }
 }
@@ -497,7 +498,7 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
     other.unsubscribe(&["$share/g/jobs"]).await;
     drop(stalled);
     let in_flight = || route.route_table.counters("out").in_flight;
-    eventually("the messages return to the route", || in_flight() == 0).await;
+    wait_for("the messages return to the route", || in_flight() == 0).await;
     consume(
         &mut route.clean_subscriber("next", "$share/g/jobs").await,
         0..10,
@@ -521,7 +522,7 @@ async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
     advance_clock(Duration::from_secs(60)).await;
     receive(&mut route.clean_subscriber("crashes", "cmd").await, 0..1).await;
     let sessions = || route.server.metrics.sessions.get();
-    eventually("its session ends", || sessions() == 0).await;
+    wait_for("its session ends", || sessions() == 0).await;
     consume(&mut route.clean_subscriber("returns", "cmd").await, 0..20).await;
 }
 
@@ -546,7 +547,7 @@ async fn messages_rejected_by_the_subscriber_are_dead_lettered() {
         }
         let counters = || route.route_table.counters("out");
         let settled = || (counters().delivered, counters().dead_lettered.total());
-        eventually("all messages are settled", || settled() == (180, 20)).await;
+        wait_for("all messages are settled", || settled() == (180, 20)).await;
     }
 }
 

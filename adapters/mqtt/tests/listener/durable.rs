@@ -8,11 +8,12 @@ use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, WillOnShutdown};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, egress, envelope,
-    eventually, persistent_config, persistent_options,
+    persistent_config, persistent_options,
 };
 
 const QOS1: QoS = QoS::AtLeastOnce;
@@ -47,7 +48,7 @@ async fn restored_offline_session_receives_new_messages() {
         assert_eq!(&received.payload[..], payload.as_bytes());
         reader.acknowledge(&received).await;
     }
-    eventually("the queue is empty", || {
+    wait_for("the queue is empty", || {
         server.metrics.queue_messages.get() == 0
     })
     .await;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, allow, config, eventually, push_route};
+use crate::common::{Client, ConnectOptions, TestServer, allow, config, push_route};
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
@@ -209,7 +210,7 @@ async fn packet_identifiers_end_with_their_session() {
     client.publish_with(publish).await;
     client.pubrec().await;
     drop(client);
-    eventually("the session ends", || server.metrics.sessions.get() == 0).await;
+    wait_for("the session ends", || server.metrics.sessions.get() == 0).await;
     let mut client = server.client("c").await;
     let code = client.release(id(1)).await;
     assert_eq!(code, ReasonCode::PacketIdentifierNotFound);

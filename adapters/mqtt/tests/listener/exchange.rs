@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, config, eventually, persistent_config,
-    persistent_options,
+    Client, ConnectOptions, Disk, TestServer, config, persistent_config, persistent_options,
 };
 use bytes::Bytes;
 use weida_engine::config::Count;
@@ -14,6 +13,7 @@ use weida_mqtt::codec::{
     TopicFilter, Utf8Bytes,
 };
 use weida_mqtt::metrics::{CloseCause, PublishResult};
+use weida_testkit::wait_for;
 
 #[tokio::test]
 async fn both_versions_exchange_messages_on_one_port() {
@@ -80,7 +80,7 @@ async fn persistent_session_is_downgraded_when_expiry_is_disabled() {
     );
     first.subscribe("kept/#", QoS::AtLeastOnce).await;
     first.disconnect(ReasonCode::Success).await;
-    eventually("the session ends", || server.metrics.sessions.get() == 0).await;
+    wait_for("the session ends", || server.metrics.sessions.get() == 0).await;
     let mut second = Client::connect(server.addr, options).await;
     assert!(!second.session_present());
     assert_eq!(
@@ -95,7 +95,7 @@ async fn v311_clean_session_0_is_downgraded_when_expiry_is_disabled() {
     let mut first = Client::connect(server.addr, ConnectOptions::v4("dev").not_clean()).await;
     first.subscribe("kept/#", QoS::AtLeastOnce).await;
     first.disconnect(ReasonCode::Success).await;
-    eventually("the session ends", || server.metrics.sessions.get() == 0).await;
+    wait_for("the session ends", || server.metrics.sessions.get() == 0).await;
     let second = Client::connect(server.addr, ConnectOptions::v4("dev").not_clean()).await;
     assert!(!second.session_present());
     let mut other = server.client("other").await;
@@ -257,7 +257,7 @@ async fn the_clients_receive_maximum_is_obeyed() {
         slow.acknowledge(&publish).await;
     }
     assert_eq!(seen, (0..10).collect::<Vec<u8>>(), "order is kept");
-    eventually("the queue is empty", || {
+    wait_for("the queue is empty", || {
         server.metrics.queue_messages.get() == 0
     })
     .await;

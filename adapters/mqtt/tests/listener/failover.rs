@@ -9,10 +9,11 @@ use weida_engine::adapter::memory::IngressProbe;
 use weida_engine::{MemoryRouteTable, Outcome, Store};
 use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::codec::{QoS, ReasonCode};
+use weida_testkit::wait_for;
 
 use crate::common::{
-    Client, ConnectOptions, Disk, HOUR, TestServer, eventually, persistent_config,
-    persistent_options, push_route,
+    Client, ConnectOptions, Disk, HOUR, TestServer, persistent_config, persistent_options,
+    push_route,
 };
 
 /// Starts the server of an active gateway, with a route for `filter`.
@@ -52,15 +53,15 @@ async fn next_server_publishes_the_wills_of_clean_sessions_that_were_connected()
     let device = |id| ConnectOptions::v5(id).will("t", id, None);
     let mut leaving = Client::connect(server.addr, device("leaves")).await;
     let _staying = Client::connect(server.addr, device("stays")).await;
-    eventually("both are stored", || rows(&disk, Table::Will) == 2).await;
+    wait_for("both are stored", || rows(&disk, Table::Will) == 2).await;
     leaving.disconnect(ReasonCode::Success).await;
-    eventually("one is deleted", || rows(&disk, Table::Will) == 1).await;
+    wait_for("one is deleted", || rows(&disk, Table::Will) == 1).await;
     server.kill().await;
 
     let (_server, route) = start(&disk, "t").await;
     assert_eq!(route.next().await.payload, "stays");
     let is_empty = || rows(&disk, Table::Will) + rows(&disk, Table::Session) == 0;
-    eventually("the rows are deleted", is_empty).await;
+    wait_for("the rows are deleted", is_empty).await;
     assert_eq!(route.seen(), 1);
 }
 
@@ -73,7 +74,7 @@ async fn connected_event_is_followed_by_a_disconnected_one() {
         let options = ConnectOptions::v5("device").expiry(expiry);
         let mut client = Client::connect(server.addr, options).await;
         assert!(events.next().await.topic.as_str().ends_with("/connected"));
-        eventually("it is stored", || rows(&disk, Table::Session) == 1).await;
+        wait_for("it is stored", || rows(&disk, Table::Session) == 1).await;
         let event = if is_killed {
             server.kill().await;
             let (_server, events) = start(&disk, EVENTS).await;
@@ -105,6 +106,6 @@ async fn stopped_server_frees_its_state_and_keeps_its_rows() {
 
     let store = Arc::downgrade(server.cx.process.store.as_ref().unwrap());
     server.stop().await;
-    eventually("the store is dropped", || store.strong_count() == 0).await;
+    wait_for("the store is dropped", || store.strong_count() == 0).await;
     assert_eq!(rows(&disk, Table::Group), 5);
 }

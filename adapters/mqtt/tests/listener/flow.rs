@@ -5,9 +5,10 @@ use std::num::NonZeroU16;
 use weida_mqtt::codec::{Packet, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::PublishResult;
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
+use crate::common::{Client, ConnectOptions, TestServer, config};
 
 const EVERY_QOS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 
@@ -45,7 +46,7 @@ async fn v311_client_has_no_receive_maximum() {
             .metrics
             .published_in(QoS::ExactlyOnce, PublishResult::Ok)
     };
-    eventually("each message is counted once", || {
+    wait_for("each message is counted once", || {
         accepted().get() == u64::from(MESSAGES)
     })
     .await;

@@ -9,8 +9,9 @@ use tokio::time::Instant;
 use weida_engine::config::{Count, Size, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::CloseCause;
+use weida_testkit::wait_for;
 
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
+use crate::common::{Client, ConnectOptions, TestServer, config};
 
 /// Connects a client that measures its own round trips.
 async fn probe(server: &TestServer) -> Client {
@@ -80,7 +81,7 @@ async fn slow_reader_does_not_affect_other_clients() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    eventually("copies are dropped", || {
+    wait_for("copies are dropped", || {
         server.metrics.qos0_dropped.get() > 0
     })
     .await;
@@ -112,7 +113,7 @@ async fn queue_of_a_client_that_never_acknowledges_is_bounded() {
     assert_eq!(server.metrics.queue_dropped(policy).get(), 200);
     stalled.send(&weida_mqtt::codec::Packet::Pingreq).await;
     drop(stalled);
-    eventually("the queue is released", || {
+    wait_for("the queue is released", || {
         server.metrics.queue_messages.get() == 0
     })
     .await;
@@ -180,7 +181,7 @@ async fn connection_flood_does_not_affect_other_clients() {
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     });
-    eventually("connections are rejected", || {
+    wait_for("connections are rejected", || {
         server.metrics.refused_total() > 20
     })
     .await;

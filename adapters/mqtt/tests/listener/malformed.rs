@@ -3,6 +3,7 @@
 
 use weida_engine::config::Size;
 use weida_mqtt::codec::{ReasonCode, Version};
+use weida_testkit::wait_for;
 
 use crate::common::{Client, TestServer};
 
@@ -18,7 +19,7 @@ async fn assert_closes(cases: &[(&str, &str, Option<ReasonCode>)]) {
         v5.send_hex(hex).await;
         assert_eq!(v5.wait_closed().await, *code, "{name} in 5.0");
     }
-    crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
+    weida_testkit::wait_for("every session ended", || server.metrics.sessions.get() == 0).await;
 }
 
 /// Sends each packet on a new 3.1.1 connection, which must close without a DISCONNECT.
@@ -30,7 +31,7 @@ async fn assert_closes_v4(cases: &[(&str, &str)]) {
         v4.send_hex(hex).await;
         assert_eq!(v4.wait_closed().await, None, "{name} in 3.1.1");
     }
-    crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
+    weida_testkit::wait_for("every session ended", || server.metrics.sessions.get() == 0).await;
 }
 
 #[tokio::test]
@@ -231,7 +232,7 @@ async fn disconnect_is_validated_and_trailing_bytes_are_ignored() {
         None,
         "bytes after DISCONNECT are ignored"
     );
-    crate::common::eventually("it counts as a client disconnect", || {
+    weida_testkit::wait_for("it counts as a client disconnect", || {
         server
             .metrics
             .closed(weida_mqtt::metrics::CloseCause::Client)
@@ -306,7 +307,7 @@ async fn qos_1_beyond_the_receive_maximum_is_tolerated() {
         client.publish("x", b"", QoS::AtLeastOnce).await;
     }
     client.ping().await;
-    crate::common::eventually("the route has all messages", || probe.seen() == 200).await;
+    weida_testkit::wait_for("the route has all messages", || probe.seen() == 200).await;
     probe.release_all();
     for _ in 0..200 {
         assert_eq!(client.puback().await.1, ReasonCode::Success);

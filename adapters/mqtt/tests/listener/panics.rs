@@ -5,8 +5,9 @@ use std::sync::Arc;
 use weida_engine::{Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::metrics::CloseCause;
+use weida_testkit::wait_for;
 
-use crate::common::{TestServer, allow, config, eventually};
+use crate::common::{TestServer, allow, config};
 
 /// A route table that panics in the task of a client whose publish is rejected.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ async fn panicking_connection_releases_its_session() {
         "the subscription exists"
     );
     victim.publish("faulty/x", b"panic", QoS::AtLeastOnce).await;
-    eventually("the session ends", || server.metrics.sessions.get() == 1).await;
+    wait_for("the session ends", || server.metrics.sessions.get() == 1).await;
     assert_eq!(server.metrics.closed(CloseCause::Internal).get(), 1);
     assert_eq!(server.metrics.inflight.get(), 0);
     assert_eq!(server.metrics.queue_messages.get(), 0);

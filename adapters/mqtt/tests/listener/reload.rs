@@ -12,11 +12,11 @@ use weida_engine::{
 };
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{Bind, Config, SessionExpiry, TopicFilter};
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_for};
 
 use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, allow, config, context, egress, envelope, eventually,
-    listener, push_route,
+    Client, ConnectOptions, Disk, TestServer, allow, config, context, egress, envelope, listener,
+    push_route,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
@@ -151,7 +151,7 @@ async fn listener_with_an_unchanged_address_keeps_its_socket() {
     assert_eq!(addrs[0].1, Bind::Ip(server.addr));
     Client::connect(addrs[1].1.ip().unwrap(), ConnectOptions::v5("new")).await;
     Client::connect(server.addr, ConnectOptions::v5("another")).await;
-    eventually("the old port is free", || {
+    wait_for("the old port is free", || {
         std::net::TcpListener::bind(server.addrs[1]).is_ok()
     })
     .await;

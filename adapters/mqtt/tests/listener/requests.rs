@@ -6,11 +6,12 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_engine::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
+use weida_testkit::wait_for;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually,
-    persistent_config, request_route,
+    Client, ConnectOptions, TestServer, allow, config, egress, envelope, persistent_config,
+    request_route,
 };
 
 fn request(topic: &str, response_topic: &str) -> Publish {
@@ -138,7 +139,7 @@ async fn request_needs_an_authorized_response_topic() {
     client.publish_with(request("ask/x", "secret/door")).await;
     assert_eq!(client.puback().await.1, ReasonCode::NotAuthorized);
     probe.release_all();
-    eventually("only one request is forwarded", || probe.seen() == 1).await;
+    wait_for("only one request is forwarded", || probe.seen() == 1).await;
 }
 
 #[tokio::test]

@@ -6,8 +6,9 @@ use tokio::time::Instant;
 use weida_engine::config::{Size, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::CloseCause;
+use weida_testkit::wait_for;
 
-use crate::common::{Client, TestServer, config, eventually};
+use crate::common::{Client, TestServer, config};
 
 #[tokio::test]
 async fn slow_connect_is_closed_at_the_handshake_deadline() {
@@ -30,7 +31,7 @@ async fn slow_connect_is_closed_at_the_handshake_deadline() {
     assert_eq!(closed, None);
     assert_eq!(slow.wait_closed().await, None);
     assert!(started.elapsed() < Duration::from_secs(3));
-    eventually("both are counted", || {
+    wait_for("both are counted", || {
         server.metrics.closed(CloseCause::Handshake).get() == 2
     })
     .await;
@@ -74,7 +75,7 @@ async fn client_that_floods_pings_without_reading_is_closed() {
         }
     };
     let _result: Result<(), _> = tokio::time::timeout(Duration::from_secs(20), sent).await;
-    eventually("the connection is closed for a write stall", || {
+    wait_for("the connection is closed for a write stall", || {
         server.metrics.closed(CloseCause::WriteStall).get() == 1
     })
     .await;
@@ -124,7 +125,7 @@ async fn partial_packets_count_against_the_memory_budget() {
         code = second.wait_closed() => code,
     };
     assert_eq!(refused, Some(ReasonCode::QuotaExceeded));
-    eventually("counted", || {
+    wait_for("counted", || {
         server.metrics.closed(CloseCause::Limit).get() == 1
     })
     .await;

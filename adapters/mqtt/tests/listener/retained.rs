@@ -8,11 +8,12 @@ use weida_engine::{AckOn, MemoryRouteTable, Outcome, RetainPolicy};
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, SubscriptionId,
 };
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, eventually,
-    filters, push_route,
+    Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, filters,
+    push_route,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
@@ -183,7 +184,7 @@ async fn large_retained_replay_respects_the_window_and_loses_nothing() {
             }
         }
     }
-    eventually("the queue is empty", || {
+    wait_for("the queue is empty", || {
         server.metrics.queue_messages.get() == 0
     })
     .await;
@@ -250,7 +251,7 @@ async fn a_will_is_retained() {
     let mut options = ConnectOptions::v5("dying").will("will/x", "gone", None);
     options.connect.will.as_mut().unwrap().retain = true;
     drop(Client::connect(server.addr, options).await);
-    eventually("the will is retained", || {
+    wait_for("the will is retained", || {
         server.metrics.retained_messages.get() == 1
     })
     .await;

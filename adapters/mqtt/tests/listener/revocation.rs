@@ -6,9 +6,10 @@ use weida_engine::access::auth::Ban;
 use weida_engine::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
+use weida_testkit::wait_for;
 
 use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, eventually, password_config,
+    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, password_config,
     persistent_options,
 };
 
@@ -107,7 +108,7 @@ async fn will_is_published_when_the_token_expires() {
     server.users.set_expiry("ann", expiry);
     let options = ann().login("ann", &token).will("will", "x", None);
     let mut client = Client::connect(server.addr, options).await;
-    eventually("the expiry", || SystemTime::now() > expiry).await;
+    wait_for("the expiry", || SystemTime::now() > expiry).await;
     server.security.sweep();
     let code = client.wait_closed().await;
     assert_eq!(code, Some(ReasonCode::MaximumConnectTime));
@@ -146,7 +147,7 @@ async fn reload_stops_only_the_withdrawn_retained_messages_and_wills() {
         server.wait_offline(1).await;
         server.reload(&config(topics)).await;
         advance_clock(Duration::from_secs(6)).await;
-        eventually("the will", || server.metrics.wills_pending.get() == 0).await;
+        wait_for("the will", || server.metrics.wills_pending.get() == 0).await;
         let mut received = received_topics(&mut bob).await;
         received.extend(received_topics(&mut subscribed_bob(&server).await).await);
         assert_eq!(received, expected);
@@ -201,7 +202,7 @@ async fn delayed_will_of_a_removed_user_is_discarded() {
     server.wait_offline(1).await;
     server.users.remove("ann");
     advance_clock(Duration::from_secs(6)).await;
-    eventually("the will", || server.metrics.wills_pending.get() == 0).await;
+    wait_for("the will", || server.metrics.wills_pending.get() == 0).await;
     assert_eq!(received_topics(&mut bob).await, [""; 0]);
     // The user's session does not reserve its client ID either.
     let replacement = Client::connect(server.addr, ann().login("bob", "bob")).await;

@@ -13,11 +13,12 @@ use weida_mqtt::MQTT;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode};
 use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use weida_testkit::wait_for;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, eventually,
-    ingress, push_route,
+    Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, ingress,
+    push_route,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
@@ -144,7 +145,7 @@ async fn keep_alive_does_not_expire_while_reading_is_paused() {
     for _ in 0..3 {
         client.publish("x", &[0; 1_000_000], QoS::AtLeastOnce).await;
     }
-    eventually("reading is paused", || server.metrics.inflight.get() == 3).await;
+    wait_for("reading is paused", || server.metrics.inflight.get() == 3).await;
     client.send(&Packet::Pingreq).await;
     advance_clock(Duration::from_secs(60)).await;
     probe.resume();
@@ -358,7 +359,7 @@ async fn qos_1_waits_for_a_full_at_most_once_route_while_qos_0_is_dropped() {
         client.ping().await;
         advance_clock(Duration::from_secs(5)).await;
         let dropped = || route_table.counters("in").dropped.total();
-        eventually("QoS 0 is dropped", || dropped() > 0).await;
+        wait_for("QoS 0 is dropped", || dropped() > 0).await;
         client.assert_silent_for(QUIET_PERIOD).await;
         route_table.route("in").set_paused(false);
         let mut batch = Vec::new();
@@ -421,9 +422,9 @@ async fn wills_that_wait_for_a_full_route_are_bounded() {
             drop(Client::connect(server.addr, options.will("will", &will, delay)).await);
         }
         let dropped = || route_table.counters("in").dropped.of(DropCause::QueueFull);
-        eventually("wills are dropped", || dropped() > 0).await;
+        wait_for("wills are dropped", || dropped() > 0).await;
         probe.resume();
-        eventually("the others arrive", || probe.seen() + dropped() == 40).await;
+        wait_for("the others arrive", || probe.seen() + dropped() == 40).await;
         assert!(probe.seen() >= 30);
     }
 }
@@ -529,10 +530,10 @@ async fn routed_publish_completes_after_its_client_disconnects() {
     client.publish("x", b"waiting", QoS::AtLeastOnce).await;
     client.ping().await;
     drop(client);
-    eventually("the session ends", || server.metrics.sessions.get() == 0).await;
+    wait_for("the session ends", || server.metrics.sessions.get() == 0).await;
     probe.resume();
     assert_eq!(&probe.next().await.payload[..], b"waiting");
-    eventually("the route has the message", || probe.held() == 1).await;
+    wait_for("the route has the message", || probe.held() == 1).await;
     probe.release_all();
     let report = server.stop().await;
     assert_eq!(report.aborted_publishes, 0);
@@ -562,9 +563,9 @@ async fn pending_publishes_of_disconnected_clients_are_bounded() {
     client.publish("x", b"", QoS::AtMostOnce).await;
     client.disconnect(ReasonCode::Success).await;
     client.wait_closed().await;
-    eventually("the QoS 0 message is dropped", || dropped() == 1).await;
+    wait_for("the QoS 0 message is dropped", || dropped() == 1).await;
     probe.resume();
-    eventually("the two messages within the limit arrive", || {
+    wait_for("the two messages within the limit arrive", || {
         probe.seen() == 2
     })
     .await;

@@ -7,10 +7,11 @@ use weida_engine::config::{Count, Parsed};
 use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use weida_mqtt::config::{QueueFull, SessionExpiry};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, HOUR, TestServer, eventually, password_config, persistent_config,
+    Client, ConnectOptions, HOUR, TestServer, password_config, persistent_config,
     persistent_options, push_route,
 };
 
@@ -18,7 +19,7 @@ use crate::common::{
 async fn drop_connection(server: &TestServer, client: Client) {
     let offline = server.metrics.sessions_offline.get();
     drop(client);
-    eventually("the session is offline", || {
+    wait_for("the session is offline", || {
         server.metrics.sessions_offline.get() > offline
     })
     .await;

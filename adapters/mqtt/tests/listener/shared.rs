@@ -5,9 +5,10 @@ use std::time::Duration;
 use weida_engine::{AckOn, MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Reassign, SessionExpiry};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, config, egress, envelope, eventually};
+use crate::common::{Client, ConnectOptions, TestServer, config, egress, envelope};
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
 const SHARED_FILTER: &str = "$share/workers/work/#";
@@ -56,7 +57,7 @@ async fn every_message_reaches_one_member() {
     topics.sort_unstable();
     topics.dedup();
     assert_eq!(topics.len(), usize::from(MESSAGES), "no duplicates");
-    eventually("the group's queue is empty", || {
+    wait_for("the group's queue is empty", || {
         server.metrics.share_messages.get() == 0
     })
     .await;
@@ -133,7 +134,7 @@ async fn sent_qos2_message_is_not_reassigned() {
     assert_eq!(&b.next_message().await.payload[..], b"2");
     drop(a);
     let policy = weida_mqtt::config::QueueFull::DropNewest;
-    eventually("the drop is counted", || {
+    wait_for("the drop is counted", || {
         server.metrics.queue_dropped(policy).get() == 1
     })
     .await;

@@ -12,11 +12,12 @@ use weida_mqtt::codec::{
     Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Unsubscribe, UserProperties,
 };
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, eventually,
-    persistent_config, persistent_options,
+    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent_config,
+    persistent_options,
 };
 
 const QOS1: QoS = QoS::AtLeastOnce;
@@ -310,7 +311,7 @@ async fn sessions_drain_after_a_restart_on_a_full_disk() {
         );
         reader.subscribe("kept", qos).await;
         assert_eq!(drain(&mut reader, 1).await, [("kept".to_owned(), QOS1)]);
-        eventually("the delivered rows are deleted", || {
+        wait_for("the delivered rows are deleted", || {
             let rows = disk.0.scan(Table::Queue.all(), 1).now_or_never();
             rows.unwrap().unwrap().is_empty()
         })
@@ -424,7 +425,7 @@ async fn lost_subscriptions_are_reported_after_a_refused_connection_and_a_restar
             Some(ReasonCode::ServerUnavailable)
         );
         server.restore_disk();
-        eventually("the store has recovered", || {
+        wait_for("the store has recovered", || {
             weida_engine::Component::is_persisting(&server.handle)
         })
         .await;

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use weida_engine::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
+use weida_testkit::wait_for;
 
 use crate::common::log::LogCapture;
 use crate::common::{Client, ConnectOptions, TestServer, config, password_config};
@@ -174,7 +175,7 @@ async fn racing_connects_of_one_id_leave_exactly_one() {
     }
     assert!(alive >= 1);
     assert_eq!(taken_over + alive, 8);
-    crate::common::eventually("one session remains", || server.metrics.sessions.get() == 1).await;
+    weida_testkit::wait_for("one session remains", || server.metrics.sessions.get() == 1).await;
 }
 
 #[test]

@@ -17,10 +17,9 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry, WebSocket};
 use weida_mqtt::metrics::Operation;
+use weida_testkit::wait_for;
 
-use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, allow, config, eventually, persistent_options,
-};
+use crate::common::{Client, ConnectOptions, Disk, TestServer, allow, config, persistent_options};
 
 struct Pki {
     ca: CertifiedIssuer<'static, KeyPair>,
@@ -222,7 +221,7 @@ async fn tls_without_client_certificates() {
         .await;
     let mut rest = Vec::new();
     let _: std::io::Result<usize> = plain.stream.read_to_end(&mut rest).await;
-    eventually("plain MQTT on a TLS port is refused", || {
+    wait_for("plain MQTT on a TLS port is refused", || {
         server
             .metrics
             .refused(

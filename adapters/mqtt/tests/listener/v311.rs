@@ -5,9 +5,10 @@ use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, allow, config, eventually, push_route};
+use crate::common::{Client, ConnectOptions, TestServer, allow, config, push_route};
 
 /// A 3.1.1 connection is closed without a reason, and a 5.0 client gets 0x9B or 0x9A.
 #[tokio::test]
@@ -71,7 +72,7 @@ async fn client_without_keep_alive_is_closed_when_idle() {
     let mut silent = Client::connect(server.addr, silent).await;
     let local = silent.stream.local_addr().unwrap();
     let endpoints = format!(":{:04X} 0100007F:{:04X} ", server.addr.port(), local.port());
-    eventually("the keep-alive timer runs", || {
+    wait_for("the keep-alive timer runs", || {
         let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let socket = sockets
             .lines()
@@ -131,7 +132,7 @@ async fn reused_packet_id_is_forwarded_again() {
             ReasonCode::PacketIdentifierInUse
         )
     );
-    eventually("three messages are forwarded", || probe.seen() == 3).await;
+    wait_for("three messages are forwarded", || probe.seen() == 3).await;
     probe.release_all();
     assert_eq!(v5.puback().await.1, ReasonCode::Success);
     v4.puback().await;

@@ -13,9 +13,10 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
+use weida_testkit::wait_for;
 
 use crate::common::client::message;
-use crate::common::{ConnectOptions, TestServer, config, eventually, password_config};
+use crate::common::{ConnectOptions, TestServer, config, password_config};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;
@@ -308,7 +309,7 @@ async fn invalid_frames_close_the_connection() {
             assert_eq!(client.close_code().await, code, "{name}, {connected}");
         }
     }
-    eventually("every session ended", || server.metrics.sessions.get() == 0).await;
+    wait_for("every session ended", || server.metrics.sessions.get() == 0).await;
     assert_eq!(server.metrics.closed(CloseCause::Malformed).get(), 6);
 }
 
@@ -446,5 +447,5 @@ async fn cross_origin_upgrade_is_forbidden() {
             )
             .get()
     };
-    eventually("the refusal is counted", || refused() == 1).await;
+    wait_for("the refusal is counted", || refused() == 1).await;
 }

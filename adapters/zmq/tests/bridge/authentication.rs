@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 use weida_engine::access::acl::AclRule;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_testkit::wait_for;
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{
@@ -15,7 +16,7 @@ use weida_zmq::{
 
 use crate::raw::wait_for_event;
 use crate::support::{
-    TestAdapter, TestConfig, eventually, plain, prefixes, principal, source_listener, with_timeout,
+    TestAdapter, TestConfig, plain, prefixes, principal, source_listener, with_timeout,
 };
 
 const SENT: Outcome = Outcome::Published {
@@ -140,7 +141,7 @@ async fn unauthorized_pusher_is_rejected_in_the_handshake() {
     let refused = adapter
         .metrics
         .refused(RefusedOp::Connect, RefusedCause::NotAuthorized);
-    eventually("counted", || refused.get() == 1).await;
+    wait_for("counted", || refused.get() == 1).await;
 }
 
 #[tokio::test]

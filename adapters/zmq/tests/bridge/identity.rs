@@ -1,12 +1,11 @@
 //! Tests that a peer's routing ID is used only as a label, never as an authenticated identity.
 
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_testkit::wait_for;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, DealerSocket, Message, SocketOptions};
 
-use crate::support::{
-    TestAdapter, eventually, listener, source_listener, source_route, with_timeout,
-};
+use crate::support::{TestAdapter, listener, source_listener, source_route, with_timeout};
 
 const FINGERPRINT: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
@@ -65,15 +64,15 @@ async fn peer_state_is_released_on_disconnect() {
         let dealer = dealer_with_id("again");
         dealer.connect(&adapter.endpoint).unwrap();
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
-        eventually("the request arrives", || probe.seen() == round).await;
+        wait_for("the request arrives", || probe.seen() == round).await;
         drop(dealer);
-        eventually("the peer has disconnected", || {
+        wait_for("the peer has disconnected", || {
             adapter.metrics.peers.get() == 0
         })
         .await;
     }
     probe.release_all();
-    eventually("no request is pending", || {
+    wait_for("no request is pending", || {
         adapter.metrics.pending.get() == 0
     })
     .await;
@@ -125,7 +124,7 @@ fn duplicate_routing_id_is_logged_with_both_addresses() {
             first.connect(&adapter.endpoint).unwrap();
             with_timeout(first.wait_for_peers(1)).await.unwrap();
             second.connect(&adapter.endpoint).unwrap();
-            eventually("the duplicate is counted", || {
+            wait_for("the duplicate is counted", || {
                 adapter.metrics.duplicate_ids.get() > 0
             })
             .await;

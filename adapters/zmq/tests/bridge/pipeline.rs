@@ -5,14 +5,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, RouteTable};
+use weida_testkit::wait_for;
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::metrics::DisconnectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, Message, PullSocket, PushSocket, Security, SocketOptions, curve_keypair};
 
 use crate::support::{
-    TIMEOUT, TestAdapter, envelope, eventually, listener, principal, sink_listener,
-    source_listener, source_route, with_timeout,
+    TIMEOUT, TestAdapter, envelope, listener, principal, sink_listener, source_listener,
+    source_route, with_timeout,
 };
 
 const SENT: Outcome = Outcome::Published {
@@ -103,7 +104,7 @@ async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
                 .dead_lettered
                 .of(DropCause::TooLarge)
         };
-        eventually("counted on the route", || counted() == 3).await;
+        wait_for("counted on the route", || counted() == 3).await;
         let dead_letters = route_table.dead_letters();
         let sizes: Vec<_> = dead_letters
             .iter()
@@ -171,13 +172,13 @@ async fn shutdown_forwards_received_messages() {
     probe.stall();
     let push = PushSocket::new(&Context::new()).unwrap();
     push.connect(&adapter.endpoint).unwrap();
-    eventually("connected", || adapter.metrics.peers.get() == 1).await;
+    wait_for("connected", || adapter.metrics.peers.get() == 1).await;
     for number in 0..100 {
         push.send(number.to_string()).await.unwrap();
     }
     // The socket sees the disconnect only after it has read all messages.
     push.close_within(TIMEOUT).await;
-    eventually("disconnected", || adapter.metrics.peers.get() == 0).await;
+    wait_for("disconnected", || adapter.metrics.peers.get() == 0).await;
     let stopping = adapter.stop();
     probe.resume();
     stopping.await;
@@ -195,7 +196,7 @@ async fn messages_wait_for_workers_and_are_sent_round_robin() {
         FrameLayout::Single,
     );
     let adapter = TestAdapter::start(config, &route_table).await;
-    eventually("the route has no peer", || {
+    wait_for("the route has no peer", || {
         matches!(
             route_table.state_of("out"),
             Some(ConnectionState::Reconnecting(_))
@@ -232,7 +233,7 @@ async fn messages_wait_for_workers_and_are_sent_round_robin() {
     );
     let other = PullSocket::new(&Context::new()).unwrap();
     other.connect(&adapter.endpoint).unwrap();
-    eventually("two workers are connected", || {
+    wait_for("two workers are connected", || {
         adapter.metrics.peers.get() == 2
     })
     .await;
@@ -264,7 +265,7 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
     );
     let adapter = TestAdapter::start(config, &route_table).await;
     for numbers in [0..50, 50..100, 100..150] {
-        eventually("the route has no worker", || !route.is_connected()).await;
+        wait_for("the route has no worker", || !route.is_connected()).await;
         for number in numbers.clone() {
             source.push(None, envelope("", &[number]));
         }
@@ -277,7 +278,7 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
                 number
             );
         }
-        eventually("a worker is connected", || route.is_connected()).await;
+        wait_for("a worker is connected", || route.is_connected()).await;
     }
     assert_eq!(route_table.counters("out").delivered, 150);
 }
@@ -297,12 +298,12 @@ async fn paused_route_keeps_messages_of_a_disconnected_peer() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect(&adapter.endpoint).unwrap();
-    eventually("connected", || adapter.metrics.peers.get() == 1).await;
+    wait_for("connected", || adapter.metrics.peers.get() == 1).await;
     for number in 0..500 {
         push.send(number.to_string()).await.unwrap();
     }
     assert_eq!(context.shutdown(TIMEOUT).await, 0);
-    eventually("the peer has disconnected", || {
+    wait_for("the peer has disconnected", || {
         adapter.metrics.peers.get() == 0
     })
     .await;

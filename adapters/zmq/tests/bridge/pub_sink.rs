@@ -8,6 +8,7 @@ use weida_engine::{
     DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable, RouteTableError,
     SinkHandle, SourceHandle, Topic,
 };
+use weida_testkit::wait_for;
 use weida_zmq::bridge::config::settings::Side;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, ZEROMQ};
@@ -15,8 +16,8 @@ use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::RawPeer;
 use crate::support::{
-    TIMEOUT, TestAdapter, TestConfig, envelope, eventually, listener, plain, prefixes, principal,
-    sink_route, with_timeout,
+    TIMEOUT, TestAdapter, TestConfig, envelope, listener, plain, prefixes, principal, sink_route,
+    with_timeout,
 };
 
 fn publisher() -> TestConfig {
@@ -54,11 +55,11 @@ async fn subscription_takes_effect_immediately() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("eu.").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("the filter is requested", || {
+    wait_for("the filter is requested", || {
         route_table.demanded_filters("out") == Some(vec!["eu.#".to_owned()])
     })
     .await;
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     // `eu` matches the weida filter `eu.#`, but not the prefix `eu.`.
     for (topic, is_expected) in [("eu", false), ("us.x", false), ("eu.%2A", true)] {
         let pending = source.push(envelope(topic, b"1"));
@@ -75,7 +76,7 @@ async fn subscription_takes_effect_immediately() {
         ["eu.*", "1"]
     );
     drop(subscriber);
-    eventually("the filter is released", || {
+    wait_for("the filter is released", || {
         route_table.demanded_filters("out") == Some(Vec::new())
     })
     .await;
@@ -92,7 +93,7 @@ async fn unauthorized_subscription_gets_error_with_reason() {
     let authorized = SubSocket::new(&Context::new()).unwrap();
     authorized.subscribe("eu.de.").unwrap();
     authorized.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
 
     let mut raw = RawPeer::connect(&adapter.endpoint, "SUB").await;
     // The first subscription is allowed. The second closes the connection, which ends both.
@@ -100,7 +101,7 @@ async fn unauthorized_subscription_gets_error_with_reason() {
     raw.send(&subscribe("us.")).await;
     let received = raw.read_to_end().await;
     assert_eq!(received, b"\x04\x12\x05ERROR\x0bnot allowed");
-    eventually("only the authorized subscription remains", || {
+    wait_for("only the authorized subscription remains", || {
         adapter.metrics.subscriptions.get() == 1
     })
     .await;
@@ -133,7 +134,7 @@ async fn subscription_to_everything_gets_what_the_peer_may_read() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     for topic in ["us.x", "eu.secret.x", "eu.x"] {
         with_timeout(source.push(envelope(topic, b"1"))).await;
     }
@@ -149,7 +150,7 @@ async fn client_lists_its_subscriptions() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("eu.").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("listed", || {
+    wait_for("listed", || {
         let mut clients = adapter.clients.clients().into_values();
         clients.any(|client| client.subscriptions() == ["eu."])
     })
@@ -198,7 +199,7 @@ async fn unsupported_subscriptions_get_distinct_reasons() {
             "{reason:?}"
         );
     }
-    eventually("all subscriptions are removed", || {
+    wait_for("all subscriptions are removed", || {
         adapter.metrics.subscriptions.get() == 0
     })
     .await;
@@ -211,7 +212,7 @@ async fn accepted_subscriber_receives_only_messages() {
     let adapter = TestAdapter::start(publisher(), &route_table).await;
     let mut raw = RawPeer::connect(&adapter.endpoint, "SUB").await;
     raw.send(&subscribe("")).await;
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let pending = source.push(envelope("t", b"p"));
     with_timeout(pending).await;
     adapter.stop().await;
@@ -231,7 +232,7 @@ async fn many_prefixes_collapse_into_one_filter() {
         subscriber.subscribe(format!("s{number}.")).unwrap();
     }
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 300).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 300).await;
     assert_eq!(
         route_table.demanded_filters("out"),
         Some(vec!["#".to_owned()])
@@ -255,7 +256,7 @@ async fn slow_subscriber_does_not_affect_others() {
     let adapter = TestAdapter::start(config, &route_table).await;
     let mut slow = RawPeer::connect(&adapter.endpoint, "SUB").await;
     slow.send(&subscribe("")).await;
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let payload = vec![0; 256 << 10];
     let mut lost = false;
     for _ in 0..200 {
@@ -273,7 +274,7 @@ async fn slow_subscriber_does_not_affect_others() {
     let fast = SubSocket::new(&Context::new()).unwrap();
     fast.subscribe("").unwrap();
     fast.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 2).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 2).await;
     let pending = source.push(envelope("t", b"p"));
     assert_eq!(
         with_timeout(pending).await,
@@ -308,7 +309,7 @@ async fn queue_source_waits_while_the_subscriber_is_at_its_high_water_mark() {
     let subscriber = SubSocket::with_options(&Context::new(), options).unwrap();
     subscriber.subscribe("").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let mut source = route_table.source(&"out".into()).unwrap();
     for number in 0..200 {
         source.push(None, envelope("t", &[number; 1024]));
@@ -342,7 +343,7 @@ async fn absent_subscriber_does_not_block_other_topics() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("awake").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let mut source = route_table.source(&"out".into()).unwrap();
     for number in 0..300 {
         source.push(None, envelope("asleep", number.to_string().as_bytes()));
@@ -382,7 +383,7 @@ async fn subscriber_keeps_receiving_across_route_reloads() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("a").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     for payload in ["1", "2", "3"] {
         let next = std::sync::Arc::new(ReloadedRouteTable(route.prepare(RouteSettings::default())));
         let cx = ComponentContext::new(next.clone());
@@ -414,14 +415,14 @@ async fn route_with_another_source_gets_the_existing_subscriptions() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe("eu.").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let reload = adapter
         .socket
         .reattach(&publisher().routes, after.context());
     let mut reload = reload.unwrap().unwrap();
     reload.before_routes().await;
     reload.commit().await;
-    eventually("the filter is requested", || {
+    wait_for("the filter is requested", || {
         after.demanded_filters("out") == Some(vec!["eu.#".to_owned()])
     })
     .await;
@@ -450,7 +451,7 @@ async fn unauthorized_subscriber_cannot_share_an_active_prefix() {
         sub
     };
     let ann = subscriber("ann");
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let eve = subscriber("eve");
     let publish = async {
         loop {
@@ -478,7 +479,7 @@ async fn long_topic_reaches_a_subscriber_with_a_long_prefix() {
     let subscriber = SubSocket::new(&Context::new()).unwrap();
     subscriber.subscribe(topic.clone()).unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
-    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 1).await;
     let mut message = envelope("", b"1");
     message.topic = Topic::new(&ZEROMQ, &*topic);
     with_timeout(source.push(message)).await;
@@ -499,7 +500,7 @@ async fn withdrawn_permission_stops_part_of_a_subscription() {
     subscriber.subscribe("eu.").unwrap();
     subscriber.connect(&adapter.endpoint).unwrap();
     let is_subscribed = || route_table.demanded_filters("out") == Some(vec!["eu.#".to_owned()]);
-    eventually("subscribed", is_subscribed).await;
+    wait_for("subscribed", is_subscribed).await;
     acl[0].subscribe = prefixes(&["eu.de"]);
     adapter.socket.set_access(acl, None);
     for topic in ["eu.fr", "eu.de"] {
@@ -528,9 +529,9 @@ async fn subscriber_without_permissions_yields_its_slot() {
         subscriber
     };
     let _bob = connect("bob");
-    eventually("bob is connected", || adapter.clients.clients().len() == 1).await;
+    wait_for("bob is connected", || adapter.clients.clients().len() == 1).await;
     let ann = connect("ann");
     ann.subscribe("eu.").unwrap();
     let is_subscribed = || route_table.demanded_filters("out") == Some(vec!["eu.#".to_owned()]);
-    eventually("ann is subscribed", is_subscribed).await;
+    wait_for("ann is subscribed", is_subscribed).await;
 }

@@ -7,6 +7,7 @@ use tokio::time::{Instant, timeout};
 use weida_engine::adapter::ComponentContext;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
+use weida_testkit::wait_for;
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -17,7 +18,7 @@ use weida_zmq::{
 use crate::pub_sink::ReloadedRouteTable;
 use crate::raw::RawPeer;
 use crate::support::{
-    TestAdapter, TestConfig, envelope, eventually, sink_listener, source_listener, with_timeout,
+    TestAdapter, TestConfig, envelope, sink_listener, source_listener, with_timeout,
 };
 
 fn reply_outcome(payload: &'static str) -> Outcome {
@@ -106,8 +107,8 @@ async fn failed_request_gets_no_reply_or_error_frames() {
             }
         }
         let unanswered = if on_error == OnError::Silent { 3 } else { 0 };
-        eventually("counted", || adapter.metrics.unanswered.get() == unanswered).await;
-        eventually("nothing is pending", || adapter.metrics.pending.get() == 0).await;
+        wait_for("counted", || adapter.metrics.unanswered.get() == unanswered).await;
+        wait_for("nothing is pending", || adapter.metrics.pending.get() == 0).await;
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
         assert_eq!(
             with_timeout(dealer.recv()).await.unwrap().frames()[1],
@@ -134,11 +135,11 @@ async fn reused_routing_id_does_not_receive_earlier_replies() {
         .send(Message::multipart(["", "first"]))
         .await
         .unwrap();
-    eventually("the request is pending", || probe.held() == 1).await;
+    wait_for("the request is pending", || probe.held() == 1).await;
     // While the victim is connected, every attempt of the impostor is rejected.
     let impostor = dealer_with_id();
     impostor.connect(&adapter.endpoint).unwrap();
-    eventually("the impostor is rejected", || {
+    wait_for("the impostor is rejected", || {
         adapter.metrics.duplicate_ids.get() >= 2
     })
     .await;
@@ -153,10 +154,10 @@ async fn reused_routing_id_does_not_receive_earlier_replies() {
         .send(Message::multipart(["", "second"]))
         .await
         .unwrap();
-    eventually("the request is pending", || probe.held() == 1).await;
+    wait_for("the request is pending", || probe.held() == 1).await;
     drop(victim);
     with_timeout(impostor.wait_for_peers(1)).await.unwrap();
-    eventually("the request is cancelled", || {
+    wait_for("the request is cancelled", || {
         adapter.metrics.unanswered.get() == 1
     })
     .await;
@@ -182,7 +183,7 @@ async fn pipelining_req_is_disconnected() {
     probe.hold();
     let mut raw = RawPeer::connect(&adapter.endpoint, "REQ").await;
     raw.send(b"\x01\x00\x00\x01a").await;
-    eventually("the request is pending", || probe.held() == 1).await;
+    wait_for("the request is pending", || probe.held() == 1).await;
     raw.send(b"\x01\x00\x00\x01b").await;
     assert_eq!(
         raw.read_to_end().await,
@@ -210,11 +211,11 @@ async fn pending_limit_pauses_only_the_affected_peer() {
     for _ in 0..20 {
         greedy.send(Message::multipart(["", "q"])).await.unwrap();
     }
-    eventually("the per-peer limit is reached", || probe.held() == 4).await;
+    wait_for("the per-peer limit is reached", || probe.held() == 4).await;
     let other = DealerSocket::new(&Context::new()).unwrap();
     other.connect(&adapter.endpoint).unwrap();
     other.send(Message::multipart(["", "q"])).await.unwrap();
-    eventually("the other peer is served", || probe.held() == 5).await;
+    wait_for("the other peer is served", || probe.held() == 5).await;
     assert_eq!(adapter.metrics.pending.get(), 5);
     probe.release_all();
     with_timeout(other.recv()).await.unwrap();
@@ -259,11 +260,11 @@ async fn out_of_order_replies_are_matched_to_requests() {
         };
         assert_eq!(reply.payload, expected);
     }
-    eventually("counted", || adapter.metrics.late_reply.get() == 2).await;
+    wait_for("counted", || adapter.metrics.late_reply.get() == 2).await;
 
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     drop(router);
-    eventually("the worker has disconnected", || {
+    wait_for("the worker has disconnected", || {
         adapter.metrics.peers.get() == 0
     })
     .await;
@@ -285,7 +286,7 @@ async fn late_reply_is_dropped_and_counted() {
     let adapter = TestAdapter::start(config, &route_table).await;
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     rep.connect(&adapter.endpoint).unwrap();
-    eventually("connected", || adapter.metrics.peers.get() == 1).await;
+    wait_for("connected", || adapter.metrics.peers.get() == 1).await;
     let deadline = Instant::now() + Duration::from_secs(1);
     let first = requester.request(envelope("", b"1"), deadline);
     let later = Instant::now() + Duration::from_secs(10);
@@ -325,10 +326,10 @@ async fn shutdown_waits_for_pending_replies() {
     let dealer = DealerSocket::new(&Context::new()).unwrap();
     dealer.connect(&endpoint).unwrap();
     dealer.send(Message::multipart(["", "q"])).await.unwrap();
-    eventually("the request is pending", || probe.held() == 1).await;
+    wait_for("the request is pending", || probe.held() == 1).await;
     let mut stopping = JoinSet::new();
     stopping.spawn(adapter.stop());
-    eventually("the listener is closed", || {
+    wait_for("the listener is closed", || {
         std::net::TcpStream::connect(&endpoint[6..]).is_err()
     })
     .await;

@@ -1,14 +1,13 @@
 //! A SUB socket as the source of routes.
 
 use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern};
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_for};
 use weida_zmq::bridge::metrics::DisconnectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding};
 use weida_zmq::{Context, Message, PubSocket, SocketOptions, XPubEvent, XPubSocket};
 
 use crate::support::{
-    TestAdapter, broker, eventually, listener, prefixes, source_listener, source_route,
-    with_timeout,
+    TestAdapter, broker, listener, prefixes, source_listener, source_route, with_timeout,
 };
 
 const PUBLISHED: Outcome = Outcome::Published {
@@ -48,7 +47,7 @@ async fn each_route_receives_the_topics_of_its_prefixes() {
             .await
             .unwrap();
     }
-    eventually("the route is connected", || {
+    wait_for("the route is connected", || {
         route_table.state_of("ticks") == Some(ConnectionState::Connected)
     })
     .await;
@@ -102,7 +101,7 @@ async fn unconvertible_messages_are_counted_by_cause() {
         .await
         .unwrap();
     let lost = |cause| route_table.counters("in").dropped.of(cause);
-    eventually("counted", || lost(DropCause::BadName) == 1).await;
+    wait_for("counted", || lost(DropCause::BadName) == 1).await;
     assert_eq!(lost(DropCause::BadPayload), 2);
     assert_eq!(probe.seen(), 2);
 }
@@ -241,7 +240,7 @@ async fn reconnecting_state_reports_the_endpoint_and_the_error() {
         FrameLayout::TopicPayload,
     ));
     let _adapter = TestAdapter::start(config, &route_table).await;
-    eventually("the reason is reported", || {
+    wait_for("the reason is reported", || {
         matches!(route_table.state_of("in"), Some(ConnectionState::Reconnecting(reason))
             if reason.contains(&endpoint) && reason.contains("connection refused"))
     })
@@ -262,7 +261,7 @@ async fn refused_subscriber_keeps_running_and_reconnects() {
     let adapter = TestAdapter::start(config, &route_table).await;
     with_timeout(publisher.recv()).await.unwrap();
     publisher.refuse("not allowed").unwrap();
-    eventually("the route's connection state is `Failed`", || {
+    wait_for("the route's connection state is `Failed`", || {
         matches!(route_table.state_of("in"), Some(ConnectionState::Failed(reason))
             if reason.contains("not allowed") && reason.contains(endpoint.as_str()))
     })
@@ -301,7 +300,7 @@ async fn broker_reconnects_when_an_operator_requests_it() {
     let config = broker(SocketPattern::Sub, endpoint.as_str());
     let adapter = TestAdapter::start(config, &MemoryRouteTable::new()).await;
     for connects in 1..=2 {
-        eventually("connected", || {
+        wait_for("connected", || {
             let status = adapter.status.snapshot();
             (status.state.as_str(), status.connects) == ("running", connects)
         })

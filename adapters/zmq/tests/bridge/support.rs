@@ -32,15 +32,6 @@ pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, wait).await.expect("timed out")
 }
 
-/// Polls `condition` until it is true, and panics after `TIMEOUT`.
-pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{description}");
-        sleep(Duration::from_millis(2)).await;
-    }
-}
-
 /// The settings and routes of a socket.
 pub(crate) struct TestConfig {
     pub(crate) socket: SocketSettings,

@@ -1,9 +1,10 @@
 //! `XPubSocket::with_admission`, and the events that a refusal produces.
 
 use tokio::net::TcpListener;
+use weida_testkit::wait_until;
 use weida_zmq::{Context, Error, EventToken, SocketOptions, SubSocket, XPubEvent, XPubSocket};
 
-use crate::support::{GREETING, RawPeer, eventually, ready_command, with_timeout};
+use crate::support::{GREETING, RawPeer, ready_command, with_timeout};
 
 fn publisher(options: SocketOptions) -> (XPubSocket, String) {
     let xpub = XPubSocket::with_admission(&Context::new(), options).unwrap();
@@ -58,7 +59,7 @@ fn queued_events(xpub: &mut XPubSocket) -> Vec<String> {
 }
 
 async fn wait_for_unread(xpub: &XPubSocket, count: usize) {
-    eventually(|| xpub.peers().iter().any(|peer| peer.recv_queue == count)).await;
+    wait_until(|| xpub.peers().iter().any(|peer| peer.recv_queue == count)).await;
 }
 
 #[tokio::test]

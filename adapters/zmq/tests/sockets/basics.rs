@@ -1,12 +1,13 @@
 //! The basic behavior of each socket type on each transport.
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PubSocket, PullSocket, PushSocket,
     RepSocket, ReqSocket, RouterSocket, SocketOptions, SubSocket, XPubEvent, XPubSocket,
     XSubSocket,
 };
 
-use crate::support::{eventually, with_timeout};
+use crate::support::with_timeout;
 
 const TRANSPORTS: [&str; 3] = ["tcp://127.0.0.1:*", "ipc://*", "inproc://basics"];
 
@@ -132,7 +133,7 @@ async fn subscriptions_filter_at_the_publisher() {
         );
         assert_eq!(sub.unsubscribe("a"), Ok(true));
         assert_eq!(sub.unsubscribe("a"), Ok(false));
-        eventually(|| publisher.topics_count() == 0).await;
+        wait_until(|| publisher.topics_count() == 0).await;
         assert_eq!(
             sub.counters().dropped_unwanted,
             0,
@@ -227,7 +228,7 @@ async fn xpub_reports_first_subscribe_and_last_unsubscribe() {
         "a second subscriber raises no event"
     );
     first.close_within(std::time::Duration::MAX).await;
-    eventually(|| xpub.peers().len() == 1).await;
+    wait_until(|| xpub.peers().len() == 1).await;
     assert_eq!(xpub.try_recv().unwrap_err(), Error::Again);
     second.close_within(std::time::Duration::MAX).await;
     let event = with_timeout(xpub.recv()).await.unwrap();
@@ -335,7 +336,7 @@ async fn manual_subscribe_for_a_disconnected_peer_fails() {
     sub.subscribe("A").unwrap();
     with_timeout(xpub.recv()).await.unwrap();
     sub.close_within(std::time::Duration::MAX).await;
-    eventually(|| xpub.peers().is_empty()).await;
+    wait_until(|| xpub.peers().is_empty()).await;
     assert_eq!(xpub.subscribe("A"), Err(Error::NoSubscriber));
     assert_eq!(xpub.topics_count(), 0);
 }
@@ -454,7 +455,7 @@ async fn incompatible_inproc_peer_fails_permanently() {
     pull.bind("inproc://types").unwrap();
     let sub = SubSocket::new(&context).unwrap();
     sub.connect("inproc://types").unwrap();
-    eventually(|| {
+    wait_until(|| {
         matches!(
             sub.endpoints()[0].state,
             weida_zmq::EndpointState::Failed { .. }

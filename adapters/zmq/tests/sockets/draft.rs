@@ -1,11 +1,12 @@
 //! Tests of the draft socket types.
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     ChannelSocket, ClientSocket, Context, DishSocket, Error, GatherSocket, PeerSocket, RadioSocket,
     ScatterSocket, ServerSocket,
 };
 
-use crate::support::{RawPeer, eventually, with_timeout};
+use crate::support::{RawPeer, with_timeout};
 
 const TRANSPORTS: [&str; 3] = ["tcp://127.0.0.1:*", "ipc://*", "inproc://draft"];
 
@@ -71,7 +72,7 @@ async fn radio_and_dish_match_groups_exactly() {
         }
         assert_eq!(dish.leave("early"), Ok(true));
         assert_eq!(dish.leave("early"), Ok(false));
-        eventually(|| radio.peers().len() == 1).await;
+        wait_until(|| radio.peers().len() == 1).await;
         assert_eq!(dish.join([0]), Err(Error::InvalidGroup));
         assert_eq!(
             radio.send(vec![b'x'; 256], "x").await,
@@ -154,7 +155,7 @@ async fn connect_peer_returns_a_usable_id_immediately() {
             (number, &b"hello yourself"[..])
         );
         drop(b);
-        eventually(|| a.send_to(back, "x") == Err(Error::HostUnreachable)).await;
+        wait_until(|| a.send_to(back, "x") == Err(Error::HostUnreachable)).await;
     }
 }
 

@@ -4,10 +4,10 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 use weida_zmq::{Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket};
 
-use crate::support::{RawPeer, eventually, options_with, wait_for_event, with_timeout};
+use crate::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 async fn assert_delivers(push: &PushSocket, pull: &PullSocket) {
     push.send("x").await.unwrap();
@@ -53,7 +53,7 @@ async fn ipc_wildcard_creates_a_private_directory() {
         .to_owned();
     assert_eq!(dir.metadata().unwrap().mode() & 0o777, 0o700);
     drop(pull);
-    eventually(|| !dir.exists()).await;
+    wait_until(|| !dir.exists()).await;
 }
 
 #[tokio::test]
@@ -137,7 +137,7 @@ async fn inproc_can_reconnect_after_disconnect() {
         push.connect(&endpoint).unwrap();
         assert_delivers(&push, &pull).await;
         push.disconnect(&endpoint).unwrap();
-        eventually(|| pull.peers().is_empty()).await;
+        wait_until(|| pull.peers().is_empty()).await;
         assert_eq!(push.try_send("x").unwrap_err().reason, Error::Again);
     }
 }
@@ -153,7 +153,7 @@ async fn reconnecting_can_be_disabled() {
     assert_delivers(&push, &pull).await;
     pull.close_within(Duration::MAX).await;
     let failed = |state: &EndpointState| matches!(state, EndpointState::Failed { .. });
-    eventually(|| failed(&push.endpoints()[0].state)).await;
+    wait_until(|| failed(&push.endpoints()[0].state)).await;
     let pull = PullSocket::new(&context).unwrap();
     pull.bind(&endpoint).unwrap();
     // An explicit `connect` starts over.
@@ -171,7 +171,7 @@ async fn reconnect_stop_options_end_reconnecting() {
     let refused = options_with(|o| o.reconnect_stop_conn_refused = true);
     let push = PushSocket::with_options(&context, refused).unwrap();
     push.connect(format!("tcp://{free}")).unwrap();
-    eventually(|| failed(state(&push))).await;
+    wait_until(|| failed(state(&push))).await;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let handshake = options_with(|o| o.reconnect_stop_handshake_failed = true);
@@ -179,7 +179,7 @@ async fn reconnect_stop_options_end_reconnecting() {
     push.connect(format!("tcp://{}", listener.local_addr().unwrap()))
         .unwrap();
     drop(with_timeout(listener.accept()).await.unwrap());
-    eventually(|| failed(state(&push))).await;
+    wait_until(|| failed(state(&push))).await;
 
     let pull = PullSocket::new(&context).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
@@ -188,7 +188,7 @@ async fn reconnect_stop_options_end_reconnecting() {
     push.connect(&endpoint).unwrap();
     assert_delivers(&push, &pull).await;
     drop(pull);
-    eventually(|| failed(state(&push))).await;
+    wait_until(|| failed(state(&push))).await;
 }
 
 #[tokio::test]
@@ -203,7 +203,7 @@ async fn pair_reconnects() {
         client.send(round).await.unwrap();
         assert_eq!(with_timeout(server.recv()).await.unwrap().first(), round);
         server.close().await;
-        eventually(|| client.peers().is_empty()).await;
+        wait_until(|| client.peers().is_empty()).await;
     }
 }
 

@@ -1,12 +1,13 @@
 //! Monitor events, ROUTER notifications, peer metadata, connection messages and split sockets.
 
 use bytes::Bytes;
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, DealerSocket, Error, EventKind, Message, PairSocket, PullSocket, PushSocket,
     RouterEvent, RouterSocket, SocketOptions, SubSocket, XPubSocket,
 };
 
-use crate::support::{RawPeer, eventually, options_with, wait_for_event, with_timeout};
+use crate::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 #[tokio::test]
 async fn monitor_reports_the_connection_lifecycle() {
@@ -76,7 +77,7 @@ async fn monitor_socket_uses_the_libzmq_encoding() {
         "MONITOR_STOPPED is sent regardless of the mask"
     );
     drop(raw);
-    eventually(|| context.sockets() == 1).await;
+    wait_until(|| context.sockets() == 1).await;
 }
 
 #[tokio::test]
@@ -170,7 +171,7 @@ async fn hiccup_msg_reports_an_interrupted_connection() {
         raw.read_handshake().await;
         with_timeout(dealer.wait_for_peers(1)).await.unwrap();
         drop(raw);
-        eventually(|| dealer.peers().is_empty()).await;
+        wait_until(|| dealer.peers().is_empty()).await;
     }
     assert_eq!(with_timeout(dealer.recv()).await.unwrap().first(), "hiccup");
     assert_eq!(dealer.try_recv(), Err(Error::Again));
@@ -234,7 +235,7 @@ async fn split_halves_work_independently() {
     b.send("back").await.unwrap();
     assert_eq!(with_timeout(receiver.recv()).await.unwrap().first(), "back");
     drop(receiver);
-    eventually(|| context.sockets() == 1).await;
+    wait_until(|| context.sockets() == 1).await;
 
     let xpub = XPubSocket::new(&context).unwrap();
     let endpoint = xpub.bind("inproc://halves").unwrap();

@@ -6,15 +6,13 @@ use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 use weida_zmq::{
     Bytes, Context, ContextOptions, CurveAuth, Error, EventKind, PullSocket, PushSocket, RepSocket,
     ReqSocket, Security, SocketOptions, curve_keypair,
 };
 
-use crate::support::{
-    GREETING, RawPeer, TIMEOUT, eventually, ready_command, wait_for_event, with_timeout,
-};
+use crate::support::{GREETING, RawPeer, TIMEOUT, ready_command, wait_for_event, with_timeout};
 
 const FLAVORS: [fn() -> Builder; 2] = [Builder::new_current_thread, Builder::new_multi_thread];
 /// Set in the child process to the runtime flavor and the endpoint.
@@ -145,7 +143,7 @@ async fn blocked_write_continues() {
             for number in 0..50 {
                 push.send((number.to_string(), &body)).await.unwrap();
             }
-            eventually(|| push.counters().sent > 0).await;
+            wait_until(|| push.counters().sent > 0).await;
             push
         })
         .await;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use weida_testkit::wait_until;
 use weida_zmq::{Context, DealerSocket, DuplicatePolicy, EventKind, RouterSocket, SocketOptions};
 
-use crate::support::{RawPeer, eventually, with_timeout};
+use crate::support::{RawPeer, with_timeout};
 
 const IDENTITY: &[u8] = b"\x08Identity\0\0\0\x03ann";
 
@@ -57,7 +58,7 @@ async fn live_peers_do_not_evict_each_other() {
 
         drop(new);
         with_timeout(handshakes.next()).await.unwrap();
-        eventually(|| router.peers().len() == 1).await;
+        wait_until(|| router.peers().len() == 1).await;
         router.send(["ann", "second"]).await.unwrap();
         assert_eq!(with_timeout(old.recv()).await.unwrap()[0], "second");
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::time::Instant;
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 use weida_zmq::{
     Context, DealerSocket, DuplicatePolicy, EndpointState, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, RouterSocket, SocketOptions, SubSocket,
 };
 
-use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
+use crate::support::{RawPeer, wait_for_event, with_timeout};
 
 fn fast_reconnect() -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -77,7 +77,7 @@ async fn handshake_error_stops_reconnecting() {
     let failed = EndpointState::Failed {
         reason: "no".to_owned(),
     };
-    eventually(|| push.endpoints()[0].state == failed).await;
+    wait_until(|| push.endpoints()[0].state == failed).await;
     let second_attempt = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await;
     assert!(second_attempt.is_err(), "the socket reconnected");
 }
@@ -218,7 +218,7 @@ async fn shutdown_closes_a_connection_in_mid_write() {
     let reply = vec![0; 32 << 20];
     let reply_len = reply.len();
     rep.send(reply).await.unwrap();
-    eventually(|| rep.peers()[0].send_queue == 0).await;
+    wait_until(|| rep.peers()[0].send_queue == 0).await;
     // Either the context aborts the task, or the task sees the same deadline first.
     context.shutdown(Duration::ZERO).await;
     assert!(raw.read_to_end().await.len() < reply_len);
@@ -256,7 +256,7 @@ async fn disconnect_flushes_and_unbind_can_keep_peers() {
     ));
     assert_eq!(push.try_send("b").unwrap_err().reason, Error::Again);
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "a");
-    eventually(|| pull.peers().is_empty()).await;
+    wait_until(|| pull.peers().is_empty()).await;
 
     push.connect(&endpoint).unwrap();
     with_timeout(pull.wait_for_peers(1)).await.unwrap();
@@ -267,7 +267,7 @@ async fn disconnect_flushes_and_unbind_can_keep_peers() {
         "c",
         "existing connections stay open"
     );
-    eventually(|| {
+    wait_until(|| {
         std::net::TcpStream::connect(endpoint.as_str().trim_start_matches("tcp://")).is_err()
     })
     .await;
@@ -288,7 +288,7 @@ async fn ipc_bind_replaces_only_stale_socket_files() {
     };
     assert_eq!(other.bind(&endpoint), Err(in_use.clone()));
     drop(pull);
-    eventually(|| !path.exists()).await;
+    wait_until(|| !path.exists()).await;
 
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(
@@ -297,7 +297,7 @@ async fn ipc_bind_replaces_only_stale_socket_files() {
     );
     other.bind(&endpoint).unwrap();
     other.unbind(&endpoint).unwrap();
-    eventually(|| !path.exists()).await;
+    wait_until(|| !path.exists()).await;
 
     std::fs::write(&path, "precious").unwrap();
     assert_eq!(other.bind(&endpoint), Err(in_use));
@@ -359,7 +359,7 @@ async fn rep_replies_by_connection_not_by_routing_id() {
     impostor.send(b"\x01\x00\x00\x01q").await;
     with_timeout(rep.recv()).await.unwrap();
     drop(impostor);
-    eventually(|| rep.peers().len() == 1).await;
+    wait_until(|| rep.peers().len() == 1).await;
     rep.send("for the disconnected impostor").await.unwrap();
     assert_eq!(rep.counters().dropped_unroutable, 1);
     victim.send(b"\x01\x00\x00\x01r").await;
@@ -489,7 +489,7 @@ async fn close_reports_unread_messages() {
     for number in 0..10 {
         push.send(number.to_string()).await.unwrap();
     }
-    eventually(|| pull.counters().received == 10).await;
+    wait_until(|| pull.counters().received == 10).await;
     for _ in 0..3 {
         with_timeout(pull.recv()).await.unwrap();
     }

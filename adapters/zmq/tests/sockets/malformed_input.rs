@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, EventKind, MonitorStream, PullSocket, RepSocket, ReqSocket, SocketOptions, SubSocket,
     XPubSocket,
 };
 
-use crate::support::{GREETING, RawPeer, eventually, ready_command, wait_for_event, with_timeout};
+use crate::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 struct Fixture {
     pull: PullSocket,
@@ -335,7 +336,7 @@ async fn subscription_model_selects_set_or_counted_cancels() {
         assert_eq!(xpub.topics_count(), 1 + remaining);
         raw.send(b"\x04\x09\x06CANCELNO\x04\x09\x06CANCELZZ").await;
         raw.send(b"\x04\x08\x06CANCELZ").await;
-        eventually(|| xpub.topics_count() == remaining).await;
+        wait_until(|| xpub.topics_count() == remaining).await;
         assert_eq!(xpub.counters().unknown_cancels, 2);
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
+use weida_testkit::wait_until;
 use weida_zmq::zmtp::curve::{CurveEncryptor, CurveRandom};
 use weida_zmq::zmtp::{Established, Handshake, LocalPeer, Mechanism, Progress, SocketType};
 use weida_zmq::{
@@ -11,7 +12,7 @@ use weida_zmq::{
     RouterSocket, Security, SocketOptions, SubSocket, curve_keypair,
 };
 
-use crate::support::{GREETING, RawPeer, eventually, ready_command, wait_for_event, with_timeout};
+use crate::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 fn greeting(mechanism: &[u8], as_server: u8) -> [u8; 64] {
     let mut bytes = GREETING;
@@ -149,7 +150,7 @@ async fn unexpected_messages_are_dropped_and_counted() {
             let endpoint = socket.bind("tcp://127.0.0.1:*").unwrap();
             let mut raw = RawPeer::connect(endpoint.as_str(), $peer).await;
             raw.send(b"\x00\x01x\x01\x01y\x00\x01z").await;
-            eventually(|| socket.counters().dropped_unwanted == 2).await;
+            wait_until(|| socket.counters().dropped_unwanted == 2).await;
             assert_eq!(socket.peers().len(), 1, "{}", $peer);
         };
     }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, DealerSocket, Error, PairSocket, ProxyCommand, PubSocket, PullSocket, PushSocket,
     RepSocket, ReqSocket, RouterSocket, SocketOptions, SubSocket, XPubEvent, XPubSocket,
     XSubSocket, proxy, proxy_steerable,
 };
 
-use crate::support::{eventually, with_timeout};
+use crate::support::with_timeout;
 
 /// Regression test for zeromq/libzmq#3927.
 #[tokio::test]
@@ -26,7 +27,7 @@ async fn late_publisher_receives_existing_subscriptions() {
         let sub = SubSocket::new(&context).unwrap();
         sub.subscribe("A").unwrap();
         sub.connect(&subscribers).unwrap();
-        eventually(|| back.topics_count() == 1).await;
+        wait_until(|| back.topics_count() == 1).await;
         let publisher = PubSocket::new(&context).unwrap();
         publisher.connect(&publishers).unwrap();
         with_timeout(publisher.wait_for_subscribers(b"A", 1))
@@ -78,7 +79,7 @@ async fn steerable_proxy_pauses_resumes_and_terminates() {
         control.send(ProxyCommand::Pause).await.unwrap();
         control.statistics().await.unwrap();
         req.send("held").await.unwrap();
-        eventually(|| front.peers()[0].recv_queue == 1).await;
+        wait_until(|| front.peers()[0].recv_queue == 1).await;
         assert!(rep.try_recv().is_err());
         control.send(ProxyCommand::Resume).await.unwrap();
         assert_eq!(with_timeout(rep.recv()).await.unwrap().first(), "held");

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket,
     SocketOptions, SubOverflow, SubSocket, XPubSocket,
 };
 
-use crate::support::{RawPeer, eventually, with_timeout};
+use crate::support::{RawPeer, with_timeout};
 
 fn options_with_hwm(send: usize, recv: usize) -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -162,7 +163,7 @@ async fn byte_limited_queue_resumes_at_half_capacity() {
     for _ in 0..6 {
         with_timeout(pull.recv()).await.unwrap();
     }
-    eventually(|| push.try_send("more").is_ok()).await;
+    wait_until(|| push.try_send("more").is_ok()).await;
 }
 
 /// Regression test for zeromq/libzmq#3996: a failed send on topic A does not affect the next send
@@ -297,7 +298,7 @@ async fn flooding_peer_does_not_starve_others() {
             push
         })
         .collect();
-    eventually(|| {
+    wait_until(|| {
         pull.peers()
             .iter()
             .filter(|peer| peer.recv_queue > 0)
@@ -324,7 +325,7 @@ async fn new_peer_interrupts_prefetching() {
     for number in 0..1000 {
         flood.send(number.to_string()).await.unwrap();
     }
-    eventually(|| pull.peers().iter().any(|peer| peer.recv_queue == 1000)).await;
+    wait_until(|| pull.peers().iter().any(|peer| peer.recv_queue == 1000)).await;
     let mut next = 0;
     for round in 0..3 {
         for _ in 0..5 {
@@ -341,7 +342,7 @@ async fn new_peer_interrupts_prefetching() {
                 .filter(|peer| peer.recv_queue > 0)
                 .count()
         };
-        eventually(|| readable_peers() == 2).await;
+        wait_until(|| readable_peers() == 2).await;
         let mut served = false;
         for _ in 0..2 {
             let message = with_timeout(pull.recv()).await.unwrap();
@@ -396,7 +397,7 @@ async fn prefetched_messages_outlive_the_peer_but_not_the_context() {
         }
         assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "0");
         push.close_within(Duration::from_secs(5)).await;
-        eventually(|| pull.peers().is_empty()).await;
+        wait_until(|| pull.peers().is_empty()).await;
         for number in 1..size {
             assert_eq!(
                 with_timeout(pull.recv()).await.unwrap().first(),
@@ -541,7 +542,7 @@ async fn drop_newest_keeps_reading_when_full() {
     for number in b'0'..=b'9' {
         raw.send(&[0, 1, number]).await;
     }
-    eventually(|| sub.counters().dropped_hwm == 7).await;
+    wait_until(|| sub.counters().dropped_hwm == 7).await;
     for number in ["0", "1", "2"] {
         assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), number);
     }

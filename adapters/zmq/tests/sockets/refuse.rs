@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, EndpointState, Error, EventKind, RefuseOutcome, SocketOptions, SubSocket, XPubEvent,
     XPubSocket,
 };
 
-use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
+use crate::support::{RawPeer, wait_for_event, with_timeout};
 
 async fn next_subscription(xpub: &mut XPubSocket) -> (bytes::Bytes, weida_zmq::EventToken) {
     loop {
@@ -82,14 +83,14 @@ async fn refused_sub_socket_stops_and_reports_the_reason() {
             "not allowed"
         );
         let reason = "not allowed".to_owned();
-        eventually(|| {
+        wait_until(|| {
             sub.endpoints()[0].state
                 == EndpointState::Failed {
                     reason: reason.clone(),
                 }
         })
         .await;
-        eventually(|| xpub.peers().is_empty()).await;
+        wait_until(|| xpub.peers().is_empty()).await;
         assert!(matches!(xpub.try_recv(), Ok(XPubEvent::Unsubscribe { .. })));
         assert_eq!(
             xpub.try_recv().unwrap_err(),
@@ -143,9 +144,9 @@ async fn refusal_closes_a_peer_that_does_not_read() {
     for _ in 0..64 {
         xpub.send(vec![b'A'; 1 << 20]).await.unwrap();
     }
-    eventually(|| xpub.counters().sent > 0).await;
+    wait_until(|| xpub.counters().sent > 0).await;
     xpub.refuse("too slow").unwrap();
-    eventually(|| xpub.peers().is_empty()).await;
+    wait_until(|| xpub.peers().is_empty()).await;
     assert!(xpub.counters().lost_on_refuse > 0);
     drop(raw);
 }

@@ -1,11 +1,12 @@
 //! `Error::Refused`: a refused socket reports the reason instead of waiting forever.
 
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, EndpointState, Error, PlainAuth, PubSocket, PullSocket, PushSocket, RepSocket,
     ReqSocket, Security, SocketOptions, SubSocket, XPubEvent, XPubSocket, XSubSocket,
 };
 
-use crate::support::{eventually, with_timeout};
+use crate::support::with_timeout;
 
 fn publisher(context: &Context, endpoint: &str) -> (XPubSocket, String) {
     let xpub = XPubSocket::with_admission(context, SocketOptions::default()).unwrap();
@@ -66,11 +67,11 @@ async fn earlier_messages_are_received_before_the_refusal() {
     for message in ["A1", "A2", "A3"] {
         xpub.send(message).await.unwrap();
     }
-    eventually(|| sub.counters().received == 3).await;
+    wait_until(|| sub.counters().received == 3).await;
     assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1");
     sub.subscribe("B").unwrap();
     refuse_next(&mut xpub).await;
-    eventually(|| matches!(sub.endpoints()[0].state, EndpointState::Failed { .. })).await;
+    wait_until(|| matches!(sub.endpoints()[0].state, EndpointState::Failed { .. })).await;
     assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A2");
     assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A3");
     assert_eq!(
@@ -88,7 +89,7 @@ async fn refusal_is_returned_only_when_no_other_endpoint_remains() {
     sub.connect(&endpoint).unwrap();
     sub.connect("inproc://other").unwrap();
     refuse_next(&mut xpub).await;
-    eventually(|| matches!(sub.endpoints()[0].state, EndpointState::Failed { .. })).await;
+    wait_until(|| matches!(sub.endpoints()[0].state, EndpointState::Failed { .. })).await;
     assert_eq!(
         sub.try_recv().unwrap_err(),
         Error::Again,
@@ -167,6 +168,6 @@ async fn endpoint_that_stops_by_configuration_is_not_a_refusal() {
     let pull = PullSocket::with_options(&context, options).unwrap();
     pull.connect(format!("ipc://{}/missing", dir.path().display()))
         .unwrap();
-    eventually(|| matches!(pull.endpoints()[0].state, EndpointState::Failed { .. })).await;
+    wait_until(|| matches!(pull.endpoints()[0].state, EndpointState::Failed { .. })).await;
     assert_eq!(pull.try_recv().unwrap_err(), Error::Again);
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, ReqSocket, RouterSocket, Security, SocketOptions, SubSocket,
     XPubSocket, curve_keypair,
 };
 
-use crate::support::{GREETING, RawPeer, eventually, ready_command, wait_for_event, with_timeout};
+use crate::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 fn heartbeat_options() -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -80,7 +80,7 @@ async fn sending_continues_after_a_peer_fails() {
     with_timeout(push.wait_for_peers(2)).await.unwrap();
     broken.stream.set_zero_linger().unwrap();
     drop(broken);
-    eventually(|| push.peers().len() == 1).await;
+    wait_until(|| push.peers().len() == 1).await;
     for number in 0..10 {
         push.send(number.to_string()).await.unwrap();
     }
@@ -134,13 +134,13 @@ async fn receiving_survives_the_loss_of_the_only_peer() {
     let endpoint = push.bind(format!("tcp://{}", free_address())).unwrap();
     pull.connect(&endpoint).unwrap();
     push.send("first").await.unwrap();
-    eventually(|| pull.try_recv().is_ok()).await;
+    wait_until(|| pull.try_recv().is_ok()).await;
     push.close_within(Duration::MAX).await;
     assert_eq!(with_timeout(pull.recv()).await, Err(Error::Again));
     let push = PushSocket::new(&context).unwrap();
     push.bind(&endpoint).unwrap();
     push.send("second").await.unwrap();
-    eventually(|| {
+    wait_until(|| {
         pull.try_recv()
             .is_ok_and(|message| message.first() == "second")
     })
@@ -442,7 +442,7 @@ async fn oversized_queued_inproc_message_is_counted_as_lost() {
     pull.bind("inproc://small").unwrap();
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 10);
     wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
-    eventually(|| push.counters().lost_in_flight == 1).await;
+    wait_until(|| push.counters().lost_in_flight == 1).await;
     push.send("next").await.unwrap();
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "next");
 }

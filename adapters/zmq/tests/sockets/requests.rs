@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PushSocket, RepSocket, ReqSocket,
     RouterSocket,
 };
 
-use crate::support::{RawPeer, eventually, options_with, with_timeout};
+use crate::support::{RawPeer, options_with, with_timeout};
 
 /// The encoded READY property that announces the routing ID `ann`.
 const ANN: &[u8] = b"\x08Identity\0\0\0\x03ann";
@@ -42,7 +43,7 @@ async fn req_sends_round_robin_and_drops_unsolicited_replies() {
             .send(Message::multipart(["ann", "", "unasked"]))
             .await
             .unwrap();
-        eventually(|| req.counters().dropped_unwanted == round + 1).await;
+        wait_until(|| req.counters().dropped_unwanted == round + 1).await;
         target.send(request).await.unwrap();
         assert_eq!(
             with_timeout(req.recv()).await.unwrap().first(),
@@ -71,7 +72,7 @@ async fn relaxed_req_discards_the_unread_reply() {
             text.as_bytes()
         );
         rep.send(text).await.unwrap();
-        eventually(|| req.peers()[0].recv_queue == 1).await;
+        wait_until(|| req.peers()[0].recv_queue == 1).await;
     }
     assert_eq!(with_timeout(req.recv()).await.unwrap().first(), "taken");
 }
@@ -94,7 +95,7 @@ async fn rep_serves_clients_fairly() {
         }
         clients.push(dealer);
     }
-    eventually(|| {
+    wait_until(|| {
         rep.peers()
             .iter()
             .map(|peer| peer.recv_queue)
@@ -137,7 +138,7 @@ macro_rules! assert_queue_dropped_on_disconnect {
             with_timeout(sent).await.unwrap();
         }
         drop(stalled);
-        eventually(|| socket.peers().is_empty()).await;
+        wait_until(|| socket.peers().is_empty()).await;
         assert!(socket.counters().lost_on_disconnect > 0);
         let mut next = RawPeer::connect_with(endpoint.as_str(), $peer, ANN, 1).await;
         with_timeout(socket.wait_for_peers(1)).await.unwrap();

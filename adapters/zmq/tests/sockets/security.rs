@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weida_testkit::wait_until;
 use weida_zmq::zmtp::Credentials;
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, EndpointState, Error, EventKind, Message,
@@ -9,7 +10,7 @@ use weida_zmq::{
     curve_keypair,
 };
 
-use crate::support::{eventually, wait_for_event, with_timeout};
+use crate::support::{wait_for_event, with_timeout};
 
 fn options(security: Security) -> SocketOptions {
     let mut options = SocketOptions::default();
@@ -57,7 +58,7 @@ async fn plain_rejects_invalid_logins_permanently() {
                 .value,
             400
         );
-        eventually(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
+        wait_until(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
     }
 }
 
@@ -125,7 +126,7 @@ async fn curve_rejects_unlisted_keys() {
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::with_options(&context, client).unwrap();
     push.connect(&endpoint).unwrap();
-    eventually(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
+    wait_until(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
     assert!(pull.peers().is_empty());
 }
 
@@ -193,7 +194,7 @@ async fn null_calls_zap_only_with_a_domain() {
         if accepted {
             with_timeout(pull.wait_for_peers(1)).await.unwrap();
         } else {
-            eventually(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
+            wait_until(|| matches!(push.endpoints()[0].state, EndpointState::Failed { .. })).await;
         }
     }
 }
@@ -322,7 +323,7 @@ async fn routing_id_is_handed_over_only_to_the_same_user() {
         with_timeout(router.recv()).await.unwrap().frames(),
         ["name", "back"]
     );
-    eventually(|| router.peers().len() == 1).await;
+    wait_until(|| router.peers().len() == 1).await;
     let reply = Message::multipart(["name", "for ann"]);
     router.send(reply).await.unwrap();
     assert_eq!(

@@ -1,12 +1,13 @@
 //! Options of publishers and subscribers.
 
 use bytes::Bytes;
+use weida_testkit::wait_until;
 use weida_zmq::{
     Context, Error, LiveOption, PubSocket, PushSocket, SocketOptions, SubSocket, XPubEvent,
     XPubSocket, XSubSocket,
 };
 
-use crate::support::{RawPeer, eventually, options_with, with_timeout};
+use crate::support::{RawPeer, options_with, with_timeout};
 
 #[tokio::test]
 async fn topics_count_counts_each_prefix_once() {
@@ -30,7 +31,7 @@ async fn topics_count_counts_each_prefix_once() {
     for sub in &subs {
         sub.unsubscribe("B").unwrap();
     }
-    eventually(|| publisher.topics_count() == 1).await;
+    wait_until(|| publisher.topics_count() == 1).await;
 }
 
 #[tokio::test]
@@ -215,7 +216,7 @@ async fn input_after_a_refusal_is_ignored() {
     raw.send(b"\x00\x06\x01ABCDE\x00\x02\x01B\x04\x0b\x09SUBSCRIBEC")
         .await;
     raw.read_to_end().await;
-    eventually(|| xpub.peers().is_empty()).await;
+    wait_until(|| xpub.peers().is_empty()).await;
     assert_eq!(xpub.topics_count(), 0);
     assert_eq!(xpub.try_recv().unwrap_err(), Error::Again);
 }
@@ -230,9 +231,9 @@ async fn unread_messages_of_departed_peers_are_bounded() {
     for _ in 0..3 {
         let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
         raw.send(b"\x00\x01x").await;
-        eventually(|| pull.peers().iter().any(|peer| peer.recv_queue == 1)).await;
+        wait_until(|| pull.peers().iter().any(|peer| peer.recv_queue == 1)).await;
         drop(raw);
-        eventually(|| pull.peers().is_empty()).await;
+        wait_until(|| pull.peers().is_empty()).await;
     }
     let mut fourth = RawPeer::connect_tcp(endpoint.as_str()).await;
     assert!(

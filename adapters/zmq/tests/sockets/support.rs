@@ -14,16 +14,6 @@ pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, wait).await.expect("timed out")
 }
 
-/// Polls `condition` until it is true, and panics after `TIMEOUT`.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    with_timeout(async {
-        while !condition() {
-            sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await;
-}
-
 /// Returns the default options with a short reconnect interval, modified by `change`.
 pub(crate) fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
     let mut options = SocketOptions::default();

@@ -257,7 +257,7 @@ async fn handshakes_above_the_threshold_get_a_retry(implementation: Implementati
     let _stalled = relay.stall_handshakes(2).await;
     assert_eq!(relay.retries(), 0);
     let _more = relay.stall_handshakes(3).await;
-    crate::hostile::raw::eventually(|| relay.retries() >= 3).await;
+    weida_testkit::wait_until(|| relay.retries() >= 3).await;
     // A client that follows the Retry is accepted.
     assert_request_succeeds(&Raw::dial(server.addr).await).await;
 }
@@ -270,7 +270,7 @@ async fn handshake_flood_does_not_block_clients(implementation: Implementation) 
     let existing = Raw::dial(server.addr).await;
     let relay = Relay::start(server.addr).await;
     let _stalled = relay.stall_handshakes(FLOOD).await;
-    crate::hostile::raw::eventually(|| relay.retries() >= FLOOD - 64).await;
+    weida_testkit::wait_until(|| relay.retries() >= FLOOD - 64).await;
     assert_request_succeeds(&existing).await;
     for _ in 0..3 {
         assert_request_succeeds(&Raw::dial(server.addr).await).await;
@@ -380,7 +380,7 @@ async fn server_issues_no_session_tickets(implementation: Implementation) {
         DialOptions::default().dial_tls(tls_with_store(&tickets), resuming_server.addr());
     let (result, _accepted) = tokio::join!(connecting, resuming_server.accept());
     let _connection = result.unwrap();
-    crate::hostile::raw::eventually(|| tickets.received.load(Ordering::Relaxed) > 0).await;
+    weida_testkit::wait_until(|| tickets.received.load(Ordering::Relaxed) > 0).await;
 
     let tickets = Arc::<TicketCounter>::default();
     let server = serve(implementation, &Tuning::default()).await;

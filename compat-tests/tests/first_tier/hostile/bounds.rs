@@ -11,13 +11,14 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
 use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
+use weida_testkit::wait_until;
 
 use crate::hostile::fixture::{Case, Fixture};
 use crate::hostile::implementation::Tuning;
 use crate::hostile::memory::{peak_during, settled_allocations};
 use crate::hostile::raw::{
-    DialOptions, HELLO, Raw, assert_stopped, data, eventually, frame, is_unstopped, loopback,
-    socket, subscription,
+    DialOptions, HELLO, Raw, assert_stopped, data, frame, is_unstopped, loopback, socket,
+    subscription,
 };
 use crate::hostile::test_both_runtimes_and_roles;
 
@@ -254,7 +255,7 @@ async fn subscriptions_are_removed_with_their_connection() {
             .write_stream(&subscription(3, "/md", &format!("a.{index}")))
             .await;
     }
-    eventually(|| publisher.filter_count() == 257).await;
+    wait_until(|| publisher.filter_count() == 257).await;
     assert_eq!(publisher.subscriber_count(), 2);
     greedy.assert_open();
 
@@ -262,12 +263,12 @@ async fn subscriptions_are_removed_with_their_connection() {
         .write_stream(&subscription(3, "/md", "one more"))
         .await;
     greedy.assert_closed_with(codes::LIMIT_EXCEEDED).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.subscriber_count(), 1);
     modest.assert_open();
 
     // A close by the peer also removes its subscriptions.
     modest.connection.close(0_u32.into(), b"");
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.subscriber_count(), 0);
 }

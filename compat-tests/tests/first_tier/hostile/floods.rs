@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{Binding, Identity, Listener, Publisher, Runtime, RuntimeConfig};
+use weida_testkit::wait_until;
 
 use crate::hostile::fixture::{Case, Role};
 use crate::hostile::frames::{connect_with_capabilities, flow};
 use crate::hostile::memory::settled_allocations;
 use crate::hostile::raw::{
-    DialOptions, Raw, assert_stopped, eventually, loopback, socket, subscription, with_step_timeout,
+    DialOptions, Raw, assert_stopped, loopback, socket, subscription, with_step_timeout,
 };
 use crate::hostile::relay::Relay;
 use crate::hostile::test_our_runtime;
@@ -92,7 +93,7 @@ impl Server {
         other_peer
             .write_stream(&subscription(3, "/md", "mine"))
             .await;
-        eventually(|| self.publisher.filter_count() > 0).await;
+        wait_until(|| self.publisher.filter_count() > 0).await;
         other_peer
     }
 
@@ -142,7 +143,7 @@ async fn connection_flood_leaks_no_memory() {
         drop(accepted);
         // Wait for the draining period to end on both sides, which takes seconds.
         with_step_timeout(from.wait_idle()).await;
-        eventually(|| server.binding.connection_count() == 1).await;
+        wait_until(|| server.binding.connection_count() == 1).await;
         server.assert_serves(&other_peer).await;
         leak_check.end_round().await;
     }
@@ -178,8 +179,8 @@ async fn handshake_flood_leaks_no_memory() {
         stalled.shutdown().await;
         drop((relay, other_peer));
         let all = u64::try_from(round * FLOOD).unwrap();
-        eventually(|| binding.stats().handshakes_failed == all).await;
-        eventually(|| publisher.filter_count() == 0).await;
+        wait_until(|| binding.stats().handshakes_failed == all).await;
+        wait_until(|| publisher.filter_count() == 0).await;
         leak_check.end_round().await;
     }
     leak_check.assert_no_leak().await;
@@ -216,7 +217,7 @@ async fn subscription_flood_leaks_no_memory() {
             }
             greedy.push(raw);
         }
-        eventually(|| publisher.filter_count() == 1 + CONNECTIONS * FILTERS).await;
+        wait_until(|| publisher.filter_count() == 1 + CONNECTIONS * FILTERS).await;
         server.assert_serves(&other_peer).await;
         // One connection unsubscribes; the others just close.
         for index in 0..FILTERS {
@@ -225,12 +226,12 @@ async fn subscription_flood_leaks_no_memory() {
                 .write_stream(&subscription(4, "/md", &filter))
                 .await;
         }
-        eventually(|| publisher.filter_count() == 1 + (CONNECTIONS - 1) * FILTERS).await;
+        wait_until(|| publisher.filter_count() == 1 + (CONNECTIONS - 1) * FILTERS).await;
         for raw in &greedy {
             raw.connection.close(0_u32.into(), b"");
         }
         drop(greedy);
-        eventually(|| publisher.filter_count() == 1).await;
+        wait_until(|| publisher.filter_count() == 1).await;
         leak_check.end_round().await;
     }
     leak_check.assert_no_leak().await;

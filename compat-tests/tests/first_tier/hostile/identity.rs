@@ -5,10 +5,11 @@ use weida::{
     ClientTrust, Fingerprint, Identity, IncomingTransfer, Runtime, RuntimeConfig, ServerTls, Trust,
 };
 use weida_core::codes;
+use weida_testkit::wait_until;
 
 use crate::hostile::fixture::{Case, Fixture};
 use crate::hostile::raw::{
-    DialOptions, HELLO, Key, RawServer, data, data_with, eventually, loopback, subscription, text,
+    DialOptions, HELLO, Key, RawServer, data, data_with, loopback, subscription, text,
     with_step_timeout,
 };
 use crate::hostile::test_both_runtimes_and_roles;
@@ -191,7 +192,7 @@ async fn server_frames_carry_no_identity() {
     raw.exchange_hello().await;
 
     raw.write_stream(&subscription(3, "/md", "#")).await;
-    eventually(|| publisher.subscriber_count() == 1).await;
+    wait_until(|| publisher.subscriber_count() == 1).await;
     publisher.publish("t", Bytes::from_static(b"xy")).unwrap();
     let copy = data_with("/md", 2, &[0x01, 0x02, 0x05, 0x61, b't']);
     assert_eq!(raw.read_stream().await, [&copy[..], b"xy"].concat());

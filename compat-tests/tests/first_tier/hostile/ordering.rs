@@ -11,10 +11,11 @@ use tokio::task::JoinSet;
 use weida::{
     Binding, GuaranteeSet, Identity, Listener, OrderingMode, Runtime, RuntimeConfig, TransferMeta,
 };
+use weida_testkit::wait_until;
 
 use crate::hostile::memory::settled_allocations;
 use crate::hostile::raw::{
-    DialOptions, Raw, data, data_with, eventually, loopback, socket, text, with_step_timeout,
+    DialOptions, Raw, data, data_with, loopback, socket, text, with_step_timeout,
 };
 
 /// Encodes a HELLO that offers and requires `ordering`, like test vector G5 in
@@ -142,7 +143,7 @@ async fn scope_flood_uses_bounded_memory() {
             assert_served(&other_peer).await;
         }
     }
-    eventually(|| server.received() == SCOPES).await;
+    wait_until(|| server.received() == SCOPES).await;
     let leaked = settled_allocations().await.saturating_sub(before);
     assert!(leaked < SCOPES * 8, "{leaked}");
     assert_served(&other_peer).await;
@@ -178,7 +179,7 @@ async fn gaps_in_many_scopes_leak_no_memory() {
         // All but `max_reorder_hold` messages are delivered while the connection is open.
         let max_buffered = RuntimeConfig::default().limits.max_reorder_hold;
         let sent = 2 * SCOPES * round;
-        eventually(|| server.received() >= sent - max_buffered).await;
+        wait_until(|| server.received() >= sent - max_buffered).await;
         assert_served(&other_peer).await;
         hostile.assert_open();
         // Wait for the receipts, since a close discards unacknowledged data.
@@ -187,7 +188,7 @@ async fn gaps_in_many_scopes_leak_no_memory() {
         }
         hostile.connection.close(0_u32.into(), b"");
         with_step_timeout(hostile.connection.closed()).await;
-        eventually(|| server.received() == sent).await;
+        wait_until(|| server.received() == sent).await;
     }
     // Less than the state of one of the twelve measured connections.
     let leaked = settled_allocations().await.saturating_sub(before);

@@ -5,18 +5,8 @@ use std::time::Duration;
 use quinn::{ReadError, RecvStream, SendStream, VarInt};
 
 pub(crate) use weida_compat_tests::raw_quic::{
-    DialOptions, HELLO, Key, Raw, RawServer, TIMEOUT, loopback, socket, with_step_timeout,
+    DialOptions, HELLO, Key, Raw, RawServer, loopback, socket, with_step_timeout,
 };
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !condition() {
-        let has_time = tokio::time::Instant::now() < deadline;
-        assert!(has_time, "the condition never held");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
 
 /// Encodes a frame: the magic byte, `kind`, the length of `header`, and `header` itself.
 pub(crate) fn frame(kind: u8, header: &[u8]) -> Vec<u8> {

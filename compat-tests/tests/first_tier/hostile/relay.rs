@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
+use weida_testkit::wait_until;
 
-use crate::hostile::raw::{DialOptions, eventually, loopback};
+use crate::hostile::raw::{DialOptions, loopback};
 
 /// A relay that forwards all client packets, and server packets only after `set_open(true)`.
 pub(crate) struct Relay {
@@ -82,7 +83,7 @@ impl Relay {
     /// Waits for `count` more server packets.
     pub(crate) async fn wait_for_packets(&self, count: usize) {
         let before = self.server_packets().len();
-        eventually(|| self.server_packets().len() >= before + count).await;
+        wait_until(|| self.server_packets().len() >= before + count).await;
     }
 
     /// Returns the number of Retry packets that the server has sent.
@@ -109,7 +110,7 @@ impl Relay {
                 // Does not complete, because no response arrives.
                 drop(dial.dial(addr).await);
             });
-            eventually(|| self.server_packets().len() > before).await;
+            wait_until(|| self.server_packets().len() > before).await;
         }
         dials
     }

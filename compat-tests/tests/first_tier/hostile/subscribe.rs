@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 
 use weida::{Admission, Identity, Listener, Runtime, RuntimeConfig};
+use weida_testkit::wait_until;
 
 use crate::hostile::fixture::{Case, Fixture};
 use crate::hostile::implementation::{self, Implementation, Tuning};
 use crate::hostile::raw::{
-    DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, eventually, loopback,
-    subscription, with_step_timeout,
+    DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, loopback, subscription,
+    with_step_timeout,
 };
 use crate::hostile::relay::Relay;
 use crate::hostile::{test_both_runtimes, test_both_runtimes_and_roles};
@@ -151,7 +152,7 @@ async fn matching_subscriber_receives_only_the_message() {
     let (server, _binding) = bind(&listener).await;
     let raw = Raw::dial(server).await;
     raw.write_stream(&subscription(3, "/md", "a.*")).await;
-    eventually(|| publisher.subscriber_count() == 1).await;
+    wait_until(|| publisher.subscriber_count() == 1).await;
     assert_eq!(publisher.publish("a.b", "x").unwrap(), 1);
     let copy = crate::hostile::raw::data_with("/md", 2, b"\x01\x01\x05\x63a.b");
     assert_eq!(raw.read_stream().await, [&copy[..], b"x"].concat());

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
+
 use super::{client, server};
-use crate::interop::timeouts::{eventually, with_timeout};
+use crate::interop::timeouts::with_timeout;
 
 /// A guarantee set, independent of the implementation's types.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -208,11 +210,11 @@ async fn dropped_copies_appear_as_gaps() {
     with_timeout(subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     for _ in 0..MESSAGES {
         publisher.publish("px", vec![7; 1 << 10]).unwrap();
     }
-    eventually(|| publisher.dropped() > 0).await;
+    wait_until(|| publisher.dropped() > 0).await;
     let dropped = publisher.dropped();
     let mut received = 0;
     let mut missed = 0;

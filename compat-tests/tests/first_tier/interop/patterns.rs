@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use weida_testkit::wait_until;
+
 use super::{client, server};
-use crate::interop::timeouts::{eventually, stays_pending, with_timeout};
+use crate::interop::timeouts::{stays_pending, with_timeout};
 
 const LONG_DEADLINE: Duration = Duration::from_secs(30);
 const SHORT_DEADLINE: Duration = Duration::from_millis(400);
@@ -297,7 +299,7 @@ async fn survey_discards_late_replies(transport: Transport) {
         .unwrap();
     drop(reply.write_all(b"late").await);
     drop(reply.finish());
-    eventually(|| run.late() == 1).await;
+    wait_until(|| run.late() == 1).await;
     drop(run);
     // Dropping a survey cancels its requests.
     let run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))

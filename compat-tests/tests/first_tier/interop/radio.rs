@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
+use weida_testkit::wait_until;
 
 use super::{client, server};
-use crate::interop::timeouts::{eventually, stays_pending, with_timeout};
+use crate::interop::timeouts::{stays_pending, with_timeout};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Transport {
@@ -120,7 +121,7 @@ async fn segments_reach_a_dish(transport: Transport) {
     .await;
     let capped = default_options().with_max_layer(0);
     let base = connect_dish(&remote, &runtimes[1], vec![("a.b", capped)]).await;
-    eventually(|| radio.dish_count() == 2).await;
+    wait_until(|| radio.dish_count() == 2).await;
     let large = vec![7; 300_000];
     for number in 0..4_u64 {
         let mut segment = radio
@@ -145,7 +146,7 @@ async fn segments_reach_a_dish(transport: Transport) {
     assert!(stays_pending(base.recv()).await);
     with_timeout(all.leave("#")).await.unwrap();
     with_timeout(all.leave("a.*")).await.unwrap();
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     assert_eq!((radio.dropped(), all.stale(), all.overflow()), (0, 0, 0));
 }
 
@@ -154,7 +155,7 @@ async fn segments_are_superseded_and_expire(transport: Transport) {
     let radio = remote.listener.radio("/r").unwrap();
     let runtime = client_runtime();
     let dish = connect_dish(&remote, &runtime, vec![("#", default_options())]).await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     let mut first = radio.segment("v", server::SegmentTerms::default()).unwrap();
     first.write("part").unwrap();
     let client::Received::Segment(mut superseded) = with_timeout(dish.recv()).await.unwrap() else {
@@ -177,7 +178,7 @@ async fn segments_are_superseded_and_expire(transport: Transport) {
         ("v".into(), 1, 0, b"whole".to_vec())
     );
     // alpha.11 counts the drop after it has reset the stream.
-    eventually(|| {
+    wait_until(|| {
         radio
             .dropped_on("v")
             .is_some_and(|drops| drops.superseded == 1)
@@ -197,7 +198,7 @@ async fn segments_are_superseded_and_expire(transport: Transport) {
         with_timeout(old.read(&mut part)).await.is_err(),
         "the segment is reset"
     );
-    eventually(|| {
+    wait_until(|| {
         radio
             .dropped_on("old")
             .is_some_and(|drops| drops.expired == 1)
@@ -216,7 +217,7 @@ async fn datagrams_and_streams_share_a_sequence(transport: Transport) {
     let radio = remote.listener.radio("/r").unwrap();
     let runtime = client_runtime();
     let dish = connect_dish(&remote, &runtime, vec![("v", default_options())]).await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     for number in 0..40_u64 {
         if number % 10 == 9 {
             let segment = radio.segment("v", server::SegmentTerms::default()).unwrap();
@@ -251,12 +252,12 @@ async fn radio_admits_and_evicts_dishes(transport: Transport) {
     let runtime = client_runtime();
     let joins = vec![("secret", default_options()), ("a", default_options())];
     let dish = connect_dish(&remote, &runtime, joins).await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     let send_segment = |topic: &str| {
         let segment = radio.segment(topic, server::SegmentTerms::default());
         segment.unwrap().finish()
     };
-    eventually(|| send_segment("a") == 1).await;
+    wait_until(|| send_segment("a") == 1).await;
     assert_eq!((send_segment("secret"), dish.peer_count()), (0, 1));
     // On a Unix socket, the dish is identified as this process.
     if transport == Transport::Unix {

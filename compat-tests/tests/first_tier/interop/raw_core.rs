@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
+
 use super::{client, server};
-use crate::interop::timeouts::{TEST_TIMEOUT, eventually, with_timeout};
+use crate::interop::timeouts::{TEST_TIMEOUT, with_timeout};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Transport {
@@ -136,7 +138,7 @@ async fn streaming_publish_arrives_complete(transport: Transport) {
     with_timeout(subscriber.connect(&remote.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let sending = async {
         let mut fan_out = publisher.open("big");
         for n in 0..30u8 {
@@ -163,9 +165,9 @@ async fn messages_for_a_stalled_subscriber_are_dropped(transport: Transport) {
     with_timeout(subscriber.connect(&remote.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut published: u64 = 0;
-    eventually(|| {
+    wait_until(|| {
         for _ in 0..100 {
             publisher.publish("t", vec![7; 50_000]).unwrap();
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{client, server};
-use crate::interop::timeouts::named::{eventually, with_timeout};
+use crate::interop::timeouts::named::with_timeout;
 
 mod closing;
 mod cursors;

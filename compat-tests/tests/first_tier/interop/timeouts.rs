@@ -12,16 +12,6 @@ pub(crate) async fn with_timeout<T>(step: impl Future<Output = T>) -> T {
         .expect("a step took too long")
 }
 
-/// Polls until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    with_timeout(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-}
-
 /// Returns `true` if `step` is still pending after 200 ms.
 pub(crate) async fn stays_pending(step: impl Future) -> bool {
     tokio::time::timeout(Duration::from_millis(200), step)
@@ -32,7 +22,6 @@ pub(crate) async fn stays_pending(step: impl Future) -> bool {
 /// Variants that name the step in the panic message.
 pub(crate) mod named {
     use super::TEST_TIMEOUT;
-    use std::time::Duration;
 
     /// Awaits `step`, and panics with `label` on timeout.
     pub(crate) async fn with_timeout<T>(label: &str, step: impl Future<Output = T>) -> T {
@@ -40,15 +29,5 @@ pub(crate) mod named {
             Ok(value) => value,
             Err(_) => panic!("{label} took longer than {TEST_TIMEOUT:?}"),
         }
-    }
-
-    /// Polls until `condition` holds.
-    pub(crate) async fn eventually(label: &str, mut condition: impl FnMut() -> bool) {
-        with_timeout(label, async {
-            while !condition() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
     }
 }

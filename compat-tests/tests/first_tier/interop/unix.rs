@@ -7,8 +7,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weida_testkit::wait_for;
+
 use super::{SERVER_IS_OURS, client, server};
-use crate::interop::timeouts::named::{eventually, with_timeout};
+use crate::interop::timeouts::named::with_timeout;
 
 /// A server runtime with one socket.
 struct Server {
@@ -352,24 +354,24 @@ async fn messages_are_delivered_by_filter() {
         .await
         .unwrap();
     let publisher = server.listener.publisher("/md").unwrap();
-    eventually("the filter", || publisher.filter_count() == 1).await;
+    wait_for("the filter", || publisher.filter_count() == 1).await;
     with_timeout("subscribe", subscriber.subscribe("#"))
         .await
         .unwrap();
-    eventually("both filters", || publisher.filter_count() == 2).await;
+    wait_for("both filters", || publisher.filter_count() == 2).await;
     for n in 0..50u8 {
         publish_until_received(&publisher, &subscriber, "a.b", &[n]).await;
     }
     with_timeout("unsubscribe", subscriber.unsubscribe("#"))
         .await
         .unwrap();
-    eventually("one filter", || publisher.filter_count() == 1).await;
+    wait_for("one filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("c", "no").unwrap(), 0);
     publish_until_received(&publisher, &subscriber, "a.c", &test_payload(500_000)).await;
     // Drop the subscriber too, because alpha.11 keeps its sockets open until then.
     with_timeout("shutdown", client.shutdown()).await;
     drop(subscriber);
-    eventually("no filter", || publisher.filter_count() == 0).await;
+    wait_for("no filter", || publisher.filter_count() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -383,7 +385,7 @@ async fn client_reconnects_after_a_restart() {
     with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually("the filter", || first.filter_count() == 1).await;
+    wait_for("the filter", || first.filter_count() == 1).await;
     drop((first, server.binding, server.listener));
     with_timeout("shutdown", server.runtime.shutdown()).await;
     // The alpha.11 client notices the closed socket only when it opens its next stream.
@@ -400,8 +402,8 @@ async fn client_reconnects_after_a_restart() {
     .await;
     let server = Server::start(dir.path());
     let publisher = server.listener.publisher("/md").unwrap();
-    eventually("the filters again", || publisher.filter_count() > 0).await;
-    eventually("a copy", || {
+    wait_for("the filters again", || publisher.filter_count() > 0).await;
+    wait_for("a copy", || {
         publisher
             .publish("a", "again")
             .is_ok_and(|copies| copies == 1)

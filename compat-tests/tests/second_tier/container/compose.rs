@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
-use weida_testkit::free_port;
+use weida_testkit::{free_port, poll_blocking};
 
 use crate::container::dockerfile::is_long;
-use crate::container::engine::{Engine, poll_until};
+use crate::container::engine::Engine;
 use crate::container::images;
 
 const TIMEOUT: Duration = Duration::from_secs(35);
@@ -81,17 +81,12 @@ impl Stack {
     }
 
     /// Polls `probe`, and panics with the gateway's log on timeout.
-    fn eventually(&self, description: &str, probe: impl FnMut() -> Option<()>) {
-        self.eventually_within(TIMEOUT, description, probe);
+    fn expect_soon(&self, description: &str, probe: impl FnMut() -> Option<()>) {
+        self.expect_within(TIMEOUT, description, probe);
     }
 
-    fn eventually_within(
-        &self,
-        time: Duration,
-        description: &str,
-        probe: impl FnMut() -> Option<()>,
-    ) {
-        if poll_until(time, probe).is_none() {
+    fn expect_within(&self, time: Duration, description: &str, probe: impl FnMut() -> Option<()>) {
+        if poll_blocking(time, probe).is_none() {
             let log = self.engine.logs(GATEWAY);
             panic!("{description} did not happen within {time:?}: {log}");
         }
@@ -161,25 +156,25 @@ const PROTOCOL_PREFIXES: [(&str, &str); 4] = [
 fn messages_cross_every_protocol() {
     let stack = Stack::new(&[images::mosquitto, images::nats, images::rabbitmq]);
     assert!(stack.compose(&["up", "--detach", "--no-build", "gateway"]));
-    stack.eventually("ready", || stack.engine.is_healthy(GATEWAY).then_some(()));
+    stack.expect_soon("ready", || stack.engine.is_healthy(GATEWAY).then_some(()));
     let up =
         |broker: &str| stack.metric(&format!("weida_gateway_broker_up{{broker=\"{broker}\"}}"));
     let brokers = ["mosquitto", "nats", "rabbitmq"];
     assert_eq!(brokers.map(up), [Some(0.0); 3]);
 
     assert!(stack.compose(&["up", "--detach", "--no-build"]));
-    stack.eventually_within(BOOT, "a RabbitMQ that has started", || {
+    stack.expect_within(BOOT, "a RabbitMQ that has started", || {
         let log = stack.engine.logs("weida_rabbitmq_1");
         log.contains("Server startup complete").then_some(())
     });
-    stack.eventually("the demo's message over every protocol", || {
+    stack.expect_soon("the demo's message over every protocol", || {
         let received = stack.engine.logs(READER);
         let all = PROTOCOL_PREFIXES
             .map(|(prefix, _)| received.contains(&format!("{prefix}/plant/7/temp 21.5")));
         all.iter().all(|found| *found).then_some(())
     });
     let routes = ["clients", "rabbitmq", "nats", "feed"];
-    stack.eventually("flowing routes", || {
+    stack.expect_soon("flowing routes", || {
         let flowing = routes.map(|to| {
             let series = format!("route=\"plant-to-{to}\",state=\"flowing\"");
             stack.metric(&format!("weida_gateway_route_state{{{series}}}"))
@@ -213,7 +208,7 @@ fn assert_every_message_is_forwarded(stack: &Stack) {
         }
         all
     };
-    stack.eventually("a subscriber", || (!received().is_empty()).then_some(()));
+    stack.expect_soon("a subscriber", || (!received().is_empty()).then_some(()));
 
     let numbers = stack.engine.folder().join("numbers");
     let lines: String = (0..messages_per_topic)
@@ -242,7 +237,7 @@ fn assert_every_message_is_forwarded(stack: &Stack) {
         let expected =
             (0..messages_per_topic).map(|number| ((*content_type).to_owned(), number.to_string()));
         let expected: Vec<_> = expected.collect();
-        stack.eventually(&format!("every message at {full_topic}"), || {
+        stack.expect_soon(&format!("every message at {full_topic}"), || {
             let all = received();
             (all.get(&full_topic)?.len() >= messages_per_topic).then_some(())
         });
@@ -258,7 +253,7 @@ fn stopping_the_container_loses_no_acknowledged_message() {
     let stack = Stack::new(&[images::mosquitto]);
     assert!(stack.compose(&["up", "--detach", "--no-build", "gateway", "mosquitto"]));
     let up = r#"weida_gateway_broker_up{broker="mosquitto"}"#;
-    stack.eventually("a broker", || (stack.metric(up) == Some(1.0)).then_some(()));
+    stack.expect_soon("a broker", || (stack.metric(up) == Some(1.0)).then_some(()));
 
     let received = stack.engine.folder().join("heard");
     let port = stack.port("MOSQUITTO_PORT");
@@ -275,7 +270,7 @@ fn stopping_the_container_loses_no_acknowledged_message() {
     ];
     let _reader = Client::start("stdbuf", &subscribe, &received);
     let received = || std::fs::read_to_string(&received).unwrap();
-    stack.eventually("a subscriber", || {
+    stack.expect_soon("a subscriber", || {
         received().contains("Subscribed").then_some(())
     });
 
@@ -293,7 +288,7 @@ fn stopping_the_container_loses_no_acknowledged_message() {
     ];
     let mut writer = Client::start(python(), &publish, &acked);
     let acked = || std::fs::read_to_string(&acked).unwrap().lines().count();
-    stack.eventually("the first acknowledgements", || {
+    stack.expect_soon("the first acknowledgements", || {
         (acked() > COUNT / 10).then_some(())
     });
 
@@ -309,7 +304,7 @@ fn stopping_the_container_loses_no_acknowledged_message() {
     assert!(writer.0.wait().unwrap().success());
     assert_eq!(acked(), COUNT);
     let expected: BTreeSet<usize> = (0..COUNT).collect();
-    stack.eventually("every message at the broker", || {
+    stack.expect_soon("every message at the broker", || {
         let numbers = received();
         let numbers = numbers.lines().filter_map(|line| line.parse().ok());
         (numbers.collect::<BTreeSet<usize>>() == expected).then_some(())

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use weida_testkit::poll_blocking;
+
 /// Engine settings that work without an init system and with low limits.
 const CONTAINERS_CONF: &str = r#"
 [containers]
@@ -148,26 +150,11 @@ impl Drop for Engine {
     }
 }
 
-/// Polls `probe` until it returns a value, or returns `None` after `within`.
-pub(crate) fn poll_until<T>(within: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
-    for _ in 0..within.as_millis() / 100 {
-        if let Some(value) = probe() {
-            return Some(value);
-        }
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "a plain thread polls another process"
-        )]
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    None
-}
-
-pub(crate) fn eventually<T>(
+pub(crate) fn expect_soon<T>(
     description: &str,
     within: Duration,
     probe: impl FnMut() -> Option<T>,
 ) -> T {
-    poll_until(within, probe)
+    poll_blocking(within, probe)
         .unwrap_or_else(|| panic!("{description} did not happen within {within:?}"))
 }

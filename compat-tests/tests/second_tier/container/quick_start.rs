@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use weida_testkit::poll_blocking;
+
 use crate::container::compose::{Client, python};
-use crate::container::engine::{Engine, eventually, poll_until};
+use crate::container::engine::{Engine, expect_soon};
 use crate::container::images;
 
 const TIMEOUT: Duration = Duration::from_secs(35);
@@ -106,7 +108,7 @@ impl Machine {
     /// they are ready, and earlier messages are lost.
     fn repeat_until_output(&self, script: &str, name: &str, text: &str) {
         let start = std::time::SystemTime::now();
-        let found = poll_until(TIMEOUT, || {
+        let found = poll_blocking(TIMEOUT, || {
             self.run(script);
             let found = self.output_of(name).contains(text);
             (found || start.elapsed().is_ok_and(|elapsed| elapsed > TIMEOUT)).then_some(found)
@@ -121,7 +123,7 @@ impl Machine {
     }
 
     fn retry_until_ok(&self, script: &str) {
-        eventually(script, TIMEOUT, || {
+        expect_soon(script, TIMEOUT, || {
             self.run(script).status.success().then_some(())
         });
     }

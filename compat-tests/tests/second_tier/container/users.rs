@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::container::engine::{Engine, eventually};
+use crate::container::engine::{Engine, expect_soon};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const UNPRIVILEGED: [&str; 9] = [
@@ -62,7 +62,7 @@ fn runs_as_any_user_and_reports_an_unwritable_volume() {
     ];
     arguments.extend(quickstart);
     let id = engine.run_ok("podman", &arguments);
-    eventually("a healthy container", TIMEOUT, || {
+    expect_soon("a healthy container", TIMEOUT, || {
         engine.is_healthy(id.trim()).then_some(())
     });
     engine.run_ok("podman", &["stop", "--time", "10", id.trim()]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, EndpointState, EventKind, Message,
     PlainAuth, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket, RouterSocket, Security,
@@ -26,15 +26,6 @@ fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
 
 async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, wait).await.expect("timed out")
-}
-
-async fn eventually(mut condition: impl FnMut() -> bool) {
-    with_timeout(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await;
 }
 
 /// Builds a job that runs `steps`: `send` or `get` a message, or expect `nothing` for some
@@ -110,7 +101,7 @@ async fn authentication_failure_is_reported_in_both_directions() {
         EndpointState::Failed { reason } => reason.contains("400"),
         _ => false,
     };
-    eventually(|| is_rejected(&push.endpoints()[0].state)).await;
+    wait_until(|| is_rejected(&push.endpoints()[0].state)).await;
     peer.finish_job().await;
 }
 
@@ -177,7 +168,7 @@ async fn queue_options_work_with_libzmq() {
         .await
         .unwrap();
     publisher.send("first").await.unwrap();
-    eventually(|| {
+    wait_until(|| {
         publisher.try_send(vec![0; 100_000]).unwrap();
         publisher.counters().dropped_hwm > 0
     })
@@ -234,7 +225,7 @@ async fn router_addresses_libzmq_dealers_by_routing_id() {
         ["py", "here"]
     );
     new.finish_job().await;
-    eventually(|| router.peers().is_empty()).await;
+    wait_until(|| router.peers().is_empty()).await;
     let queued = Message::multipart(["py", "waits"]);
     router.send(queued).await.unwrap();
     let steps = json!([["get", ["waits"]]]);

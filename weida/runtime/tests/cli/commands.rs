@@ -5,8 +5,9 @@ use std::process::Stdio;
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use weida::{Identity, Incoming, Runtime, RuntimeConfig, TransferMeta, codes};
+use weida_testkit::wait_until;
 
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 use crate::process::{ServerProcess, run, run_with_stdin, stderr, weida};
 
 #[tokio::test]
@@ -343,7 +344,7 @@ async fn changed_publisher_key_exits_6() {
     let addr = binding.local_addr();
     let address = format!("weida://{fingerprint}@{addr}/md");
     let subscriber = weida(&["sub", &address]).spawn().unwrap();
-    eventually(|| publisher.subscriber_count() > 0).await;
+    wait_until(|| publisher.subscriber_count() > 0).await;
     binding.close().await;
     let other = Identity::generate().unwrap();
     let presented = other.fingerprint().unwrap().to_string();

@@ -3,8 +3,9 @@
 
 use serde_json::{Value, json};
 use weida::{Acknowledgement, TransferMeta};
+use weida_testkit::wait_until;
 
-use crate::common::{Server, eventually, with_timeout};
+use crate::common::{Server, with_timeout};
 use crate::process::{WEIDA, command, run};
 
 fn text(bytes: &[u8]) -> String {
@@ -104,7 +105,7 @@ async fn sub_prints_messages_as_json_lines() {
     let publisher = server.listener.publisher("/md").unwrap();
     let url = server.url("/md");
     let publishing = async {
-        eventually(|| publisher.subscriber_count() > 0).await;
+        wait_until(|| publisher.subscriber_count() > 0).await;
         publisher.publish("plant.7", "21.5").unwrap();
         publisher.publish("plant.8", vec![0xff, 0x00]).unwrap();
     };

@@ -85,18 +85,6 @@ pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
         .expect("took too long")
 }
 
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "the condition never held"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Returns `true` if `future` is still pending after 200 ms.
 pub(crate) async fn stays_pending<F: Future>(future: F) -> bool {
     tokio::time::timeout(Duration::from_millis(200), future)

@@ -9,8 +9,9 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
+use weida_testkit::wait_until;
 
-use crate::common::{Server, client, eventually, with_timeout};
+use crate::common::{Server, client, with_timeout};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -101,13 +102,13 @@ async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
         for _ in 0..ROUNDS {
             run_round(server, &runtime).await;
         }
-        eventually(|| server.binding.connection_count() == 0).await;
+        wait_until(|| server.binding.connection_count() == 0).await;
     };
     run_batch().await;
     let baseline = LiveAllocations::settled().await;
     run_batch().await;
     run_batch().await;
-    eventually(|| LiveAllocations::now().is_close_to(baseline)).await;
+    wait_until(|| LiveAllocations::now().is_close_to(baseline)).await;
 }
 
 /// Each connection has its own runtime and socket.

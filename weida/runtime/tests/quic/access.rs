@@ -9,6 +9,7 @@ use weida::{
     AcceptedConnection, AccessPolicy, ClientTls, DeniedAccess, Identity, PeerIdentity, Runtime,
     RuntimeConfig, TransferMeta, Trust, TrustSource,
 };
+use weida_testkit::wait_until;
 
 use crate::common::{Server, TEST_TIMEOUT, loopback, with_timeout};
 
@@ -38,10 +39,6 @@ async fn start(config: RuntimeConfig) -> (Server, Arc<ManualPolicy>) {
         .await
         .unwrap();
     (server, policy)
-}
-
-async fn wait_until(condition: impl Fn() -> bool) {
-    assert!(weida_testkit::eventually(condition, TEST_TIMEOUT).await);
 }
 
 #[tokio::test]

@@ -9,10 +9,11 @@ use weida::{
     PeerEvent, PeerIdentity, Resolved, Resolver, Runtime, RuntimeConfig, ServerTls, SharedResolver,
     TransferMeta, Trust, TrustSource,
 };
+use weida_testkit::wait_until;
 
 use crate::common::raw::{HELLO, RawClient, RawServer, close_code, send_uni};
 use crate::common::relay::Relay;
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 #[tokio::test]
 async fn transports_do_not_fall_back() {
@@ -239,7 +240,7 @@ async fn unused_connection_closes_after_lingering() {
         "reused during the linger period"
     );
     drop(peer);
-    eventually(|| server.binding.connection_count() == 0).await;
+    wait_until(|| server.binding.connection_count() == 0).await;
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&url)).await.unwrap();
     assert_ne!(connection_of(&peer).await, first, "closed after the linger");
@@ -425,7 +426,7 @@ async fn disconnect_closes_all_connections_of_one_key() {
     let mut events = a.events();
     let key = one.fingerprint().unwrap();
     let mut closed = 0;
-    eventually(|| {
+    wait_until(|| {
         closed += mtls_binding.disconnect(key);
         closed >= 2
     })
@@ -444,7 +445,7 @@ async fn disconnect_closes_all_connections_of_one_key() {
     );
     assert_eq!(b.peer_count(), 1);
     // Disconnecting is not a ban, so the client reconnects.
-    eventually(|| a.peer_count() == 2).await;
+    wait_until(|| a.peer_count() == 2).await;
 }
 
 /// The identity and certificate chain come from the handshake and are stable across connections.
@@ -505,7 +506,7 @@ async fn incomplete_handshake_times_out() {
     let url = server.url_via(relay.addr(), "/x");
     tokio::select! {
         result = peer.connect(&url) => panic!("the client gave up first: {result:?}"),
-        () = eventually(|| server.binding.stats().handshakes_failed == 1) => {}
+        () = wait_until(|| server.binding.stats().handshakes_failed == 1) => {}
     }
 }
 

@@ -9,9 +9,10 @@ use weida::{
     Acknowledgement, CursorLevel, Cursors, Error, Limits, Pusher, ReportMode, RuntimeConfig,
     TransferMeta, Trust,
 };
+use weida_testkit::wait_until;
 
 use crate::common::raw::{self, RawClient, RawServer, stop_code};
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 const RECEIPT: CursorLevel = CursorLevel::Known(Acknowledgement::TransportReceipt);
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
@@ -457,5 +458,5 @@ async fn pending_reports_are_limited() {
         Some(3),
         "one stream for each report"
     );
-    eventually(|| pusher.peer_count() == 1).await;
+    wait_until(|| pusher.peer_count() == 1).await;
 }

@@ -8,9 +8,10 @@ use quinn::SendStream;
 use weida::{
     Acceptor, Flow, FlowMeta, Incoming, IncomingFlow, Limits, Runtime, RuntimeConfig, Trust,
 };
+use weida_testkit::wait_until;
 
 use crate::common::raw::{self, RawClient, RawServer};
-use crate::common::{Server, eventually, stays_pending, with_timeout};
+use crate::common::{Server, stays_pending, with_timeout};
 
 pub(crate) fn datagram_config(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
     let mut config = RuntimeConfig::default();
@@ -135,7 +136,7 @@ async fn datagrams_that_overtake_their_header_are_delivered() {
     for datagram in [&b"\x05first"[..], b"\x05second", b"\x06other"] {
         fixture.send_datagram(datagram);
     }
-    eventually(|| fixture.raw.connection.stats().frame_tx.datagram == 3).await;
+    wait_until(|| fixture.raw.connection.stats().frame_tx.datagram == 3).await;
     let mut stream = fixture.open(&flow_frame(5)).await;
     let incoming = fixture.accept_flow().await;
     assert_eq!(incoming.info().endpoint, "/v");
@@ -146,7 +147,7 @@ async fn datagrams_that_overtake_their_header_are_delivered() {
     for _ in 0..20 {
         fixture.send_datagram(b"\x05late");
     }
-    eventually(|| incoming.stats().received == 22).await;
+    wait_until(|| incoming.stats().received == 22).await;
     stream.finish().unwrap();
     for _ in 0..20 {
         assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "late");
@@ -168,7 +169,7 @@ async fn datagrams_without_a_flow_are_counted_and_dropped() {
     for datagram in [&b"\x3Fabsent"[..], b"", b"\x40", b"\xC0\x00"] {
         fixture.send_datagram(datagram);
     }
-    eventually(|| fixture.server.runtime.stray_datagrams() == 4).await;
+    wait_until(|| fixture.server.runtime.stray_datagrams() == 4).await;
     let _stream = fixture.open(&flow_frame(0)).await;
     let incoming = fixture.accept_flow().await;
     fixture.send_datagram(b"\x00here");
@@ -189,7 +190,7 @@ async fn flood_of_unknown_flow_ids_does_not_block_other_flows() {
             fixture.send_datagram(b"\x00");
         }
         fixture.send_datagram(b"\x00mark");
-        eventually(|| {
+        wait_until(|| {
             while let Some(datagram) = incoming.try_recv() {
                 if datagram == "mark" {
                     return true;
@@ -203,7 +204,7 @@ async fn flood_of_unknown_flow_ids_does_not_block_other_flows() {
         let strays = fixture.server.runtime.stray_datagrams();
         assert!(strays <= (round + 1) * 100);
     }
-    eventually(|| fixture.server.runtime.stray_datagrams() > 1000).await;
+    wait_until(|| fixture.server.runtime.stray_datagrams() > 1000).await;
 }
 
 /// A flow that ends before it is accepted keeps its datagrams and counts against `max_flows`.

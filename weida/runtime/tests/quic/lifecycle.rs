@@ -6,9 +6,9 @@ use weida::{
     Discovery, Drained, Error, Identity, Limits, LossCause, OutboxFull, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 
-use crate::common::{Server, client, eventually, stays_pending, with_timeout, write_until_error};
+use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
 
 #[test]
 fn runtime_requires_tokio_context_and_workers() {
@@ -253,7 +253,7 @@ async fn dropped_runtime_closes_everything() {
         ..
     } = server;
     drop((serving, listener, binding));
-    eventually(|| peer.peer_count() == 0).await;
+    wait_until(|| peer.peer_count() == 0).await;
 }
 
 /// Without CONNECTION_CLOSE, peers would keep the connections until the idle timeout.
@@ -263,9 +263,9 @@ async fn dropped_owned_runtime_notifies_its_peers() {
     let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
-    eventually(|| server.binding.connection_count() == 1).await;
+    wait_until(|| server.binding.connection_count() == 1).await;
     drop((peer, runtime));
-    eventually(|| server.binding.connection_count() == 0).await;
+    wait_until(|| server.binding.connection_count() == 0).await;
 }
 
 #[tokio::test]

@@ -6,8 +6,9 @@ use weida::{
     Error, OutboxFull, PeerEvent, PeerEvents, Puller, Pusher, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{Server, eventually, stays_pending, with_timeout};
+use crate::common::{Server, stays_pending, with_timeout};
 
 fn config() -> RuntimeConfig {
     RuntimeConfig {
@@ -58,7 +59,7 @@ async fn outbox_is_bypassed_while_connected() {
         assert_eq!(with_timeout(received.collect(1 << 20)).await.unwrap(), body);
     }
     let _restart = stop(server).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     let error = with_timeout(pusher.send(&body)).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
     with_timeout(pusher.send(b"fits")).await.unwrap();
@@ -73,7 +74,7 @@ async fn outbox_is_not_persisted() {
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&url)).await.unwrap();
     let restart = stop(server).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     with_timeout(pusher.send(b"queued")).await.unwrap();
     drop(pusher);
     with_timeout(runtime.shutdown()).await;
@@ -102,7 +103,7 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
         .await
         .unwrap();
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     for n in 0..MESSAGE_COUNT {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
@@ -110,7 +111,7 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
     few_streams.limits.max_concurrent_uni_streams = 4;
     let server = Server::bind(few_streams, identity, addr).await;
     let puller = server.listener.puller("/x").unwrap();
-    eventually(|| pusher.peer_count() == 1).await;
+    wait_until(|| pusher.peer_count() == 1).await;
     assert!(pusher.outbox_messages() > 0);
     (runtime, pusher, server, puller)
 }
@@ -151,7 +152,7 @@ async fn drain_counts_messages_for_a_disconnected_peer() {
         .await
         .unwrap();
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     for _ in 0..3 {
         with_timeout(pusher.send(b"too late")).await.unwrap();
     }
@@ -179,7 +180,7 @@ async fn open_and_request_are_not_buffered() {
         .await
         .unwrap();
     let restart = stop(server).await;
-    eventually(|| pusher.peer_count() + requester.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() + requester.peer_count() == 0).await;
     let opened = with_timeout(pusher.open(TransferMeta::default())).await;
     assert!(
         matches!(opened, Err(Error::ConnectionLost(_))),

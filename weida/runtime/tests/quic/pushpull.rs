@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use weida::{Error, Limits, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
-use crate::common::{Server, client, eventually, stays_pending, with_timeout, write_until_error};
+use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
 
 #[tokio::test]
 async fn pushed_body_arrives_once_with_its_metadata() {
@@ -342,5 +343,5 @@ async fn dropped_puller_rejects_transfers_as_unknown_endpoint() {
         let error = write_until_error(&mut transfer).await;
         assert!(matches!(error, Error::UnknownEndpoint), "{error}");
     }
-    eventually(|| pusher.peer_count() == 1).await;
+    wait_until(|| pusher.peer_count() == 1).await;
 }

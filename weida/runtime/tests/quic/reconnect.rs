@@ -6,11 +6,11 @@ use weida::{
     ClientTls, Error, GiveUp, Identity, LossCause, OutboxFull, PeerEvent, PeerEvents,
     ReconnectPolicy, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, TrustSource,
 };
-use weida_testkit::free_address;
+use weida_testkit::{free_address, wait_until};
 
 use crate::common::raw::RawServer;
 use crate::common::relay::Relay;
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 fn fast_reconnect() -> RuntimeConfig {
     RuntimeConfig {
@@ -112,7 +112,7 @@ async fn operation_waits_for_the_reconnect() {
     with_timeout(timing_out.connect(&url)).await.unwrap();
     drop(puller);
     host.stop().await;
-    eventually(|| timing_out.peer_count() == 0 && waiting.peer_count() == 0).await;
+    wait_until(|| timing_out.peer_count() == 0 && waiting.peer_count() == 0).await;
     let error = with_timeout(timing_out.open(TransferMeta::default()))
         .await
         .map(drop)
@@ -257,7 +257,7 @@ async fn unreadable_ca_file_at_the_server_is_retried() {
     with_timeout(peer.connect(&url)).await.unwrap();
     let mut events = peer.events();
     trust.update(Trust::pin(key).and_anchor_file(&file));
-    eventually(|| binding.disconnect(key) == 1).await;
+    wait_until(|| binding.disconnect(key) == 1).await;
     assert!(matches!(
         next_event(&mut events).await,
         PeerEvent::Lost { .. }
@@ -490,7 +490,7 @@ async fn outbox_is_flushed_in_order_after_a_reconnect() {
         .await
         .unwrap();
     host.stop().await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     for n in 0..50u8 {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
@@ -524,7 +524,7 @@ async fn full_outbox_applies_its_policy() {
             .await
             .unwrap();
         host.stop().await;
-        eventually(|| pusher.peer_count() == 0).await;
+        wait_until(|| pusher.peer_count() == 0).await;
         let too_big = with_timeout(pusher.send(&[0; 1001])).await.unwrap_err();
         assert!(matches!(too_big, Error::LimitExceeded(None)), "{too_big}");
         // The flush task holds one message in addition to the four in the outbox.
@@ -561,7 +561,7 @@ async fn send_fails_after_reconnecting_is_abandoned() {
         .await
         .unwrap();
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     let failed = async {
         loop {
             match pusher.send(b"x").await {

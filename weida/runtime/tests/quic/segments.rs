@@ -10,9 +10,10 @@ use quinn::{Connection, RecvStream};
 use weida::{
     Dish, Error, JoinTerms, Peer, Radio, Received, Runtime, RuntimeConfig, SegmentTerms, Trust,
 };
+use weida_testkit::wait_until;
 
 use crate::common::raw::{self, RawClient, RawServer, next_frame};
-use crate::common::{Server, eventually, stays_pending, with_timeout};
+use crate::common::{Server, stays_pending, with_timeout};
 use crate::flows::datagram_config;
 
 /// Encodes a segment for `/v` with topic `t` and payload `x`. `number` and `layer` must be
@@ -89,7 +90,7 @@ async fn radio_and_dish_have_the_expected_wire_format() {
     let raw = RawClient::handshake(server.binding.local_addr()).await;
     let join = b"\x57\x03\x0E\xA3\x00\x66/radio\x01\x61*\x03\x00";
     raw::send_uni(&raw.connection, join).await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     for number in 0..2_u8 {
         let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
         assert_eq!(segment.write("k").unwrap(), 1);
@@ -108,7 +109,7 @@ async fn radio_and_dish_have_the_expected_wire_format() {
     }
     let leave = b"\x57\x04\x0C\xA2\x00\x66/radio\x01\x61*";
     raw::send_uni(&raw.connection, leave).await;
-    eventually(|| radio.dish_count() == 0).await;
+    wait_until(|| radio.dish_count() == 0).await;
     // A join with both options.
     let raw_server = RawServer::start("/radio");
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -267,7 +268,7 @@ async fn radio_retries_a_rejected_flow_with_backoff() {
         .unwrap();
     raw::exchange_datagram_hello(&raw.connection).await;
     raw::send_uni(&raw.connection, b"\x57\x03\x08\xA2\x00\x62/v\x01\x61#").await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     let mut attempts = 0;
     let mut stopped_streams: Vec<RecvStream> = Vec::new();
     while attempts < 3 {
@@ -297,7 +298,7 @@ async fn new_segment_resets_a_blocked_predecessor() {
     let radio = server.listener.radio("/v").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
     raw::send_uni(&raw.connection, b"\x57\x03\x08\xA2\x00\x62/v\x01\x61#").await;
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
     let mut large = radio.segment("t", SegmentTerms::default()).unwrap();
     assert_eq!(large.write(vec![7; 4 << 20]).unwrap(), 1);
     assert_eq!(large.finish(), 1);
@@ -313,7 +314,7 @@ async fn new_segment_resets_a_blocked_predecessor() {
     });
     let reset = reset.await;
     assert!(matches!(reset, quinn::ReadError::Reset(code) if code == raw::code(3)));
-    eventually(|| {
+    wait_until(|| {
         radio
             .dropped_on("t")
             .is_some_and(|drops| drops.superseded == 1)

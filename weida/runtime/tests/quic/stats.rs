@@ -1,8 +1,9 @@
 //! Tests of the statistics of runtimes, bindings and outboxes.
 
 use weida::{ClientTrust, OutboxFull, Runtime, RuntimeConfig, ServerTls, Trust};
+use weida_testkit::wait_until;
 
-use crate::common::{Server, client, eventually, loopback, with_timeout};
+use crate::common::{Server, client, loopback, with_timeout};
 
 #[tokio::test]
 async fn totals_include_closed_connections() {
@@ -44,9 +45,9 @@ async fn totals_include_closed_connections() {
 
     let before = out.dialed.tx.bytes;
     with_timeout(dialer.clone().shutdown()).await;
-    eventually(|| dialer.transport_totals().dialed.connections == 0).await;
+    wait_until(|| dialer.transport_totals().dialed.connections == 0).await;
     assert!(dialer.transport_totals().dialed.tx.bytes >= before);
-    eventually(|| server.binding.stats().closed_by_peer == 1).await;
+    wait_until(|| server.binding.stats().closed_by_peer == 1).await;
     let after = server.runtime.transport_totals().accepted;
     assert_eq!(after.connections, 0);
     assert!(after.rx.bytes > 100_000);
@@ -63,7 +64,7 @@ async fn binding_counts_rejected_connections() {
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
-    eventually(|| server.binding.stats().accepted == 1).await;
+    wait_until(|| server.binding.stats().accepted == 1).await;
     let second = client();
     let result = with_timeout(second.peer(Trust::by_address()).connect(&server.url("/x"))).await;
     assert!(result.is_err());
@@ -75,7 +76,7 @@ async fn binding_counts_rejected_connections() {
     let url = format!("weida://{}@{}/x", server.fingerprint, binding.local_addr());
     let result = with_timeout(second.peer(Trust::by_address()).connect(&url)).await;
     assert!(result.is_err());
-    eventually(|| binding.stats().handshakes_failed == 1).await;
+    wait_until(|| binding.stats().handshakes_failed == 1).await;
     assert_eq!(binding.stats().accepted, 0);
 }
 
@@ -94,7 +95,7 @@ async fn outbox_reports_its_depth() {
         .unwrap();
     assert_eq!((pusher.outbox_messages(), pusher.outbox_bytes()), (0, 0));
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     // The flush task holds the first message, which is not counted.
     for _ in 0..10 {
         with_timeout(pusher.send(b"four")).await.unwrap();

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use weida::{Error, Limits, LossCause, Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use crate::common::raw::{RawServer, stop_code};
-use crate::common::{Server, client, eventually, stays_pending, with_timeout, write_until_error};
+use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
 
 #[tokio::test]
 async fn finished_transfer_outlives_its_handles() {
@@ -208,7 +209,7 @@ async fn expired_transfer_is_reset_and_counted() {
     unawaited.expire_at(deadline());
     unawaited.write_all(b"whole").await.unwrap();
     drop(unawaited.finish().unwrap());
-    eventually(|| runtime.expired_transfers() == 3).await;
+    wait_until(|| runtime.expired_transfers() == 3).await;
     relay.heal();
     let incoming = with_timeout(puller.recv()).await.unwrap();
     let error = with_timeout(incoming.collect(16 << 20)).await.unwrap_err();
@@ -417,7 +418,7 @@ async fn complete_transfers_survive_a_connection_loss() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     relay.partition();
     // The server's side of the connection times out.
-    eventually(|| server.binding.connection_count() == 0).await;
+    wait_until(|| server.binding.connection_count() == 0).await;
     let mut complete = 0;
     let mut failed = 0;
     for _ in 0..13 {

@@ -131,13 +131,8 @@ pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    with_timeout(wait).await;
+pub(crate) async fn run_until(condition: impl FnMut() -> bool) {
+    assert!(weida_testkit::eventually(condition, TEST_TIMEOUT).await);
 }
 
 /// Returns the next event other than `Retrying`.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, RuntimeConfig, TransferMeta, Trust};
 
-use super::fixture::{Fixture, eventually, next_after_retries, with_timeout};
+use super::fixture::{Fixture, next_after_retries, run_until, with_timeout};
 
 /// Finished transfers become `Indeterminate`, and unfinished ones fail with `ConnectionLost`.
 #[tokio::test(start_paused = true)]
@@ -76,7 +76,7 @@ async fn subscriber_resubscribes_after_a_partition() {
     with_timeout(subscriber.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    run_until(|| publisher.filter_count() == 1).await;
     assert!(matches!(
         next_after_retries(&mut events).await,
         PeerEvent::Connected { .. }
@@ -87,10 +87,10 @@ async fn subscriber_resubscribes_after_a_partition() {
         PeerEvent::Lost { .. }
     ));
     // The server also times out and removes the subscriptions.
-    eventually(|| publisher.filter_count() == 0).await;
+    run_until(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.publish("a.b", "missed").unwrap(), 0);
     fixture.heal(ip);
-    eventually(|| publisher.filter_count() == 1).await;
+    run_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a.b", "after").unwrap(), 1);
     let copy = with_timeout(subscriber.recv()).await.unwrap();
     assert_eq!(with_timeout(copy.collect(16)).await.unwrap(), b"after");

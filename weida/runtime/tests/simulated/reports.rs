@@ -9,7 +9,7 @@ use weida::{
     Limits, Network, Pusher, RemoteStats, Runtime, RuntimeConfig, SimLink, TransferMeta, Trust,
 };
 
-use super::fixture::{Fixture, eventually, with_timeout};
+use super::fixture::{Fixture, run_until, with_timeout};
 
 fn reporting_limits() -> Limits {
     Limits {
@@ -44,7 +44,7 @@ async fn path_is_reported_if_both_peers_enable_it() {
     });
     let _puller = fixture.listener().puller("/x").unwrap();
     let (_runtime, pusher) = connect_pusher(&fixture, reporting_limits()).await;
-    eventually(|| remote_stats(&pusher).is_some()).await;
+    run_until(|| remote_stats(&pusher).is_some()).await;
     let first = remote_stats(&pusher).unwrap();
     assert!(first.age <= Duration::from_millis(50), "{:?}", first.age);
     let body = vec![7; 100_000];
@@ -104,13 +104,13 @@ async fn report_age_grows_during_a_partition() {
     with_timeout(pusher.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    eventually(|| remote_stats(&pusher).is_some()).await;
+    run_until(|| remote_stats(&pusher).is_some()).await;
     fixture.net.isolate(fixture.ip());
     tokio::time::sleep(Duration::from_secs(9)).await;
     let age = remote_stats(&pusher).unwrap().age;
     assert!(age > Duration::from_secs(7), "{age:?}");
     fixture.net.rejoin(fixture.ip());
-    eventually(|| remote_stats(&pusher).unwrap().age < Duration::from_secs(2)).await;
+    run_until(|| remote_stats(&pusher).unwrap().age < Duration::from_secs(2)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +139,7 @@ async fn report_stream_does_not_hold_a_closed_connections_slot() {
     });
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&url)).await.unwrap();
-    eventually(|| remote_stats(&pusher).is_some()).await;
+    run_until(|| remote_stats(&pusher).is_some()).await;
     with_timeout(runtime.shutdown()).await;
     let ended = Instant::now();
     let (runtime, _) = fixture.client();

@@ -9,7 +9,7 @@ use weida::{
     ServerTls, Trust,
 };
 
-use super::fixture::{Fixture, eventually, next_after_retries, unreliable_link, with_timeout};
+use super::fixture::{Fixture, next_after_retries, run_until, unreliable_link, with_timeout};
 
 /// Returns the delay before the first reconnect attempt.
 async fn first_delay(events: &mut PeerEvents) -> Duration {
@@ -37,7 +37,7 @@ async fn hundred_clients_reconnect_after_a_restart() {
             .unwrap();
         clients.push((pusher.events(), pusher, runtime));
     }
-    eventually(|| fixture.binding().connection_count() == CLIENTS).await;
+    run_until(|| fixture.binding().connection_count() == CLIENTS).await;
     fixture.stop().await;
     let mut delays = Vec::new();
     for (events, ..) in &mut clients {
@@ -74,7 +74,7 @@ async fn hundred_clients_reconnect_after_a_restart() {
         "{:?}",
         restarted_at.elapsed()
     );
-    eventually(|| fixture.binding().connection_count() == CLIENTS).await;
+    run_until(|| fixture.binding().connection_count() == CLIENTS).await;
     assert_eq!(fixture.binding().stats().refused_at_limit, 0);
     for (_, pusher, _) in &clients {
         let stats = pusher.connection_stats();
@@ -96,7 +96,7 @@ async fn restarted_server_resets_connections_from_before_a_crash() {
         next_after_retries(&mut events).await,
         PeerEvent::Connected { .. }
     ));
-    eventually(|| fixture.binding().connection_count() == 1).await;
+    run_until(|| fixture.binding().connection_count() == 1).await;
     fixture.partition(ip);
     fixture.stop().await;
     fixture.restart().await;
@@ -203,7 +203,7 @@ async fn replacing_a_filter_at_the_limit_does_not_exceed_it() {
     with_timeout(subscriber.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == MAX).await;
+    run_until(|| publisher.filter_count() == MAX).await;
     fixture.net.set_link(unreliable_link());
     for n in MAX..200 {
         let old = (n - MAX).to_string();
@@ -211,6 +211,6 @@ async fn replacing_a_filter_at_the_limit_does_not_exceed_it() {
         with_timeout(subscriber.unsubscribe(&old)).await.unwrap();
         with_timeout(subscriber.subscribe(&new)).await.unwrap();
     }
-    eventually(|| publisher.filter_count() == MAX).await;
+    run_until(|| publisher.filter_count() == MAX).await;
     assert_eq!(subscriber.connection_stats()[0].redials, 0);
 }

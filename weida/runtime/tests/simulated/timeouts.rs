@@ -9,7 +9,7 @@ use weida::{
     TransferMeta, Trust,
 };
 
-use super::fixture::{Fixture, eventually, next_after_retries, with_timeout};
+use super::fixture::{Fixture, next_after_retries, run_until, with_timeout};
 
 #[tokio::test(start_paused = true)]
 async fn connection_survives_a_short_partition() {
@@ -20,7 +20,7 @@ async fn connection_survives_a_short_partition() {
     with_timeout(requester.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    eventually(|| fixture.binding().connection_count() == 1).await;
+    run_until(|| fixture.binding().connection_count() == 1).await;
     fixture.partition(ip);
     let serve = async {
         let mut request = replier.accept().await.unwrap();
@@ -59,7 +59,7 @@ async fn long_partition_times_out_and_then_reconnects() {
         PeerEvent::Connected { .. }
     ));
     let started = Instant::now();
-    eventually(|| fixture.binding().connection_count() == 1).await;
+    run_until(|| fixture.binding().connection_count() == 1).await;
     fixture.partition(ip);
     let PeerEvent::Lost { cause, .. } = next_after_retries(&mut events).await else {
         panic!("expected a `Lost` event");
@@ -71,7 +71,7 @@ async fn long_partition_times_out_and_then_reconnects() {
         elapsed >= Duration::from_secs(30) && elapsed <= Duration::from_secs(41),
         "{elapsed:?}"
     );
-    eventually(|| fixture.binding().stats().closed_idle == 1).await;
+    run_until(|| fixture.binding().stats().closed_idle == 1).await;
     fixture.heal(ip);
     assert!(matches!(
         next_after_retries(&mut events).await,
@@ -178,5 +178,5 @@ async fn pending_request_keeps_its_connection_open() {
     let reply = with_timeout(reply.recv()).await.unwrap();
     assert_eq!(with_timeout(reply.collect(64)).await.unwrap(), b"at last");
     // The connection is now unused and is closed.
-    eventually(|| fixture.binding().connection_count() == 0).await;
+    run_until(|| fixture.binding().connection_count() == 0).await;
 }

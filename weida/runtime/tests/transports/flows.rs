@@ -6,8 +6,9 @@ use weida::{
     Acceptor, Error, Flow, FlowMeta, Incoming, IncomingFlow, Limits, Peer, PeerIdentity,
     ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -290,7 +291,7 @@ async fn full_receive_queue_drops_the_oldest_datagrams(transport: Transport) {
     let incoming = accept_flow(&acceptor).await;
     for n in 0..200_u64 {
         flow.send(vec![n as u8; 960]).unwrap();
-        eventually(|| incoming.stats().received == n + 1).await;
+        wait_until(|| incoming.stats().received == n + 1).await;
     }
     // Each datagram counts as 1024 bytes.
     let stats = incoming.stats();
@@ -317,7 +318,7 @@ async fn flow_is_reopened_after_a_server_restart(transport: Transport) {
         None,
         "the incoming flow has ended"
     );
-    eventually(|| peer.peer_count() == 0).await;
+    wait_until(|| peer.peer_count() == 0).await;
     flow.send("dropped").unwrap();
     assert_eq!(flow.stats().not_live, 1);
     let (_fixture, acceptor) =
@@ -327,7 +328,7 @@ async fn flow_is_reopened_after_a_server_restart(transport: Transport) {
         .await;
     let incoming = accept_flow(&acceptor).await;
     assert_eq!(incoming.info().topic.as_deref(), Some("t"));
-    eventually(|| flow.max_payload().is_some()).await;
+    wait_until(|| flow.max_payload().is_some()).await;
     flow.send("after").unwrap();
     assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "after");
     assert!(

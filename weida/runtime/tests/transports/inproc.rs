@@ -7,8 +7,9 @@ use weida::{
     Error, Incoming, Limits, Listener, LocalBinding, LossCause, PeerEvent, ReconnectPolicy,
     Runtime, RuntimeConfig,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{trust, unique_bus_name};
 
 #[tokio::test]
@@ -77,7 +78,7 @@ async fn reconnect_happens_as_soon_as_the_name_is_bound() {
     let mut events = pusher.events();
     drop(binding);
     with_timeout(server.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     assert!(stays_pending(pusher.open(weida::TransferMeta::default())).await);
     let server = client();
     let listener = server.listener();

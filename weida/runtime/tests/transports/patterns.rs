@@ -7,8 +7,9 @@ use weida::{
     BusMember, Error, ErrorCode, IncomingRequest, Limits, Paired, Respondent, Runtime,
     RuntimeConfig, Surveyor, TransferMeta,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, fast_reconnect_client, on_every_transport, trust};
 
 on_every_transport! {
@@ -154,7 +155,7 @@ async fn pair_has_exactly_one_peer(transport: Transport) {
     // When the first peer disconnects, the second can take over.
     drop(first);
     with_timeout(first_runtime.shutdown()).await;
-    eventually(|| bound.peer_count() == 0).await;
+    wait_until(|| bound.peer_count() == 0).await;
     with_timeout(second.send(b"mine")).await.unwrap();
     assert_eq!(receive_body(&bound).await, b"mine");
     with_timeout(bound.send(b"yours")).await.unwrap();
@@ -170,7 +171,7 @@ async fn pair_reconnects_after_a_restart(transport: Transport) {
     assert_eq!(receive_body(&bound).await, b"before");
     drop(bound);
     let address = with_timeout(fixture.stop()).await;
-    eventually(|| client_pair.peer_count() == 0).await;
+    wait_until(|| client_pair.peer_count() == 0).await;
     with_timeout(client_pair.send(b"held")).await.unwrap();
     assert_eq!(
         (client_pair.outbox_messages(), client_pair.outbox_bytes()),
@@ -377,7 +378,7 @@ async fn survey_ends_at_its_deadline(transport: Transport) {
     assert!(before.elapsed() < LONG_DEADLINE / 2);
     assert_eq!(run.late(), 1, "the incomplete reply is late");
     reply_with(slow, b"slow").await;
-    eventually(|| run.late() == 2).await;
+    wait_until(|| run.late() == 2).await;
     assert!(with_timeout(run.next(16)).await.is_none());
     assert_eq!((run.late(), run.respondents()), (2, 3));
     drop(run);
@@ -522,14 +523,14 @@ async fn bus_member_reconnects_after_a_restart(transport: Transport) {
     assert_eq!(next_body(&other).await, b"1");
     drop(other);
     let address = with_timeout(remote.stop()).await;
-    eventually(|| local.peer_count() == 0).await;
+    wait_until(|| local.peer_count() == 0).await;
     assert_eq!(with_timeout(local.send(b"dropped")).await.unwrap(), 0);
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let (_fixture, other) = Fixture::start_with_endpoints(runtime, address, |listener| {
         listener.bus("/bus", trust()).unwrap()
     })
     .await;
-    eventually(|| local.peer_count() == 1).await;
+    wait_until(|| local.peer_count() == 1).await;
     assert_eq!(with_timeout(local.send(b"2")).await.unwrap(), 1);
     assert_eq!(next_body(&other).await, b"2");
 }

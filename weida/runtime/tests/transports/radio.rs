@@ -10,8 +10,9 @@ use weida::{
     Dish, Error, IncomingTransfer, JoinTerms, Limits, Radio, Received, ReconnectPolicy, Runtime,
     RuntimeConfig, SegmentTerms, TopicDrops,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{TEST_TIMEOUT, client, eventually, stays_pending, with_timeout};
+use crate::common::{TEST_TIMEOUT, client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -61,7 +62,7 @@ async fn connect_dish(fixture: &Fixture, runtime: &Runtime, joins: &[(&str, Join
 
 /// Waits until the radio has `dishes` dishes, since joins are not acknowledged.
 async fn wait_for_dishes(radio: &Radio, dishes: usize) {
-    eventually(|| radio.dish_count() == dishes).await;
+    wait_until(|| radio.dish_count() == dishes).await;
 }
 
 async fn next_segment(dish: &Dish) -> IncomingTransfer {
@@ -192,7 +193,7 @@ async fn layers_are_sent_up_to_each_dishs_maximum(transport: Transport) {
         .await
         .unwrap();
     let mut recipient_count = 0;
-    eventually(|| {
+    wait_until(|| {
         let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
         recipient_count = segment.write_layer(2, "2").unwrap();
         segment.finish();
@@ -282,7 +283,7 @@ async fn new_segment_supersedes_an_unfinished_one(transport: Transport) {
         "part"
     );
     // Retry until the base layer has been acknowledged.
-    eventually(|| {
+    wait_until(|| {
         radio
             .segment("v", SegmentTerms::default())
             .unwrap()
@@ -307,7 +308,7 @@ async fn copies_expire_after_max_age(transport: Transport) {
     let mut old = next_segment(&quick).await;
     with_timeout(async { while let Ok(Some(_)) = old.read_chunk(64).await {} }).await;
     let retained = next_segment(&slow).await;
-    eventually(|| drops(&radio, "v").expired == 1).await;
+    wait_until(|| drops(&radio, "v").expired == 1).await;
     assert_eq!(segment.write(" and whole").unwrap(), 1);
     assert_eq!(segment.finish(), 1);
     assert_eq!(
@@ -318,7 +319,7 @@ async fn copies_expire_after_max_age(transport: Transport) {
     let options = SegmentTerms::default().with_max_age(Duration::from_millis(1));
     let mut segment = radio.segment("v", options).unwrap();
     segment.write("part").unwrap();
-    eventually(|| drops(&radio, "v").expired == 3).await;
+    wait_until(|| drops(&radio, "v").expired == 3).await;
     let mut expired: Vec<_> = radio
         .dish_drops()
         .iter()
@@ -429,7 +430,7 @@ async fn full_dish_drops_new_segments_and_old_datagrams(transport: Transport) {
         segment.finish();
         let discarded = (n as u64 + 1).saturating_sub(2);
         if discarded > 0 {
-            eventually(|| dish.overflow() == discarded).await;
+            wait_until(|| dish.overflow() == discarded).await;
         }
     }
     let mut received = [read_segment(&dish).await.0, read_segment(&dish).await.0];
@@ -440,7 +441,7 @@ async fn full_dish_drops_new_segments_and_old_datagrams(transport: Transport) {
         assert_eq!(radio.datagram("d", [n; 30]).unwrap(), 1);
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    eventually(|| dish.overflow() >= 2 + 17).await;
+    wait_until(|| dish.overflow() >= 2 + 17).await;
     let Received::Datagram { payload, .. } = with_timeout(dish.recv()).await.unwrap() else {
         panic!("not a datagram");
     };
@@ -552,7 +553,7 @@ async fn radio_admission_rejects_joins_silently(transport: Transport) {
         let segment = radio.segment(topic, SegmentTerms::default()).unwrap();
         segment.finish()
     };
-    eventually(|| recipients(&radio, "secret") == 1).await;
+    wait_until(|| recipients(&radio, "secret") == 1).await;
     let radio = radio.with_admission(|join| join.filter != "secret");
     assert_eq!(
         (recipients(&radio, "secret"), recipients(&radio, "a")),
@@ -566,14 +567,14 @@ async fn radio_admission_rejects_joins_silently(transport: Transport) {
             .unwrap();
     }
     with_timeout(dish.join("b", default_terms)).await.unwrap();
-    eventually(|| recipients(&radio, "b") == 1).await;
+    wait_until(|| recipients(&radio, "b") == 1).await;
     assert_eq!((recipients(&radio, "secret"), dish.peer_count()), (0, 1));
     assert_eq!(radio.dropped(), 0);
     let radio = radio.with_admission(|_| panic!("cannot decide"));
     assert_eq!((radio.dish_count(), recipients(&radio, "a")), (0, 0));
     let radio = radio.with_admission(|_| true);
     with_timeout(dish.join("c", default_terms)).await.unwrap();
-    eventually(|| recipients(&radio, "c") == 1).await;
+    wait_until(|| recipients(&radio, "c") == 1).await;
     let Some(peer) = next_segment(&dish).await.meta().peer else {
         return;
     };
@@ -612,7 +613,7 @@ async fn dish_rejoins_after_a_restart(transport: Transport) {
     drop(radio);
     // Drain, because a CONNECTION_CLOSE can be held up behind congestion-blocked data.
     let address = with_timeout(fixture.drain()).await;
-    eventually(|| dish.peer_count() == 0).await;
+    wait_until(|| dish.peer_count() == 0).await;
     let (_fixture, radio) =
         Fixture::start_with_endpoints(datagram_runtime(), address, |listener| {
             listener.radio("/r").unwrap()

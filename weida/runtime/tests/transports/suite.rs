@@ -1,8 +1,9 @@
 //! Tests that run on every transport.
 
 use weida::{Publisher, Puller, Pusher, Runtime};
+use weida_testkit::wait_until;
 
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 use crate::fixture::{Fixture, Transport, trust};
 
 mod lifecycle;
@@ -35,6 +36,6 @@ async fn publish_one(transport: Transport, publisher: &Publisher, topic: &str, b
     let publish = || publisher.publish(topic, body.to_vec()).unwrap();
     match transport {
         Transport::Quic | Transport::Inproc => assert_eq!(publish(), 1),
-        Transport::Unix => eventually(|| publish() == 1).await,
+        Transport::Unix => wait_until(|| publish() == 1).await,
     }
 }

@@ -38,11 +38,11 @@ impl Fixture {
                 counts.forwarded + counts.lost == counts.received + counts.duplicated
                     && counts.received == u64::from(number) + 1
             };
-            assert!(eventually_fast(done).await);
+            assert!(spin_until(done).await);
             self.drain(&mut received);
         }
         let all = || received_all(&self.relay, &self.server, &mut received);
-        assert!(eventually_with_default_timeout(all).await);
+        assert!(eventually(all, TIMEOUT).await);
         received
     }
 
@@ -72,12 +72,8 @@ fn received_all(relay: &UdpRelay, server: &UdpSocket, received: &mut Vec<u32>) -
     received.len() as u64 == relay.counts(Direction::Up).forwarded
 }
 
-async fn eventually_with_default_timeout(mut done: impl FnMut() -> bool) -> bool {
-    eventually(&mut done, TIMEOUT).await
-}
-
 /// Like `eventually`, but polls without sleeping.
-async fn eventually_fast(mut done: impl FnMut() -> bool) -> bool {
+async fn spin_until(mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + TIMEOUT;
     while !done() {
         if Instant::now() >= deadline {
@@ -146,9 +142,7 @@ async fn reordered_datagrams_are_overtaken_and_none_is_lost() {
     for number in 0..200u32 {
         fixture.client.send(&number.to_be_bytes()).await.unwrap();
         let relay = &fixture.relay;
-        assert!(
-            eventually_fast(|| relay.counts(Direction::Up).received == u64::from(number) + 1).await
-        );
+        assert!(spin_until(|| relay.counts(Direction::Up).received == u64::from(number) + 1).await);
     }
     let mut received = Vec::new();
     assert!(

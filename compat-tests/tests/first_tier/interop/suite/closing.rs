@@ -1,5 +1,7 @@
 //! Interoperability of drains, shutdowns and disconnects.
 
+use weida_testkit::wait_for;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +55,7 @@ async fn binding_outlives_its_handle_and_ends_with_its_runtime() {
 
     drop((puller, listener));
     with_timeout("shutdown", runtime.shutdown()).await;
-    eventually("both clients to notice the shutdown", || {
+    wait_for("both clients to notice the shutdown", || {
         pusher.peer_count() + late.peer_count() == 0
     })
     .await;

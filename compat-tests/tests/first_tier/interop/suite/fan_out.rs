@@ -1,5 +1,7 @@
 //! Interoperability of publish/subscribe.
 
+use weida_testkit::wait_for;
+
 use super::*;
 use crate::interop::timeouts::TEST_TIMEOUT;
 
@@ -26,7 +28,7 @@ async fn overlapping_filters_yield_one_copy() {
     with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually("two filters", || publisher.filter_count() == 2).await;
+    wait_for("two filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.subscriber_count(), 1);
     assert_eq!(publisher.publish("fx.eur", "no").unwrap(), 0);
     assert_eq!(publisher.publish("px.eur", "1.08").unwrap(), 1);
@@ -37,7 +39,7 @@ async fn overlapping_filters_yield_one_copy() {
     assert_eq!(publisher.publish("px", "parent").unwrap(), 1);
     assert_eq!(next_message(&subscriber).await.0, "px");
     subscriber.unsubscribe("px.#").await.unwrap();
-    eventually("one filter", || publisher.filter_count() == 1).await;
+    wait_for("one filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("px.a.b", "no").unwrap(), 0);
     assert_eq!(publisher.publish("px.", "").unwrap(), 1);
     assert_eq!(
@@ -58,7 +60,7 @@ async fn subscription_waits_for_its_publisher() {
     // The SUBSCRIBE usually arrives before the publisher is registered. It must work in either
     // order.
     let publisher = server.listener.publisher("/late").unwrap();
-    eventually("the recorded filter", || publisher.filter_count() == 1).await;
+    wait_for("the recorded filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("any.topic", "x").unwrap(), 1);
     assert_eq!(next_message(&subscriber).await.0, "any.topic");
 }
@@ -73,7 +75,7 @@ async fn streaming_publish_arrives_complete() {
     with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually("the filter", || publisher.filter_count() == 1).await;
+    wait_for("the filter", || publisher.filter_count() == 1).await;
     let body = test_payload(3 * 1024 * 1024);
     let sending = async {
         let mut fan_out = publisher.open("big");
@@ -111,7 +113,7 @@ async fn reconnect_resubscribes() {
     with_timeout("connect", subscriber.connect(&first.url("/md")))
         .await
         .unwrap();
-    eventually("the filter", || publisher.filter_count() == 1).await;
+    wait_for("the filter", || publisher.filter_count() == 1).await;
     let bind = first.binding.local_addr();
     drop(publisher);
     with_timeout("shutdown", first.runtime.shutdown()).await;
@@ -124,7 +126,7 @@ async fn reconnect_resubscribes() {
     )
     .await;
     let publisher = second.listener.publisher("/md").unwrap();
-    eventually("the filter again", || publisher.filter_count() == 1).await;
+    wait_for("the filter again", || publisher.filter_count() == 1).await;
     publisher.publish("px.eur", "back").unwrap();
     assert_eq!(
         next_message(&subscriber).await,
@@ -153,7 +155,7 @@ async fn drops_for_a_stalled_subscriber_are_counted() {
     with_timeout("connect", subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually("the filter", || publisher.filter_count() == 1).await;
+    wait_for("the filter", || publisher.filter_count() == 1).await;
     let payload = bytes::Bytes::from(test_payload(16 * 1024));
     for _ in 0..500 {
         publisher.publish("flood", payload.clone()).unwrap();

@@ -7,8 +7,9 @@ use weida::{
     Error, Handoff, Identity, Listener, LossCause, PeerEvent, PeerEvents, ReconnectPolicy, Replier,
     Requester, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 /// Replies to one request with `body`.
 pub(crate) async fn reply_once(replier: &Replier, body: &[u8]) {
@@ -98,7 +99,7 @@ async fn clients_reconnect_to_the_successor_immediately() {
     let (body, ()) = tokio::join!(request_once(&two), reply_once(&newer, b"newer"));
     assert_eq!(body, b"newer");
     assert_eq!(one.connection_stats()[0].redials, 1);
-    eventually(|| binding.connection_count() == 2).await;
+    wait_until(|| binding.connection_count() == 2).await;
     assert_eq!(binding.stats().refused_at_limit, 0);
     assert_eq!(binding.stats().handshakes_failed, 0);
     // Shutting down the predecessor does not affect the socket.

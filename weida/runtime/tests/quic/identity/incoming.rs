@@ -4,6 +4,7 @@ use weida::{
     ClientTls, ClientTrust, Fingerprint, Identity, IncomingMeta, Limits, PeerIdentity, ServerTls,
     TransferMeta, Trust,
 };
+use weida_testkit::wait_until;
 
 use crate::common::raw::RawServer;
 use crate::common::{loopback, with_timeout};
@@ -111,7 +112,7 @@ async fn outgoing_frames_carry_no_identity() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
-    crate::common::eventually(|| publisher.filter_count() == 1).await;
+    weida_testkit::wait_until(|| publisher.filter_count() == 1).await;
     publisher.publish("t", "x").unwrap();
     assert_eq!(
         raw.next_frame().await,

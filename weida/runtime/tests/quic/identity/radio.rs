@@ -7,8 +7,9 @@ use weida::{
     ClientTls, ClientTrust, Dish, Identity, JoinTerms, Limits, PeerIdentity, Radio, Received,
     Runtime, SegmentTerms, ServerTls, Trust,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{eventually, loopback, with_timeout};
+use crate::common::{loopback, with_timeout};
 use crate::pubsub::fixture::Fixture;
 
 async fn connect_dish(fixture: &Fixture, identity: &Identity) -> (Runtime, Dish) {
@@ -60,8 +61,8 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
     });
     let (_a, to_alice) = connect_dish(&fixture, &alice).await;
     let (_b, to_bob) = connect_dish(&fixture, &bob).await;
-    eventually(|| joins.lock().unwrap().len() == 4).await;
-    eventually(|| radio.dish_count() == 2).await;
+    wait_until(|| joins.lock().unwrap().len() == 4).await;
+    wait_until(|| radio.dish_count() == 2).await;
     let peer_of = |identity: &Identity| -> PeerIdentity {
         let key = identity.fingerprint().unwrap();
         let joins = joins.lock().unwrap();
@@ -76,7 +77,7 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
     let alice = peer_of(&alice);
     let bob = peer_of(&bob);
 
-    eventually(|| send_segment(&radio, "secret") == 1).await;
+    wait_until(|| send_segment(&radio, "secret") == 1).await;
     assert_eq!(next_topic(&to_alice).await, "secret");
     // Bob's rejected join was never recorded, so there is nothing to evict.
     assert_eq!(radio.evict(&bob, "secret"), 0);
@@ -97,5 +98,5 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
     with_timeout(to_alice.join("secret", options))
         .await
         .unwrap();
-    eventually(|| send_segment(&radio, "secret") == 1).await;
+    wait_until(|| send_segment(&radio, "secret") == 1).await;
 }

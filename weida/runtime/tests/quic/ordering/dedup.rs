@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use weida_testkit::wait_until;
+
 use super::fixture::{
     DETECT, PullFixture, REASSEMBLE, config, config_with_limits, deduplicated, message,
     without_gaps,
 };
 use crate::common::raw::stop_code;
-use crate::common::{eventually, stays_pending, with_timeout};
+use crate::common::{stays_pending, with_timeout};
 
 const LONG_WINDOW: Duration = Duration::from_secs(600);
 
@@ -86,7 +88,7 @@ async fn full_table_evicts_the_oldest_entry() {
         assert_eq!(fixture.receive_numbers(1).await, without_gaps([n]));
     }
     fixture.send(Some("t99"), &[99]).await;
-    eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
+    wait_until(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
     fixture.send(Some("t0"), &[0]).await;
     assert_eq!(
         fixture.receive_numbers(1).await,
@@ -113,7 +115,7 @@ async fn rejected_message_is_not_remembered() {
     let transfer = with_timeout(puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().sequence, Some(0));
     fixture.write(&message("/later", None, 0)).await;
-    eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
+    wait_until(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
 }
 
 /// Without deduplication first, reassembly would deliver a repeated number immediately.
@@ -122,6 +124,6 @@ async fn deduplication_runs_before_reassembly() {
     let fixture = PullFixture::start(config(deduplicated(REASSEMBLE, LONG_WINDOW))).await;
     fixture.send(None, &[0, 2, 2, 0, 1, 1]).await;
     assert_eq!(fixture.receive_numbers(3).await, without_gaps([0, 1, 2]));
-    eventually(|| fixture.server.runtime.suppressed_duplicates() == 3).await;
+    wait_until(|| fixture.server.runtime.suppressed_duplicates() == 3).await;
     assert!(stays_pending(fixture.puller.recv()).await);
 }

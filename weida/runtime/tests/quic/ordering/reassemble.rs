@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida::{Runtime, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use super::fixture::{PullFixture, REASSEMBLE, config, config_with_limits, message, without_gaps};
 use crate::common::raw::{open_uni, stop_code};
-use crate::common::{Server, eventually, stays_pending, with_timeout};
+use crate::common::{Server, stays_pending, with_timeout};
 
 #[tokio::test]
 async fn messages_are_delivered_in_sequence() {
@@ -349,7 +350,7 @@ async fn shutdown_with_buffered_messages_closes_the_connection() {
     drop(puller);
     with_timeout(server.runtime.clone().shutdown()).await;
     drop(server);
-    eventually(|| raw.connection.close_reason().is_some()).await;
+    wait_until(|| raw.connection.close_reason().is_some()).await;
     let limit = Duration::from_secs(5);
     tokio::time::timeout(limit, raw.connection.closed())
         .await

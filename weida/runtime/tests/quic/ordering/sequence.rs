@@ -7,10 +7,11 @@ use weida::{
     Runtime, ServerTls, TransferMeta, Trust,
 };
 use weida_protocol::{DataHeader, FrameKind, SubscriptionHeader};
+use weida_testkit::wait_until;
 
 use super::fixture::{DETECT, REASSEMBLE, accept, config, config_with_limits, frame, raw_client};
 use crate::common::raw::{RawServer, send_bi, send_uni};
-use crate::common::{Server, eventually, loopback, with_timeout};
+use crate::common::{Server, loopback, with_timeout};
 
 /// Reads the next unidirectional stream to its end.
 async fn next_frame(connection: &quinn::Connection) -> Vec<u8> {
@@ -139,7 +140,7 @@ async fn sequence_restarts_with_each_connection() {
         assert_eq!(next_frame(&connection).await[9..11], [0x06, number]);
     }
     connection.close(0_u32.into(), b"");
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     let connection = accept(&raw, DETECT).await;
     with_timeout(pusher.send(b"x")).await.unwrap();
     assert_eq!(next_frame(&connection).await[9..11], [0x06, 0]);
@@ -205,7 +206,7 @@ async fn dropped_copy_appears_as_a_gap() {
     let publisher = server.listener.publisher("/p").unwrap();
     let admitted = subscriber(&server, "t").await;
     let declined = subscriber(&server, "#").await;
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     publisher.publish("t", "0").unwrap();
     // Stop sending copies for the filter "#".
     let publisher = publisher.with_admission(|request| match request.filter {
@@ -252,12 +253,12 @@ async fn publisher_numbers_each_topic_even_without_a_match() {
     let raw = raw_client(server.binding.local_addr(), DETECT).await;
     let subscribe = SubscriptionHeader::new("/p", "t");
     send_uni(&raw.connection, &frame(FrameKind::Subscribe, &subscribe)).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     publisher.publish("t", "x").unwrap();
     publisher.publish("u", "unwanted").unwrap();
     let subscribe = SubscriptionHeader::new("/p", "#");
     send_uni(&raw.connection, &frame(FrameKind::Subscribe, &subscribe)).await;
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     let too_long = TransferMeta::default().with_content_type("c".repeat(257));
     let error = publisher.publish_with("t", &too_long, "x").unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(_)), "{error}");

@@ -1,10 +1,11 @@
 //! Tests of the bus pattern: wire format, and slow or disconnected members.
 
 use weida::{BusDrops, BusMember, Runtime, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use super::{config_with_limits, data_frame, detect_config};
 use crate::common::raw::{self, RawClient, RawServer, next_frame};
-use crate::common::{Server, eventually, with_timeout};
+use crate::common::{Server, with_timeout};
 use crate::ordering::fixture::{DETECT, exchange_hello};
 
 /// Creates a bus member on its own runtime, with an unbound listener.
@@ -139,7 +140,7 @@ async fn slow_member_loses_only_its_own_copies() {
         assert!((expected..=expected + 3).contains(&accepted), "{accepted}");
         // When the connection closes, the queued copies are counted as lost.
         with_timeout(slow_server.runtime.clone().shutdown()).await;
-        eventually(|| member.drops().lost >= expected - 1).await;
+        wait_until(|| member.drops().lost >= expected - 1).await;
         assert!(member.drops().lost <= accepted);
         assert_eq!(with_timeout(member.send(&body)).await.unwrap(), 1);
         with_timeout(fast.recv()).await.unwrap();

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use weida::{Admission, Error, Limits, OrderingMode, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use crate::common::raw::RawServer;
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 /// Round-robin distribution ignores capacity: the pusher waits for a slow puller instead of
 /// skipping it.
@@ -114,7 +115,7 @@ async fn declined_copy_is_undetectable_without_ordering() {
     with_timeout(subscriber.connect(&server.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("open", "1").unwrap(), 1);
     assert_eq!(publisher.publish("secret", "2").unwrap(), 0);
     assert_eq!(publisher.publish("open", "3").unwrap(), 1);

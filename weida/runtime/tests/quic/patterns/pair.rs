@@ -1,10 +1,11 @@
 //! Tests of the pair pattern: dispatch and wire format.
 
 use weida::{Incoming, Paired, TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use super::{data_frame, detect_config};
 use crate::common::raw::{self, RawClient, RawServer, next_frame};
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 use crate::ordering::fixture::{DETECT, exchange_hello};
 
 /// An ERROR frame with the code UNSUPPORTED.
@@ -77,7 +78,7 @@ async fn second_peer_is_rejected_until_the_first_disconnects() {
     assert!(stays_pending(second.connection.accept_uni()).await);
 
     first.connection.close(raw::code(0), b"done");
-    eventually(|| bound.peer_count() == 0).await;
+    wait_until(|| bound.peer_count() == 0).await;
     {
         let waiting = bound.send(b"no peer");
         assert!(

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use weida::{TransferMeta, Trust};
+use weida_testkit::wait_until;
 
 use super::{config_with_limits, data_frame};
 use crate::common::raw::{self, RawClient, RawServer};
-use crate::common::{Server, client, eventually, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, with_timeout};
 
 const LONG_DEADLINE: Duration = Duration::from_secs(30);
 const SHORT_DEADLINE: Duration = Duration::from_millis(300);
@@ -179,7 +180,7 @@ async fn survey_continues_after_a_respondent_fails() {
         weida::Error::LimitExceeded(None)
     ));
     assert!(stays_pending(other.accept()).await);
-    eventually(|| surveyor.peer_count() == 1).await;
+    wait_until(|| surveyor.peer_count() == 1).await;
     // A deadline that overflows the clock never expires.
     let mut run = with_timeout(surveyor.survey(b"?", Duration::MAX))
         .await

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use weida::{Admission, ClientTls, ClientTrust, Identity, Limits, ServerTls, Subscriber, Trust};
+use weida_testkit::wait_until;
 
 use super::fixture::{Fixture, read_message};
 use super::raw::RawPeer;
-use crate::common::{eventually, loopback, with_timeout};
+use crate::common::{loopback, with_timeout};
 
 /// Starts a server that requires client keys, and generates two client identities.
 async fn server_with_clients() -> (Fixture, Identity, Identity) {
@@ -66,7 +67,7 @@ async fn declined_filter_affects_only_its_own_copies() {
         });
     let (_a, alice_sub) = connect_subscriber(&fixture, &alice, &["secret.#"]).await;
     let (_b, bob_sub) = connect_subscriber(&fixture, &bob, &["secret.#", "open.*", "*.both"]).await;
-    eventually(|| publisher.filter_count() == 4).await;
+    wait_until(|| publisher.filter_count() == 4).await;
 
     // Bob matches only through a declined filter.
     assert_eq!(publisher.publish("secret.a", "1").unwrap(), 1);
@@ -127,14 +128,14 @@ async fn resubscribing_updates_the_admission_decision() {
         });
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "a").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "").unwrap(), 0);
     allow.store(true, Ordering::Relaxed);
     raw.subscribe("/p", "a").await;
-    eventually(|| publisher.publish("a", "").unwrap() == 1).await;
+    wait_until(|| publisher.publish("a", "").unwrap() == 1).await;
     allow.store(false, Ordering::Relaxed);
     raw.subscribe("/p", "a").await;
-    eventually(|| publisher.publish("a", "").unwrap() == 0).await;
+    wait_until(|| publisher.publish("a", "").unwrap() == 0).await;
     assert_eq!(
         (publisher.filter_count(), publisher.subscriber_count()),
         (1, 1)
@@ -149,7 +150,7 @@ async fn new_callback_is_applied_to_existing_subscriptions() {
     raw.subscribe("/p", "a").await;
     raw.subscribe("/p", "b").await;
     let publisher = fixture.listener.publisher("/p").unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "").unwrap(), 1);
     let only_b = |request: &weida::SubscriptionRequest<'_>| match request.filter {
         "b" => Admission::Record,
@@ -185,10 +186,10 @@ async fn panicking_callback_declines_the_subscription() {
         });
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "boom").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("boom", "").unwrap(), 0);
     raw.subscribe("/p", "fine").await;
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("fine", "").unwrap(), 1);
     assert_eq!(calls.load(Ordering::Relaxed), 2);
     raw.assert_open();
@@ -211,7 +212,7 @@ async fn declined_filters_count_against_the_limit() {
     for filter in ["a", "b", "c"] {
         raw.subscribe("/p", filter).await;
     }
-    eventually(|| publisher.filter_count() == 3).await;
+    wait_until(|| publisher.filter_count() == 3).await;
     raw.assert_idle().await;
     raw.subscribe("/p", "d").await;
     assert_eq!(raw.wait_for_close().await.0, weida::codes::LIMIT_EXCEEDED);

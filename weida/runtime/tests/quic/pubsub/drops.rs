@@ -4,10 +4,10 @@
 //! by a byte budget (`subscriber_buffer_bytes`).
 
 use weida::{Limits, TopicDrops};
+use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::eventually;
 
 /// Connects a subscriber that grants no stream credit, so that its queue is never drained.
 async fn stalled_subscriber(fixture: &Fixture, path: &str, filter: &str) -> RawPeer {
@@ -29,7 +29,7 @@ async fn small_messages_hit_the_queue_limit_and_large_ones_the_byte_budget() {
     for (path, size, expected_queued) in [("/small", 1 << 10, 1025), ("/large", 64 << 10, 128)] {
         let publisher = fixture.listener.publisher(path).unwrap();
         let _raw = stalled_subscriber(&fixture, path, "").await;
-        eventually(|| publisher.filter_count() == 1).await;
+        wait_until(|| publisher.filter_count() == 1).await;
         let payload = bytes::Bytes::from(vec![7; size]);
         // The writer task takes the first copy out of the queue.
         assert_eq!(publisher.publish("t", payload.clone()).unwrap(), 1);
@@ -59,7 +59,7 @@ async fn drops_are_counted_per_topic_up_to_a_limit() {
     let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let _raw = stalled_subscriber(&fixture, "/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "0123456789").unwrap(), 1);
     assert_eq!(publisher.dropped_on("a"), None);
     for topic in ["a", "b", "c", "a"] {
@@ -89,7 +89,7 @@ async fn budget_is_shared_by_the_paths_of_a_connection() {
     let two = fixture.listener.publisher("/two").unwrap();
     let raw = stalled_subscriber(&fixture, "/one", "").await;
     raw.subscribe("/two", "").await;
-    eventually(|| one.filter_count() + two.filter_count() == 2).await;
+    wait_until(|| one.filter_count() + two.filter_count() == 2).await;
     assert_eq!(one.publish("t", "123456").unwrap(), 1);
     assert_eq!(two.publish("t", "12345").unwrap(), 0);
     assert_eq!(two.publish("t", "1234").unwrap(), 1);
@@ -110,13 +110,13 @@ async fn resubscribing_does_not_reset_the_budget() {
     let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = stalled_subscriber(&fixture, "/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("t", "0123456789").unwrap(), 1);
     for _ in 0..5 {
         raw.unsubscribe("/p", "").await;
-        eventually(|| publisher.filter_count() == 0).await;
+        wait_until(|| publisher.filter_count() == 0).await;
         raw.subscribe("/p", "").await;
-        eventually(|| publisher.filter_count() == 1).await;
+        wait_until(|| publisher.filter_count() == 1).await;
         assert_eq!(publisher.publish("t", "x").unwrap(), 0);
     }
     assert_eq!(publisher.dropped(), 5);
@@ -128,7 +128,7 @@ async fn stalled_subscriber_does_not_affect_others() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = stalled_subscriber(&fixture, "/p", "").await;
     let client = fixture.subscriber("/p", &[""]).await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     for n in 0..3000u32 {
         publisher.publish("t", n.to_be_bytes().to_vec()).unwrap();
         // Read in step, so that this subscriber never reaches its limits.
@@ -146,7 +146,7 @@ async fn stalled_subscriber_does_not_affect_others() {
     for _ in 1..1025 {
         raw.next_frame().await;
     }
-    eventually(|| publisher.publish("t", "again").unwrap() == 2).await;
+    wait_until(|| publisher.publish("t", "again").unwrap() == 2).await;
     assert!(raw.next_frame().await.ends_with(b"again"));
 }
 
@@ -156,7 +156,7 @@ async fn stop_sending_affects_only_one_copy() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     // Larger than the stream window, so that it is still being written when it is stopped.
     publisher.publish("t", vec![0; 2 << 20]).unwrap();
     let mut copy = raw.connection.accept_uni().await.unwrap();
@@ -175,7 +175,7 @@ async fn header_above_the_subscribers_limit_is_a_counted_drop() {
     let hello = b"\x57\x00\x0E\xA5\x00\x81\x00\x01\x0A\x02\x19\x08\x00\x03\x80\x04\x80";
     let raw = RawPeer::dial_with(fixture.addr(), quinn::TransportConfig::default(), hello).await;
     raw.subscribe("/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("", "fits").unwrap(), 1);
     assert!(raw.next_frame().await.ends_with(b"fits"));
     assert_eq!(publisher.publish("a.b.c", "does not").unwrap(), 0);
@@ -192,7 +192,7 @@ async fn assert_no_drops(subscriber_count: usize, messages: u32) {
     for _ in 0..subscriber_count {
         clients.push(fixture.subscriber("/p", &["t.#"]).await);
     }
-    eventually(|| publisher.subscriber_count() == subscriber_count).await;
+    wait_until(|| publisher.subscriber_count() == subscriber_count).await;
     for n in 0..messages {
         let sent = publisher.publish("t.x", n.to_be_bytes().to_vec());
         assert_eq!(sent.unwrap(), subscriber_count);
@@ -246,7 +246,7 @@ async fn all_copies_share_one_buffer() {
     for _ in 0..16 {
         subscribers.push(stalled_subscriber(&fixture, "/p", "").await);
     }
-    eventually(|| publisher.subscriber_count() == 16).await;
+    wait_until(|| publisher.subscriber_count() == 16).await;
     let is_dropped = std::sync::Arc::default();
     let payload = TrackedPayload(vec![1; 64 << 10], std::sync::Arc::clone(&is_dropped));
     let payload = bytes::Bytes::from_owner(payload);
@@ -255,8 +255,8 @@ async fn all_copies_share_one_buffer() {
     assert!(!freed());
     let last = subscribers.pop().unwrap();
     drop(subscribers);
-    eventually(|| publisher.subscriber_count() == 1).await;
+    wait_until(|| publisher.subscriber_count() == 1).await;
     assert!(!freed());
     drop(last);
-    eventually(freed).await;
+    wait_until(freed).await;
 }

@@ -1,10 +1,11 @@
 //! Tests of subscription filters and fan-out.
 
 use weida::{Error, Trust};
+use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::{RawPeer, subscription_frame};
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 
 /// The expected bytes were captured from alpha.11.
 #[tokio::test]
@@ -17,7 +18,7 @@ async fn only_matching_messages_are_sent() {
         b"\x57\x03\x0C\xA2\x00\x63/md\x01\x64px.*"
     );
     raw.subscribe("/md", "px.*").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("fx.eur", "x").unwrap(), 0);
     assert_eq!(publisher.publish("px", "x").unwrap(), 0);
     assert_eq!(publisher.publish("px.eur", "1.08").unwrap(), 1);
@@ -45,7 +46,7 @@ async fn overlapping_filters_of_one_connection_get_one_copy() {
         .subscriber("/p", &["a.b", "a.*", "a.#", "", "#", "x"])
         .await;
     let other = fixture.subscriber("/p", &["a.b"]).await;
-    eventually(|| publisher.filter_count() == 7).await;
+    wait_until(|| publisher.filter_count() == 7).await;
     assert_eq!(publisher.subscriber_count(), 2);
     assert_eq!(publisher.publish("a.b", "once").unwrap(), 2);
     assert_eq!(publisher.publish("q", "").unwrap(), 1);
@@ -64,7 +65,7 @@ async fn invalid_filter_fails_locally() {
     with_timeout(client.subscriber.subscribe(&long[..256]))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     for bad in ["a#", "#.b", "a*b", &long] {
         for result in [
             client.subscriber.subscribe(bad).await,
@@ -92,17 +93,17 @@ async fn duplicate_subscribe_and_unknown_unsubscribe_are_ignored() {
     for (path, filter) in [("/p", "c"), ("/q", "a"), ("/p", "")] {
         raw.unsubscribe(path, filter).await;
     }
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "1").unwrap(), 1);
     assert!(raw.next_frame().await.ends_with(b"1"));
     raw.assert_idle().await;
 
     raw.unsubscribe("/p", "a").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "2").unwrap(), 0);
     assert_eq!(publisher.publish("b", "3").unwrap(), 1);
     raw.unsubscribe("/p", "b").await;
-    eventually(|| publisher.subscriber_count() == 0).await;
+    wait_until(|| publisher.subscriber_count() == 0).await;
     raw.assert_open();
 
     let client = fixture.subscriber("/p", &["a"]).await;
@@ -122,9 +123,9 @@ async fn last_subscribe_or_unsubscribe_wins() {
     }
     client.subscriber.subscribe("b").await.unwrap();
     client.subscriber.subscribe("a").await.unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     client.subscriber.unsubscribe("b").await.unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "1").unwrap(), 1);
     assert_eq!(client.next().await.0, "a");
 }
@@ -153,14 +154,14 @@ async fn connection_has_one_subscriber_per_path() {
     with_timeout(other.connect(&fixture.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
 
     // Dropping the first subscriber frees the path, and its UNSUBSCRIBE does not affect the second.
     drop(first);
     with_timeout(second.connect(&fixture.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 2);
     with_timeout(second.recv()).await.unwrap();
 }
@@ -174,7 +175,7 @@ async fn oversized_publish_fails_locally() {
     let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &[""]).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let topic = "t".repeat(257);
     assert_eq!(publisher.publish(&topic[..256], vec![0; 1000]).unwrap(), 1);
     assert_eq!(client.next().await.1.len(), 1000);
@@ -191,7 +192,7 @@ async fn trace_context_is_sent_only_if_given() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &[""]).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     publisher.publish("plain", "").unwrap();
     let plain = with_timeout(client.subscriber.recv()).await.unwrap();
     assert_eq!(plain.meta().trace, None);

@@ -1,10 +1,11 @@
 //! Tests of subscriptions across disconnects and reconnects.
 
 use weida::{Identity, Limits, PeerEvent, Trust};
+use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::{eventually, loopback, with_timeout};
+use crate::common::{loopback, with_timeout};
 
 #[tokio::test]
 async fn closing_a_connection_removes_its_subscriptions() {
@@ -17,9 +18,9 @@ async fn closing_a_connection_removes_its_subscriptions() {
         raw.subscribe("/q", filter).await;
     }
     let other = fixture.subscriber("/p", &["a"]).await;
-    eventually(|| publisher.filter_count() == 4 && second.filter_count() == 3).await;
+    wait_until(|| publisher.filter_count() == 4 && second.filter_count() == 3).await;
     raw.connection.close(0u32.into(), b"");
-    eventually(|| publisher.filter_count() == 1 && second.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 1 && second.filter_count() == 0).await;
     assert_eq!(
         (publisher.subscriber_count(), second.subscriber_count()),
         (1, 0)
@@ -40,17 +41,17 @@ async fn new_connection_of_the_same_peer_has_no_subscriptions() {
     with_timeout(first.connect(&fixture.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     drop(first);
     runtime.shutdown().await;
-    eventually(|| publisher.subscriber_count() == 0).await;
+    wait_until(|| publisher.subscriber_count() == 0).await;
     let runtime = fixture.client();
     let reconnected = runtime.subscriber(tls());
     with_timeout(reconnected.connect(&fixture.url("/p")))
         .await
         .unwrap();
     with_timeout(reconnected.subscribe("b")).await.unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "").unwrap(), 0);
     assert_eq!(publisher.publish("b", "").unwrap(), 1);
 }
@@ -65,7 +66,7 @@ async fn reconnect_resubscribes_without_replaying_messages() {
         .await
         .unwrap();
     let mut events = client.subscriber.events();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "before").unwrap(), 1);
     assert_eq!(client.next().await.1, b"before");
 
@@ -87,7 +88,7 @@ async fn reconnect_resubscribes_without_replaying_messages() {
     let restarted = Fixture::bind(Limits::default(), identity.clone().into(), identity, addr).await;
     let publisher = restarted.listener.publisher("/p").unwrap();
     assert_eq!(publisher.publish("a", "before the reconnect").unwrap(), 0);
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("b.x", "").unwrap(), 0);
     assert_eq!(publisher.publish("c", "after").unwrap(), 1);
     assert_eq!(client.next().await, ("c".into(), b"after".to_vec()));
@@ -114,11 +115,11 @@ async fn disconnect_unsubscribes_from_one_publisher() {
     with_timeout(client.subscriber.connect(&two.url("/p")))
         .await
         .unwrap();
-    eventually(|| first.filter_count() == 2 && second.filter_count() == 2).await;
+    wait_until(|| first.filter_count() == 2 && second.filter_count() == 2).await;
     assert_eq!(client.subscriber.connection_stats().len(), 2);
     assert!(client.subscriber.disconnect(&one.url("/p")));
     assert!(!client.subscriber.disconnect(&one.url("/p")));
-    eventually(|| first.filter_count() == 0).await;
+    wait_until(|| first.filter_count() == 0).await;
     assert_eq!(first.publish("a", "").unwrap(), 0);
     assert_eq!(second.publish("a", "two").unwrap(), 1);
     assert_eq!(client.next().await.1, b"two");
@@ -126,7 +127,7 @@ async fn disconnect_unsubscribes_from_one_publisher() {
     with_timeout(client.subscriber.connect(&one.url("/p")))
         .await
         .unwrap();
-    eventually(|| first.filter_count() == 2).await;
+    wait_until(|| first.filter_count() == 2).await;
     assert_eq!(first.publish("a", "one").unwrap(), 1);
     assert_eq!(client.next().await.1, b"one");
 }
@@ -141,9 +142,9 @@ async fn dropped_subscriber_unsubscribes() {
     with_timeout(subscriber.connect(&fixture.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     drop(subscriber);
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
 }
 
 #[tokio::test]
@@ -154,9 +155,9 @@ async fn anonymous_connections_are_separate_subscribers() {
     let two = RawPeer::dial(fixture.addr()).await;
     one.subscribe("/p", "a").await;
     two.subscribe("/p", "a").await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     one.unsubscribe("/p", "a").await;
-    eventually(|| publisher.subscriber_count() == 1).await;
+    wait_until(|| publisher.subscriber_count() == 1).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 1);
     assert!(two.next_frame().await.ends_with(b"x"));
 }
@@ -166,7 +167,7 @@ async fn drain_waits_for_published_copies() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["a"]).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     for _ in 0..200 {
         publisher.publish("a", vec![1; 4096]).unwrap();
     }
@@ -194,7 +195,7 @@ async fn bindings_of_one_listener_share_subscriptions() {
     let two = RawPeer::dial(second.local_addr()).await;
     one.subscribe("/p", "a").await;
     two.subscribe("/p", "a").await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 2);
 }
 
@@ -212,7 +213,7 @@ async fn subscription_before_the_local_hello_is_kept() {
     assert_eq!(publisher.filter_count(), 0);
     raw.grant_credit();
     assert!(raw.next_frame().await.starts_with(b"\x57\x00"));
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("t", "heard").unwrap(), 1);
     assert!(raw.next_frame().await.ends_with(b"heard"));
 }

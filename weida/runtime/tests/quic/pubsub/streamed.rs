@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use weida::{Error, Limits};
+use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,7 +28,7 @@ async fn payload_larger_than_the_budget_arrives_complete() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["big"]).await;
     let other = fixture.subscriber("/p", &["small"]).await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     let chunk = Bytes::from(vec![5; 48 << 10]);
     let mut fan_out = publisher.open("big");
     assert_eq!((fan_out.topic(), fan_out.subscribers()), ("big", 1));
@@ -46,7 +47,7 @@ async fn payload_larger_than_the_budget_arrives_complete() {
         with_timeout(other.subscriber.subscribe("big"))
             .await
             .unwrap();
-        eventually(|| publisher.filter_count() == 3).await;
+        wait_until(|| publisher.filter_count() == 3).await;
         assert_eq!(fan_out.subscribers(), 1);
         assert_eq!(fan_out.finish(), 1);
     };
@@ -65,7 +66,7 @@ async fn slow_subscriber_loses_only_the_current_message() {
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
     let client = fixture.subscriber("/p", &[""]).await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     let mut fan_out = publisher.open("t");
     let chunk = Bytes::from(vec![0; 1 << 20]);
     // The raw peer does not read, so its stream window and then its budget fill up.
@@ -109,14 +110,14 @@ async fn write_now_never_waits() {
     transport.max_concurrent_uni_streams(1u32.into());
     let raw = RawPeer::stalled(fixture.addr(), transport).await;
     raw.subscribe("/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut fan_out = publisher.open("t");
     assert_eq!(fan_out.write_now("0123456789").unwrap(), 1);
     assert_eq!(fan_out.write_now("x").unwrap(), 0);
     assert_eq!(fan_out.finish(), 0);
     assert_eq!(publisher.dropped_on("t").unwrap().subscriber_budget, 1);
     // The dropped copy releases its budget.
-    eventually(|| publisher.publish("t", "0123456789").unwrap() == 1).await;
+    wait_until(|| publisher.publish("t", "0123456789").unwrap() == 1).await;
 }
 
 #[tokio::test]
@@ -131,7 +132,7 @@ async fn write_timeout_is_shared_by_all_subscribers() {
         raw.subscribe("/p", "").await;
         stalled.push(raw);
     }
-    eventually(|| publisher.filter_count() == 5).await;
+    wait_until(|| publisher.filter_count() == 5).await;
     let mut fan_out = publisher.open("t");
     assert_eq!(fan_out.write_now("0123456789").unwrap(), 5);
     let started = tokio::time::Instant::now();
@@ -148,7 +149,7 @@ async fn dropping_the_handle_or_a_write_resets_all_copies() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let assert_next_copy_reset = async || {
         let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
         let end = with_timeout(copy.read_to_end(1 << 20)).await;
@@ -173,7 +174,7 @@ async fn dropping_the_handle_or_a_write_resets_all_copies() {
     transport.max_concurrent_uni_streams(1u32.into());
     let stalled = RawPeer::stalled(fixture.addr(), transport).await;
     stalled.subscribe("/p", "").await;
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     let mut fan_out = publisher.open("t");
     assert_eq!(
         fan_out
@@ -198,7 +199,7 @@ async fn oversized_chunk_or_topic_is_rejected() {
     let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &[""]).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut fan_out = publisher.open(&"t".repeat(256));
     let result = fan_out.write_now(vec![0; 11]);
     assert!(matches!(result, Err(Error::LimitExceeded(None))));
@@ -222,7 +223,7 @@ async fn latest_value_reaches_a_lagging_subscriber() {
     let fixture = Fixture::with_limits(limits_with_budget(8)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["v"]).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut sent = 0u64;
     for value in 0..1000u64 {
         let mut fan_out = publisher.open("v");
@@ -230,7 +231,7 @@ async fn latest_value_reaches_a_lagging_subscriber() {
             sent += fan_out.finish() as u64;
         }
     }
-    eventually(|| {
+    wait_until(|| {
         let mut fan_out = publisher.open("v");
         fan_out.write_now(1000u64.to_be_bytes().to_vec()).unwrap() == 1 && fan_out.finish() == 1
     })

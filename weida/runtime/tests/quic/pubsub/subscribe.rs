@@ -2,11 +2,12 @@
 //! `docs/decisions/0007-subscription-verdicts.md`.
 
 use weida::{Admission, Error, Limits};
+use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::{RawPeer, append_cbor_text, frame_with_header, subscription_frame};
 use crate::common::raw::RawServer;
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 
 #[tokio::test]
 async fn subscriber_writes_the_expected_frames() {
@@ -48,7 +49,7 @@ async fn subscribe_gets_no_response_whatever_the_outcome() {
         raw.assert_idle().await;
     }
     let filter_count = || recorded.filter_count() + declining.filter_count();
-    eventually(|| filter_count() == 0 || filter_count() == 2).await;
+    wait_until(|| filter_count() == 0 || filter_count() == 2).await;
 }
 
 #[tokio::test]
@@ -59,7 +60,7 @@ async fn subscription_waits_for_its_publisher() {
     raw.subscribe("/late", "a").await;
     raw.assert_idle().await;
     let publisher = fixture.listener.publisher("/late").unwrap();
-    eventually(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.subscriber_count() == 2).await;
     assert_eq!(publisher.publish("a", "now").unwrap(), 2);
     assert_eq!(client.next().await.1, b"now");
     assert!(raw.next_frame().await.ends_with(b"now"));
@@ -122,7 +123,7 @@ async fn malformed_subscribe_closes_the_connection() {
             raw.send_frame(&subscription_frame(3, "/p", "a.*.#")).await;
             raw.send_frame(&subscription_frame(4, "/p", "never.#"))
                 .await;
-            eventually(|| publisher.subscriber_count() == before + 1).await;
+            wait_until(|| publisher.subscriber_count() == before + 1).await;
             raw.send_frame(&subscription_frame(kind, "/p", bad)).await;
             assert_eq!(
                 raw.wait_for_close().await.0,
@@ -159,19 +160,19 @@ async fn exceeding_max_subscriptions_closes_with_a_reason() {
         raw.subscribe("/p", &n.to_string()).await;
         raw.subscribe(&format!("/other/{n}"), "").await;
     }
-    eventually(|| publisher.filter_count() == 128).await;
+    wait_until(|| publisher.filter_count() == 128).await;
     // Duplicates do not count, and unsubscribing frees a slot.
     raw.subscribe("/p", "0").await;
     raw.unsubscribe("/p", "0").await;
-    eventually(|| publisher.filter_count() == 127).await;
+    wait_until(|| publisher.filter_count() == 127).await;
     raw.subscribe("/p", "0").await;
-    eventually(|| publisher.filter_count() == 128).await;
+    wait_until(|| publisher.filter_count() == 128).await;
     raw.assert_idle().await;
     raw.subscribe("/p", "one more").await;
     let (code, reason) = raw.wait_for_close().await;
     assert_eq!(code, weida::codes::LIMIT_EXCEEDED);
     assert!(reason.contains("256"), "{reason}");
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
 }
 
 #[tokio::test]
@@ -187,7 +188,7 @@ async fn unknown_unsubscribe_frees_no_slot() {
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "a").await;
     raw.subscribe("/p", "b").await;
-    eventually(|| publisher.filter_count() == 3).await;
+    wait_until(|| publisher.filter_count() == 3).await;
     for (path, filter) in [("/p", "n"), ("/p", "c"), ("/q", "a")] {
         raw.unsubscribe(path, filter).await;
     }
@@ -195,7 +196,7 @@ async fn unknown_unsubscribe_frees_no_slot() {
     assert_eq!(publisher.filter_count(), 3);
     raw.subscribe("/p", "c").await;
     assert_eq!(raw.wait_for_close().await.0, weida::codes::LIMIT_EXCEEDED);
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     other.assert_open();
 }
 
@@ -210,7 +211,7 @@ async fn subscriber_gives_up_after_exceeding_the_limit() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["a", "b"]).await;
     let mut events = client.subscriber.events();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "kept").unwrap(), 1);
     assert_eq!(client.next().await.1, b"kept");
 
@@ -250,7 +251,7 @@ async fn subscriber_gives_up_after_exceeding_the_limit() {
     with_timeout(client.subscriber.connect(&fixture.url("/p")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
 }
 
 #[tokio::test]
@@ -323,7 +324,7 @@ async fn extension_keys_in_subscribe_are_skipped() {
         b"\xA4\x00\x62/p\x01\x61b\x02\x05\x03\x00",
     ))
     .await;
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 1);
     assert!(raw.next_frame().await.ends_with(b"x"));
     raw.assert_open();

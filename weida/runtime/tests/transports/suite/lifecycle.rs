@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta};
+use weida_testkit::wait_until;
 
 use super::{connect_pusher, connect_requester, publish_one};
-use crate::common::{client, eventually, with_timeout};
+use crate::common::{client, with_timeout};
 use crate::fixture::{Fixture, Transport, fast_reconnect_client, on_every_transport, trust};
 
 on_every_transport! {
@@ -23,7 +24,7 @@ async fn subscriber_reconnects_and_resubscribes(transport: Transport) {
     subscriber.subscribe("a").await.unwrap();
     let url = fixture.url("/md");
     with_timeout(subscriber.connect(&url)).await.unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut events = subscriber.events();
     drop(publisher);
     let address = with_timeout(fixture.stop()).await;
@@ -36,10 +37,10 @@ async fn subscriber_reconnects_and_resubscribes(transport: Transport) {
         panic!("{lost:?}");
     };
     assert_eq!(**lost_url, *url.as_str());
-    eventually(|| subscriber.peer_count() == 0).await;
+    wait_until(|| subscriber.peer_count() == 0).await;
     let fixture = Fixture::start_at(address, RuntimeConfig::default()).await;
     let publisher = fixture.listener.publisher("/md").unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     loop {
         match with_timeout(events.recv()).await.unwrap() {
             PeerEvent::Retrying { .. } => {}
@@ -154,7 +155,7 @@ async fn both_sides_report_the_cause_of_a_loss(transport: Transport) {
         matches!(error, Error::ConnectionLost(LossCause::PeerClosed(_))),
         "{error}"
     );
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
     // A send can still be queued until the pusher gives up on the address.
     let error = with_timeout(async {
         loop {

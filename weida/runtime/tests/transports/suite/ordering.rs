@@ -1,9 +1,10 @@
 //! Tests of sequence numbers under an ordering guarantee.
 
 use weida::{Admission, GuaranteeSet, Limits, OrderingMode, Runtime, RuntimeConfig, TransferMeta};
+use weida_testkit::wait_until;
 
 use super::connect_pusher;
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -54,7 +55,7 @@ async fn messages_are_numbered_in_order_and_gaps_reported(transport: Transport) 
         with_timeout(subscriber.connect(&fixture.url("/md")))
             .await
             .unwrap();
-        eventually(|| publisher.filter_count() == 1).await;
+        wait_until(|| publisher.filter_count() == 1).await;
         assert_eq!(publisher.publish("t", "0").unwrap(), 1);
         let copy = with_timeout(subscriber.recv()).await.unwrap();
         assert_eq!(copy.meta().sequence, Some(0));

@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use weida::Error;
+use weida_testkit::wait_until;
 
 use super::publish_one;
-use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -27,10 +28,10 @@ async fn messages_are_delivered_by_filter(transport: Transport) {
         .await
         .unwrap();
     let publisher = fixture.listener.publisher("/md").unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     // Two matching filters result in one copy.
     with_timeout(subscriber.subscribe("#")).await.unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     for n in 0..50u8 {
         publish_one(transport, &publisher, "a.b", &[n]).await;
         let copy = with_timeout(subscriber.recv()).await.unwrap();
@@ -38,7 +39,7 @@ async fn messages_are_delivered_by_filter(transport: Transport) {
         assert_eq!(with_timeout(copy.collect(1)).await.unwrap(), [n]);
     }
     with_timeout(subscriber.unsubscribe("#")).await.unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_eq!(
         publisher.publish("c", "no").unwrap(),
         0,
@@ -67,7 +68,7 @@ async fn streaming_publish_is_complete_or_reset(transport: Transport) {
     with_timeout(subscriber.connect(&fixture.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     let mut fan_out = publisher.open("big");
     assert_eq!(fan_out.subscribers(), 1);
     let (copy, ()) = tokio::join!(
@@ -127,10 +128,10 @@ async fn disconnect_removes_the_subscriptions(transport: Transport) {
     with_timeout(subscriber.connect(&fixture.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.subscriber_count(), 1);
     with_timeout(runtime.shutdown()).await;
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.subscriber_count(), 0);
     drop(subscriber);
 }

@@ -10,9 +10,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
+use weida_testkit::wait_until;
 
 use super::Server;
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 use crate::raw::{RawPeer, chunk, data, frame, is_idle, open, read_remaining};
 
 /// Streams above the limit wait and are not lost, and other peers are still served.
@@ -202,11 +203,11 @@ async fn misbehaving_peers_leak_no_resources() {
     };
     round().await;
     let closed = || footprint().0 <= before.0;
-    eventually(closed).await;
+    wait_until(closed).await;
     let baseline = footprint();
     for _ in 0..8 {
         round().await;
-        eventually(closed).await;
+        wait_until(closed).await;
     }
     let grown = footprint().1.saturating_sub(baseline.1);
     assert!(

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 use weida::{Error, JoinTerms, Limits, ReconnectPolicy, Runtime, RuntimeConfig};
+use weida_testkit::wait_until;
 
 use super::{Server, short_timeouts};
-use crate::common::{client, eventually, with_timeout};
+use crate::common::{client, with_timeout};
 use crate::fixture::{trust, unix_base};
 use crate::raw::{chunk, frame, read_remaining};
 
@@ -115,7 +116,7 @@ async fn idle_client_notices_server_shutdown() {
         .unwrap();
     assert_eq!(pusher.peer_count(), 1);
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| pusher.peer_count() == 0).await;
+    wait_until(|| pusher.peer_count() == 0).await;
 }
 
 #[tokio::test]
@@ -129,11 +130,11 @@ async fn killed_client_frees_its_subscriptions() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
-    eventually(|| publisher.publish("a", "x").unwrap() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.publish("a", "x").unwrap() == 1).await;
     let started = tokio::time::Instant::now();
     subscriber.kill().await.unwrap();
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
     assert!(started.elapsed() < Duration::from_secs(5));
     server.assert_serves_others().await;
 }
@@ -162,7 +163,7 @@ async fn max_subscriptions_is_enforced_locally() {
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
     subscriber.unsubscribe("c").await.unwrap();
     with_timeout(subscriber.connect(&url)).await.unwrap();
-    eventually(|| publisher.filter_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
     let error = with_timeout(subscriber.subscribe("c")).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
     assert_eq!(
@@ -182,7 +183,7 @@ async fn max_subscriptions_is_enforced_locally() {
             .unwrap();
         with_timeout(subscriber.subscribe("b")).await.unwrap();
     }
-    eventually(|| publisher.publish("b", "x").unwrap() == 1).await;
+    wait_until(|| publisher.publish("b", "x").unwrap() == 1).await;
     with_timeout(subscriber.recv()).await.unwrap();
     assert_eq!(subscriber.connection_stats()[0].redials, 0);
 
@@ -199,11 +200,11 @@ async fn max_subscriptions_is_enforced_locally() {
     with_timeout(dish.join("a", open.with_max_layer(1)))
         .await
         .unwrap();
-    eventually(|| radio.dish_count() == 1).await;
+    wait_until(|| radio.dish_count() == 1).await;
 
     // The limit also applies while disconnected.
     with_timeout(server.runtime.shutdown()).await;
-    eventually(|| subscriber.peer_count() == 0).await;
+    wait_until(|| subscriber.peer_count() == 0).await;
     let error = with_timeout(subscriber.subscribe("c")).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
     assert!(subscriber.disconnect(&url));

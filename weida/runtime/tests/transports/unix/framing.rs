@@ -2,9 +2,10 @@
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida::{Error, Limits, TransferMeta};
+use weida_testkit::wait_until;
 
 use super::{RESET_CANCELED, Server};
-use crate::common::{eventually, with_timeout};
+use crate::common::with_timeout;
 use crate::raw::{RawPeer, chunk, data, frame, hex, read_remaining};
 
 /// The bytes were captured from alpha.11, except for the RESET responses, which alpha.11 does not
@@ -83,7 +84,7 @@ async fn messages_of_a_disconnected_client_are_delivered() {
     }
     received.sort_unstable();
     assert_eq!(received, (0..100).collect::<Vec<u8>>());
-    eventually(|| publisher.filter_count() == 0).await;
+    wait_until(|| publisher.filter_count() == 0).await;
     server.assert_serves_others().await;
 }
 

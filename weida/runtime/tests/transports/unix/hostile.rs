@@ -11,9 +11,10 @@ use weida::{
     TransferMeta,
 };
 use weida_protocol::{DataHeader, Decoded, decode_head};
+use weida_testkit::wait_until;
 
 use super::{RESET_CANCELED, Server};
-use crate::common::{eventually, stays_pending, with_timeout};
+use crate::common::{stays_pending, with_timeout};
 use crate::raw::{
     DATAGRAM_HELLO, HELLO, RawPeer, cbor_text, chunk, chunk_with_fin, credit, data, frame,
     frame_with_header, hex, read_remaining, subscription,
@@ -216,7 +217,7 @@ async fn exceeding_max_subscriptions_closes_the_group() {
         .transfer(&chunk_with_fin(&subscription(3, "/md", "e")))
         .await;
     assert_group_closed(&server, &greedy).await;
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     assert_group_open(&server, &modest).await;
 }
 

@@ -7,9 +7,10 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixSocket, UnixStream};
 use weida::{Error, Limits, Runtime, RuntimeConfig};
+use weida_testkit::wait_until;
 
 use super::Server;
-use crate::common::{eventually, stays_pending, with_timeout};
+use crate::common::{stays_pending, with_timeout};
 use crate::fixture::{trust, unix_base};
 use crate::raw::{HELLO, RawPeer, hex, read_remaining};
 
@@ -24,7 +25,7 @@ async fn copy_without_a_parked_connection_is_a_counted_drop() {
     let first = peer.open(3, b"").await;
     let mut second = peer.open(3, b"").await;
     let mut published = 0;
-    eventually(|| {
+    wait_until(|| {
         published += publisher.publish("t", "x").unwrap();
         published == 2
     })
@@ -54,7 +55,7 @@ async fn copy_without_a_parked_connection_is_a_counted_drop() {
     // A closed parked connection is skipped.
     drop(peer.open(3, b"").await);
     let mut third = peer.open(3, b"").await;
-    eventually(|| publisher.publish("t", "y").unwrap() == 1).await;
+    wait_until(|| publisher.publish("t", "y").unwrap() == 1).await;
     assert!(read_remaining(&mut third).await.ends_with(b"y\x01"));
 }
 
@@ -76,10 +77,10 @@ async fn subscriber_replaces_used_parked_connections() {
     with_timeout(subscriber.connect(&server.url("/md")))
         .await
         .unwrap();
-    eventually(|| publisher.filter_count() == 1).await;
+    wait_until(|| publisher.filter_count() == 1).await;
     for n in 0..60u8 {
         // None of them is read yet.
-        eventually(|| publisher.publish("t", vec![n]).unwrap() == 1).await;
+        wait_until(|| publisher.publish("t", vec![n]).unwrap() == 1).await;
     }
     let mut received = Vec::new();
     for _ in 0..60 {
