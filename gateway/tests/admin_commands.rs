@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use weida_testkit::{eventually, free_address};
+use weida_testkit::gateway::GatewayBuilder;
+use weida_testkit::{Gateway, eventually, free_address};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -23,20 +24,21 @@ to = { listener = "devices", topic = "site/{topic}" }
 on_unroutable = "dead-letter"
 "#;
 
-struct Gateway {
-    folder: TempDir,
+/// Runs commands against a gateway.
+struct Operator {
+    builder: GatewayBuilder,
     admin: SocketAddr,
     listener: SocketAddr,
-    process: Option<Child>,
+    gateway: Option<Gateway>,
 }
 
-impl Gateway {
+impl Operator {
     async fn start(tables: &str) -> Self {
         let mut gateway = Self {
-            folder: tempfile::tempdir().unwrap(),
+            builder: Gateway::builder().env("TOKEN", TOKEN).grace(Duration::ZERO),
             admin: free_address(),
             listener: free_address(),
-            process: None,
+            gateway: None,
         };
         gateway.configure(tables);
         gateway.restart().await;
@@ -65,31 +67,24 @@ publish = ["#"]
 subscribe = ["#"]
 {tables}"##
         );
-        std::fs::write(self.folder.path().join("gateway.toml"), text).unwrap();
+        std::fs::write(self.builder.path("gateway.toml"), text).unwrap();
     }
 
     async fn restart(&mut self) {
         self.kill();
-        let process = self.command("run").stderr(Stdio::null()).spawn();
-        self.process = Some(process.unwrap());
+        self.gateway = Some(self.builder.start().await);
         assert!(eventually(|| self.run("status --ready").0 == 0, TIMEOUT).await);
     }
 
     fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
+        if let Some(mut gateway) = self.gateway.take() {
+            gateway.process.kill().unwrap();
         }
     }
 
     fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_weida-gateway"));
-        command
-            .args(["-c", "gateway.toml"])
-            .args(arguments.split(' '))
-            .current_dir(self.folder.path())
-            .env_clear()
-            .env("TOKEN", TOKEN);
+        let mut command = self.builder.command(arguments);
+        command.env_clear().env("TOKEN", TOKEN);
         command
     }
 
@@ -124,12 +119,6 @@ subscribe = ["#"]
     }
 }
 
-impl Drop for Gateway {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
 fn assert_response(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
     client.write_all(packet).unwrap();
     let mut response = [0; 4];
@@ -139,7 +128,7 @@ fn assert_response(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
 
 #[tokio::test]
 async fn reload_prints_the_changes_or_the_errors() {
-    let gateway = Gateway::start("").await;
+    let gateway = Operator::start("").await;
     gateway.assert_output("reload", 0, "no changes; configuration 1 remains active");
     gateway.configure(ROUTE);
     gateway.assert_output("reload", 0, "route.up.from.topic: set to \"plant/#\"");
@@ -158,7 +147,7 @@ async fn reload_prints_the_changes_or_the_errors() {
 
 #[tokio::test]
 async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
-    let gateway = Gateway::start(ROUTE).await;
+    let gateway = Operator::start(ROUTE).await;
     let definition = &gateway.json("routes show up")["definition"];
     assert_eq!(definition["from"]["topic"], "plant/#");
     assert_eq!(definition["to"]["topic"], "site/{topic}");
@@ -172,7 +161,7 @@ async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
 #[tokio::test]
 async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
     let route = ROUTE.replace("{topic}", "{json.id}");
-    let gateway = Gateway::start(&format!(
+    let gateway = Operator::start(&format!(
         "{route}when = 'json.t > 30'\ntransform = 'json.t + 0.5'"
     ))
     .await;
@@ -210,7 +199,7 @@ async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
 async fn part_of_a_message_cannot_reach_a_denied_topic() {
     let route = ROUTE.replace("{topic}", "{json.id}");
     let deny = "[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['site/admin']";
-    let gateway = Gateway::start(&format!("{route}split = 'json'\n{deny}")).await;
+    let gateway = Operator::start(&format!("{route}split = 'json'\n{deny}")).await;
     let mut client = gateway.connect();
     let mut received = [0; 21];
     let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
@@ -223,7 +212,7 @@ async fn part_of_a_message_cannot_reach_a_denied_topic() {
 
 #[tokio::test]
 async fn disabled_route_shows_its_stored_messages() {
-    let mut gateway = Gateway::start(ROUTE).await;
+    let mut gateway = Operator::start(ROUTE).await;
     let publish = b"\x32\x0c\x00\x07plant/a\x00\x01x";
     assert_response(&mut gateway.connect(), publish, [0x40, 2, 0, 1]);
     gateway.configure(&format!("{ROUTE}enabled = false"));
@@ -233,7 +222,7 @@ async fn disabled_route_shows_its_stored_messages() {
 
 #[tokio::test]
 async fn publish_reports_the_outcome_of_a_message() {
-    let gateway = Gateway::start(ROUTE).await;
+    let gateway = Operator::start(ROUTE).await;
     gateway.assert_output(
         "publish up --topic plant/a",
         1,
@@ -244,7 +233,7 @@ async fn publish_reports_the_outcome_of_a_message() {
     let mut client = gateway.connect();
     let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
     assert_response(&mut client, subscribe, [0x90, 3, 0, 1]);
-    std::fs::write(gateway.folder.path().join("binary"), b"\xff\x00").unwrap();
+    std::fs::write(gateway.builder.path("binary"), b"\xff\x00").unwrap();
     gateway.assert_output("publish up -t plant/a --payload binary", 0, "delivered");
     let mut received = [0; 19];
     client.read_exact(&mut received).unwrap();
@@ -274,13 +263,13 @@ overflow = "spill"
 "#,
         free_address()
     );
-    let gateway = Gateway::start(&tables).await;
+    let gateway = Operator::start(&tables).await;
     gateway.assert_output("publish up --topic plant/a --wait 15s", 0, "#1 spooled");
 }
 
 #[tokio::test]
 async fn tap_continues_after_a_reload_and_ends_with_its_route() {
-    let gateway = Gateway::start(ROUTE).await;
+    let gateway = Operator::start(ROUTE).await;
     let mut command = gateway.command("tap up --topic plant/a");
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut tap = command.spawn().unwrap();
@@ -313,7 +302,7 @@ async fn tap_continues_after_a_reload_and_ends_with_its_route() {
 
 #[tokio::test]
 async fn sessions_lists_and_disconnects_clients() {
-    let gateway = Gateway::start("").await;
+    let gateway = Operator::start("").await;
     gateway.assert_output("sessions", 0, "no sessions");
     let mut client = gateway.connect();
     gateway.assert_output("sessions --listener devices", 0, "sensor     anonymous");
@@ -331,7 +320,7 @@ async fn sessions_lists_and_disconnects_clients() {
 
 #[tokio::test]
 async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
-    let mut gateway = Gateway::start(ROUTE).await;
+    let mut gateway = Operator::start(ROUTE).await;
     assert_response(
         &mut gateway.connect(),
         b"\x32\x0c\x00\x07plant/a\x00\x01x",
@@ -350,7 +339,7 @@ async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
 
 #[tokio::test]
 async fn probes_and_metrics_need_no_token() {
-    let gateway = Gateway::start("").await;
+    let gateway = Operator::start("").await;
     for (path, status) in [
         ("/metrics", 200),
         ("/livez", 200),
@@ -372,7 +361,7 @@ async fn probes_and_metrics_need_no_token() {
     }
     let url = format!("--url http://{}", gateway.admin);
     gateway.assert_output(&format!("sessions {url}"), 1, "token required");
-    std::fs::write(gateway.folder.path().join("token"), TOKEN).unwrap();
+    std::fs::write(gateway.builder.path("token"), TOKEN).unwrap();
     gateway.assert_output(
         &format!("sessions {url} --token-file token"),
         0,

@@ -9,6 +9,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
+use weida_testkit::gateway::GatewayBuilder;
+use weida_testkit::{Gateway, Process, Signal, block_on, wait_for};
 
 /// The time limit for starting or stopping the gateway on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -21,40 +23,30 @@ const PORTS: [&str; 6] = [
     "127.0.0.1:0",
 ];
 
-/// A gateway process that is killed on drop.
-struct Gateway {
-    child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
+/// A `quickstart` process, whose standard output is read line by line.
+struct Quickstart {
+    process: Process,
+    lines_read: usize,
 }
 
-impl Gateway {
+impl Quickstart {
     fn start(arguments: &[&str]) -> Self {
-        Self::start_with(arguments, Stdio::inherit())
+        Self::start_with(&Gateway::builder().arguments(arguments))
     }
 
-    fn start_with(arguments: &[&str], stderr: Stdio) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
-            .args(arguments)
-            .env_remove("WEIDA_GATEWAY_CONFIG")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .kill_on_drop(true)
-            .spawn()
-            .expect("the binary starts");
-        let stdout = child.stdout.take().expect("stdout is piped");
+    fn start_with(builder: &GatewayBuilder) -> Self {
+        let process = block_on(builder.process().spawn()).expect("the binary starts");
         Self {
-            child,
-            lines: BufReader::new(stdout).lines(),
+            process,
+            lines_read: 0,
         }
     }
 
     async fn line(&mut self) -> String {
-        let line = timeout(TIMEOUT, self.lines.next_line())
-            .await
-            .expect("a line in time");
-        line.expect("stdout can be read")
-            .expect("a line before the end")
+        wait_for("a line", || self.process.stdout().len() > self.lines_read).await;
+        let line = self.process.stdout().swap_remove(self.lines_read);
+        self.lines_read += 1;
+        line
     }
 
     async fn json(&mut self) -> Value {
@@ -63,37 +55,27 @@ impl Gateway {
 
     /// Sends SIGTERM and waits for the process to exit.
     async fn stop(mut self) -> ExitStatus {
-        self.signal("-TERM").await;
+        self.signal(Signal::Term);
         self.wait().await
     }
 
-    /// Waits for the process to exit, and returns its exit code and its piped stderr.
+    /// Waits for the process to exit, and returns its exit code and its stderr.
     async fn output(mut self) -> (Option<i32>, String) {
-        let mut stderr = self.child.stderr.take().expect("stderr is piped");
         let code = self.wait().await.code();
-        let mut text = String::new();
-        stderr
-            .read_to_string(&mut text)
-            .await
-            .expect("stderr is text");
-        (code, text)
+        let lines = self.process.stderr().into_iter();
+        (code, lines.map(|line| line + "\n").collect())
     }
 
-    async fn signal(&self, signal: &str) {
-        let pid = self.child.id().expect("the process is running").to_string();
-        let sent = Command::new("sh")
-            .args(["-c", &format!("kill {signal} {pid}")])
-            .status()
-            .await
-            .expect("`sh` starts");
-        assert!(sent.success());
+    fn signal(&mut self, signal: Signal) {
+        self.process.signal(signal).expect("the process is running");
     }
 
     async fn wait(&mut self) -> ExitStatus {
-        let ended = timeout(TIMEOUT, self.child.wait())
+        self.process
+            .wait(TIMEOUT)
             .await
-            .expect("the gateway ends");
-        ended.expect("the exit status is available")
+            .unwrap()
+            .expect("the gateway ends")
     }
 }
 
@@ -115,7 +97,7 @@ async fn status(url: &str, flag: &str) -> Option<i32> {
 async fn demo_sends_a_message_each_way_and_stops_cleanly() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
-    let mut gateway = Gateway::start(&quickstart(&data, &["--json", "--demo"]));
+    let mut gateway = Quickstart::start(&quickstart(&data, &["--json", "--demo"]));
     let line = gateway.json().await;
     assert_eq!(line["schema"], 1);
     let fingerprint = line["fingerprint"].as_str().unwrap();
@@ -168,7 +150,7 @@ async fn demo_sends_a_message_each_way_and_stops_cleanly() {
     assert_eq!(status(admin, "--ready").await, Some(7));
 
     // A restart in the same folder keeps the identity.
-    let mut again = Gateway::start(&quickstart(&data, &["--json"]));
+    let mut again = Quickstart::start(&quickstart(&data, &["--json"]));
     assert_eq!(again.json().await["fingerprint"], fingerprint);
     assert_eq!(again.stop().await.code(), Some(0));
 }
@@ -176,7 +158,7 @@ async fn demo_sends_a_message_each_way_and_stops_cleanly() {
 #[tokio::test]
 async fn quickstart_prints_commands_to_try() {
     let folder = tempfile::tempdir().unwrap();
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &[]));
+    let mut gateway = Quickstart::start(&quickstart(folder.path(), &[]));
     let mut text = String::new();
     while !text.contains("weida send --topic") {
         text += &gateway.line().await;
@@ -195,7 +177,7 @@ async fn quickstart_prints_commands_to_try() {
 #[tokio::test]
 async fn address_flag_that_conflicts_with_an_edited_file_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--json"]));
+    let mut gateway = Quickstart::start(&quickstart(folder.path(), &["--json"]));
     gateway.json().await;
     assert_eq!(gateway.stop().await.code(), Some(0));
     edit(folder.path(), &[("1MiB", "2MiB")]);
@@ -216,7 +198,7 @@ async fn address_flag_that_conflicts_with_an_edited_file_is_an_error() {
 #[tokio::test]
 async fn port_in_use_is_reported_with_advice() {
     let folder = tempfile::tempdir().unwrap();
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--json"]));
+    let mut gateway = Quickstart::start(&quickstart(folder.path(), &["--json"]));
     gateway.json().await;
     assert_eq!(gateway.stop().await.code(), Some(0));
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -267,8 +249,8 @@ struct Api {
 
 impl Api {
     /// Starts `quickstart` with text output, as a user does, and with stderr piped.
-    async fn start(folder: &Path, more: &[&str]) -> (Gateway, Self) {
-        let mut gateway = Gateway::start_with(&quickstart(folder, more), Stdio::piped());
+    async fn start(folder: &Path, more: &[&str]) -> (Quickstart, Self) {
+        let mut gateway = Quickstart::start(&quickstart(folder, more));
         loop {
             if let Some((_, address)) = gateway.line().await.split_once("http://") {
                 let address = address.trim_end_matches('/').to_owned();
@@ -360,7 +342,7 @@ const ROUTES: [&str; 5] = [
 ];
 
 /// Starts a demo whose MQTT and AMQP listeners disconnect silent clients after about two seconds.
-async fn demo_with_short_timeouts(folder: &Path) -> (Gateway, Api) {
+async fn demo_with_short_timeouts(folder: &Path) -> (Quickstart, Api) {
     let (first, _) = Api::start(folder, &["--demo"]).await;
     assert_eq!(first.stop().await.code(), Some(0));
     // With an edited configuration, the dashboard's buttons need a token.
@@ -408,7 +390,7 @@ async fn demo_outlasts_idle_timeouts_and_pauses_without_drops_or_warnings() {
         assert_eq!(route["state"], "flowing", "{route}");
         assert_eq!(route["dropped"], serde_json::json!({}), "{route}");
     }
-    gateway.signal("-INT").await;
+    gateway.signal(Signal::Int);
     // A client that had to reconnect would have printed a line.
     assert_eq!(gateway.output().await, (Some(0), String::new()));
 }
@@ -422,9 +404,9 @@ async fn demo_recovers_from_a_suspend_and_from_disconnected_clients() {
             .await;
     }
     api.wait_for_traffic(&ROUTES).await;
-    gateway.signal("-STOP").await;
+    gateway.signal(Signal::Stop);
     sleep(PAST_TIMEOUTS).await;
-    gateway.signal("-CONT").await;
+    gateway.signal(Signal::Cont);
     api.wait_for_traffic(&ROUTES).await;
     assert_eq!(gateway.stop().await.code(), Some(0));
 }
@@ -434,7 +416,7 @@ async fn stalled_flow_is_an_error_that_names_it() {
     let folder = tempfile::tempdir().unwrap();
     let (gateway, _) = Api::start(folder.path(), &["--demo"]).await;
     edit(folder.path(), &[("prices/#", "other/#")]);
-    gateway.signal("-HUP").await;
+    gateway.signal(Signal::Hup);
     let (code, stderr) = gateway.output().await;
     assert_eq!(code, Some(1), "{stderr}");
     let error = "error: demo flow mqtt-to-zmq failed: no message arrived";
@@ -445,9 +427,7 @@ async fn stalled_flow_is_an_error_that_names_it() {
 async fn unreachable_nats_server_is_an_error_that_names_it() {
     let folder = tempfile::tempdir().unwrap();
     let arguments = quickstart(folder.path(), &["--demo", "--nats", "127.0.0.1:1"]);
-    let (code, stderr) = Gateway::start_with(&arguments, Stdio::piped())
-        .output()
-        .await;
+    let (code, stderr) = Quickstart::start(&arguments).output().await;
     assert_eq!(code, Some(1), "{stderr}");
     let error = "demo flow mqtt-to-nats failed: receiver: NATS server 127.0.0.1:1";
     assert!(stderr.contains(error), "{stderr}");
@@ -460,7 +440,7 @@ async fn ctrl_c_stops_the_demo_within_two_seconds_with_a_dashboard_open() {
     let mut events = api.send("GET", "events", &api.same_origin()).await;
     events.read_u8().await.unwrap();
     api.call("POST", "routes/mqtt-to-amqp:pause").await;
-    gateway.signal("-INT").await;
+    gateway.signal(Signal::Int);
     let exit = timeout(Duration::from_secs(2), gateway.wait()).await;
     assert_eq!(exit.expect("it exits in time").code(), Some(0));
 }
@@ -469,14 +449,14 @@ async fn ctrl_c_stops_the_demo_within_two_seconds_with_a_dashboard_open() {
 async fn signal_during_startup_exits_0() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.toml");
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--demo"]));
+    let mut gateway = Quickstart::start(&quickstart(folder.path(), &["--demo"]));
     // The file is written before the supervisor starts.
     let deadline = Instant::now() + TIMEOUT;
     while !file.exists() {
         assert!(Instant::now() < deadline, "no configuration was written");
         sleep(Duration::from_millis(1)).await;
     }
-    gateway.signal("-INT").await;
+    gateway.signal(Signal::Int);
     assert_eq!(gateway.wait().await.code(), Some(0));
 }
 
@@ -555,7 +535,7 @@ async fn second_start_leaves_a_running_gateway_alone() {
     let (first, _) = Api::start(folder.path(), &[]).await;
     let read = || std::fs::read_to_string(folder.path().join("gateway.toml")).unwrap();
     let before = read();
-    let second = Gateway::start_with(&quickstart(folder.path(), &["--demo"]), Stdio::piped());
+    let second = Quickstart::start(&quickstart(folder.path(), &["--demo"]));
     let (code, stderr) = second.output().await;
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("another gateway is using"), "{stderr}");
@@ -589,19 +569,16 @@ async fn run_uses_the_same_check() {
 #[tokio::test]
 async fn invalid_log_filter_exits_2() {
     let folder = tempfile::tempdir().unwrap();
-    let mut gateway = Gateway::start(&quickstart(folder.path(), &["--log", "loud"]));
+    let mut gateway = Quickstart::start(&quickstart(folder.path(), &["--log", "loud"]));
     assert_eq!(gateway.wait().await.code(), Some(2));
 }
 
 #[tokio::test]
 async fn failing_log_output_does_not_stop_the_gateway() {
     let folder = tempfile::tempdir().unwrap();
-    let full = std::fs::File::options()
-        .write(true)
-        .open("/dev/full")
-        .unwrap();
+    let full = Gateway::builder().wrapper(["sh", "-c", "exec \"$@\" 2>/dev/full", "sh"]);
     let arguments = quickstart(folder.path(), &["--json", "--demo", "--log", "trace"]);
-    let mut gateway = Gateway::start_with(&arguments, full.into());
+    let mut gateway = Quickstart::start_with(&full.arguments(arguments));
     let line = gateway.json().await;
     assert_eq!(line["demo"].as_array().unwrap().len(), 5);
     let admin = line["admin"].as_str().unwrap();
@@ -613,7 +590,7 @@ async fn failing_log_output_does_not_stop_the_gateway() {
 async fn commands_find_the_demo_from_its_working_directory_and_its_data_directory() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("weida-gateway-data");
-    let mut gateway = Gateway::start(&quickstart(&data, &["--json", "--demo"]));
+    let mut gateway = Quickstart::start(&quickstart(&data, &["--json", "--demo"]));
     gateway.json().await;
     for directory in [folder.path(), &data] {
         for command in [

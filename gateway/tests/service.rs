@@ -11,37 +11,17 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, kill_process};
+use weida_testkit::{Gateway, Signal, block_on};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A gateway process that is killed on drop.
-struct Gateway(Child);
-
-impl Gateway {
-    fn run(folder: &Path, environment: &[(&str, String)]) -> Self {
-        let command = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
-            .args(["-c", "gateway.toml", "run"])
-            .current_dir(folder)
-            .envs(environment.iter().map(|(key, value)| (key, value)))
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        Self(command.unwrap())
+fn start(folder: &Path, environment: &[(&str, String)]) -> Gateway {
+    let mut builder = Gateway::builder_in(folder);
+    for (key, value) in environment {
+        builder = builder.env(key, value);
     }
-
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.0.id().try_into().unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-}
-
-impl Drop for Gateway {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _: std::io::Result<()> = self.0.kill();
-        let _: std::io::Result<_> = self.0.wait();
-    }
+    block_on(builder.start())
 }
 
 fn configure(folder: &Path, more: &str) {
@@ -92,11 +72,11 @@ fn service_manager_is_notified_of_reloads() {
         ("NOTIFY_SOCKET", path.display().to_string()),
         ("WATCHDOG_USEC", "30000000".to_owned()),
     ];
-    let mut gateway = Gateway::run(folder.path(), &environment);
+    let mut gateway = start(folder.path(), &environment);
     assert!(next_status().starts_with("READY=1\nSTATUS="));
     assert_eq!(next(), "WATCHDOG=1");
     configure(folder.path(), "no_such_key = 1");
-    gateway.signal(Signal::HUP);
+    gateway.signal(Signal::Hup);
     assert!(next_status().starts_with("RELOADING=1\nMONOTONIC_USEC="));
     let notification = next_status();
     assert!(
@@ -104,21 +84,25 @@ fn service_manager_is_notified_of_reloads() {
         "{notification}"
     );
     configure(folder.path(), "[limits]\nmax_sessions = 77");
-    gateway.signal(Signal::HUP);
+    gateway.signal(Signal::Hup);
     assert!(next_status().starts_with("RELOADING=1\n"));
     let notification = next_status();
     assert!(
         notification.starts_with("READY=1\n") && notification.contains("configuration 2"),
         "{notification}"
     );
-    gateway.signal(Signal::TERM);
+    gateway.signal(Signal::Term);
     assert!(next_status().starts_with("STOPPING=1\n"));
-    assert_eq!(gateway.0.wait().unwrap().code(), Some(0));
+    assert_eq!(block_on(gateway.wait_for_exit(TIMEOUT)), Some(0));
 }
 
 /// A client that connects while no gateway is running is served by the next one.
 #[test]
 fn inherited_socket_stays_open_across_a_restart() {
+    // The children of other tests would inherit the sockets.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     const CONNECT: &[u8] = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a";
     let folder = tempfile::tempdir().unwrap();
     configure(folder.path(), "");
@@ -134,12 +118,12 @@ fn inherited_socket_stays_open_across_a_restart() {
         let mut client = TcpStream::connect(address).unwrap();
         client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.write_all(CONNECT).unwrap();
-        let mut gateway = Gateway::run(folder.path(), &environment);
+        let mut gateway = start(folder.path(), &environment);
         let mut connack = [0; 4];
         client.read_exact(&mut connack).unwrap();
         assert_eq!(connack, [0x20, 2, 0, 0]);
         drop(client);
-        gateway.signal(Signal::TERM);
-        assert_eq!(gateway.0.wait().unwrap().code(), Some(0));
+        gateway.signal(Signal::Term);
+        assert_eq!(block_on(gateway.wait_for_exit(TIMEOUT)), Some(0));
     }
 }

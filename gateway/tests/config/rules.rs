@@ -35,9 +35,9 @@ const BROKERS: [(&str, &str); 9] = [
 ];
 
 /// The rules of a gateway's routes.
-struct Gateway(Vec<(Route, RouteRules)>);
+struct RouteSet(Vec<(Route, RouteRules)>);
 
-impl Gateway {
+impl RouteSet {
     /// Loads routes, each given as its name, `from`, `to` and further keys.
     fn new(routes: &[[&str; 4]]) -> Self {
         Self::with_id(1, routes)
@@ -126,23 +126,23 @@ const fn with_keys(mut route: [&'static str; 4], keys: &'static str) -> [&'stati
 
 #[test]
 fn two_routes_of_one_gateway_are_a_pipeline() {
-    let gateway = Gateway::new(&[A_TO_B, B_TO_C]);
+    let gateway = RouteSet::new(&[A_TO_B, B_TO_C]);
     let via = gateway.publish("ab", "plant/7");
     assert_eq!(gateway.pass("bc", "plant/7", &via).unwrap().len(), 2);
 }
 
 #[test]
 fn entering_a_route_twice_is_filtered_under_any_topic() {
-    let gateway = Gateway::new(&[A_TO_B]);
+    let gateway = RouteSet::new(&[A_TO_B]);
     let via = gateway.publish("ab", "plant/7");
     assert!(gateway.is_filtered("ab", "plant/7", &via));
     assert!(gateway.is_filtered("ab", "copy/plant/7", &via));
-    assert!(!Gateway::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
+    assert!(!RouteSet::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
 }
 
 #[test]
 fn exceeding_the_hop_limit_is_rejected() {
-    let gateway = Gateway::new(&[A_TO_B]);
+    let gateway = RouteSet::new(&[A_TO_B]);
     let hops = |count| Via::from_received((0..count).map(|hop| GatewayId([hop; 8])));
     assert!(gateway.pass("ab", "x", &hops(8)).is_ok());
     let rejected = gateway.pass("ab", "x", &hops(9));
@@ -151,7 +151,7 @@ fn exceeding_the_hop_limit_is_rejected() {
 
 #[test]
 fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
-    let gateway = Gateway::new(&[A_TO_B, B_TO_A]);
+    let gateway = RouteSet::new(&[A_TO_B, B_TO_A]);
     let via = gateway.publish("ab", "jobs/1");
     assert!(gateway.is_filtered("ba", "jobs/1", &via));
     let reply = gateway.pass("ba", "results/1", &via).unwrap();
@@ -162,7 +162,7 @@ fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
 fn bridge_with_prefixes_filters_its_echo() {
     let local = "broker = 'a', topic = 'local/#'";
     let site = "broker = 'b', topic = 'site/#'";
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["out", local, "broker = 'b', topic = 'site/{rest}'", ""],
         ["in", site, "broker = 'a', topic = 'local/{rest}'", ""],
     ]);
@@ -173,7 +173,7 @@ fn bridge_with_prefixes_filters_its_echo() {
 
 #[test]
 fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["ab", A_TO_B[1], "broker = 'b', topic = 'a/{topic}'", ""],
         ["ba", B_TO_A[1], "broker = 'a', topic = 'b/{topic}'", ""],
     ]);
@@ -183,7 +183,7 @@ fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
 
 #[test]
 fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["ab", "broker = 'a', topic = 'raw/#'", "broker = 'b'", ""],
         ["ba", B_TO_A[1], "broker = 'a', topic = 'done/{topic}'", ""],
     ]);
@@ -193,8 +193,8 @@ fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
 #[test]
 fn echo_through_another_gateway_is_filtered() {
     let c_to_a = ["ca", "broker = 'c', topic = '#'", "broker = 'a'", ""];
-    let site = Gateway::new(&[A_TO_B, c_to_a]);
-    let hub = Gateway::with_id(2, &[B_TO_C]);
+    let site = RouteSet::new(&[A_TO_B, c_to_a]);
+    let hub = RouteSet::with_id(2, &[B_TO_C]);
     let via = hub.pass("bc", "x", &site.publish("ab", "x")).unwrap();
     assert!(site.is_filtered("ca", "x", &via));
 }
@@ -209,14 +209,14 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
         ["bn", B_TO_A[1], to_nats, ""],
         ["nb", nats, "broker = 'b'", ""],
     ];
-    let chain = Gateway::new(&routes);
+    let chain = RouteSet::new(&routes);
     assert!(!chain.is_filtered("bn", "v1.0/x", &chain.publish("ab", "v1.0/x")));
 
     routes.extend([
         ["an", A_TO_B[1], to_nats, ""],
         ["na", nats, "broker = 'a'", ""],
     ]);
-    let mesh = Gateway::new(&routes);
+    let mesh = RouteSet::new(&routes);
     let at_b = mesh.publish("ab", "v1.0/x");
     let at_nats = mesh.publish("an", "v1.0/x");
     assert!(mesh.is_filtered("bn", "v1.0/x", &at_b));
@@ -227,7 +227,7 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
 
 #[test]
 fn mesh_of_bridges_ignores_the_order_of_filters() {
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         [
             "ab",
             "broker = 'a', topic = ['x/#', 'y/#']",
@@ -248,7 +248,7 @@ fn mesh_of_bridges_ignores_the_order_of_filters() {
 
 #[test]
 fn reply_with_copied_headers_may_use_another_filter_of_the_bridge() {
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         [
             "ab",
             "broker = 'a', topic = ['jobs/#', 'results/#']",
@@ -303,7 +303,7 @@ fn random_two_way_bridges_have_no_echo() {
             ["out", &out[0], &out[1], keys],
             ["back", &back[0], &back[1], keys],
         ];
-        let gateway = Gateway::new(&routes);
+        let gateway = RouteSet::new(&routes);
         let reads = |route: &str, topic: &str| {
             let route = &gateway.route(route).0;
             let mut filters = route.filters.iter();
@@ -344,7 +344,7 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
     let near = "broker = 'rabbit', queue = 'q'";
     let far = "broker = 'rabbit2', queue = 'q'";
     let to_results = "broker = 'rabbit', exchange = '', topic = 'results'";
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["out", near, "broker = 'rabbit2', exchange = 'events'", ""],
         ["back", far, "broker = 'rabbit', exchange = 'events'", ""],
         [
@@ -366,7 +366,7 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
 fn amqp10_echo_needs_the_same_address() {
     let jobs = "broker = 'bus', address = '/jobs'";
     let far = "broker = 'bus2', address = '/far'";
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["out", jobs, far, ""],
         ["back", far, jobs, ""],
         ["results", far, "broker = 'bus', address = '/results'", ""],
@@ -380,7 +380,7 @@ fn amqp10_echo_needs_the_same_address() {
 fn stream_echo_needs_the_same_stream_or_subject() {
     let stream = "broker = 'nats', stream = 'IN', consumer = 'gateway'";
     let far = "broker = 'nats2', subject = '>', allow_system = true";
-    let gateway = Gateway::new(&[
+    let gateway = RouteSet::new(&[
         ["out", stream, "broker = 'nats2'", ""],
         ["same", far, "broker = 'nats', expect_stream = 'IN'", ""],
         ["other", far, "broker = 'nats', expect_stream = 'OUT'", ""],
@@ -401,7 +401,7 @@ fn stream_echo_needs_the_same_stream_or_subject() {
 #[test]
 fn dead_letter_that_is_moved_back_is_a_new_attempt() {
     let keys = "dead_letter = { to = { broker = 'c', topic = 'dead/{topic}' } }";
-    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
     let dead_letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
     assert!(!gateway.is_filtered("ab", "x", &dead_letter.unwrap()));
 }
@@ -409,7 +409,7 @@ fn dead_letter_that_is_moved_back_is_a_new_attempt() {
 #[test]
 fn route_does_not_read_its_own_dead_letters() {
     let keys = "dead_letter = { to = { broker = 'a', topic = 'dead/{topic}' } }";
-    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
     for via in [gateway.publish("ab", "x"), Via::new()] {
         let dead_letter = gateway.pass("ab.dead", "x", &via).unwrap();
         assert!(gateway.is_filtered("ab", "dead/x", &dead_letter));
@@ -420,7 +420,7 @@ fn route_does_not_read_its_own_dead_letters() {
 fn rejected_message_keeps_its_original() {
     let keys = "ordering_key = '{meta.id}'\nmax_message_bytes = '1B'
         headers = { content_type = 'new', remove = ['id'], set = { site = '7' } }";
-    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
     let mut envelope = gateway.receive("ab", "x", &Via::new());
     envelope.headers.push("id", "42").unwrap();
     assert!(gateway.apply("ab", &mut envelope).is_err());
@@ -435,7 +435,7 @@ fn rejected_message_keeps_its_original() {
 #[test]
 fn where_filters_before_the_size_limit_rejects() {
     let keys = "when = 'size(payload) <= 8'\nmax_message_bytes = '4B'";
-    let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
     let outcomes = [4, 5, 9].map(|size| {
         let mut envelope = gateway.receive("ab", "x", &Via::new());
         envelope.payload = vec![0; size].into();
@@ -447,7 +447,7 @@ fn where_filters_before_the_size_limit_rejects() {
 
 #[test]
 fn expired_message_is_not_queued() {
-    let gateway = Gateway::new(&[A_TO_B]);
+    let gateway = RouteSet::new(&[A_TO_B]);
     let mut envelope = gateway.receive("ab", "x", &Via::new());
     envelope.expires_at = Some(envelope.received_at + Duration::from_secs(1));
     let later = envelope.received_at + Duration::from_secs(2);
@@ -463,7 +463,7 @@ fn expired_message_is_not_queued() {
 fn ordering_key_is_read_from_the_source_topic() {
     let from = "broker = 'a', topic = 'plant/+/#'";
     let to = "broker = 'b', topic = 'all'";
-    let gateway = Gateway::new(&[["ab", from, to, "ordering_key = '{1}'"]]);
+    let gateway = RouteSet::new(&[["ab", from, to, "ordering_key = '{1}'"]]);
     let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
     gateway.apply("ab", &mut envelope).unwrap();
     assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));

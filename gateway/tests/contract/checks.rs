@@ -11,7 +11,7 @@ use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{TestCa, TestCert, free_address};
 
-use crate::gateway::{Gateway, write_private};
+use crate::gateway::{InProcessGateway, write_private};
 pub(crate) use crate::leaks::renames_leak_nothing;
 use crate::peers::Peer;
 use crate::script::{Answer, Login, Script};
@@ -47,7 +47,7 @@ impl Server {
 
     /// Waits until each of `payloads` is accepted, and the last copies of each topic's messages
     /// have arrived in order. The route must have given up `dead_letters` messages.
-    async fn expect(&self, gateway: &Gateway, payloads: &[&str], dead_letters: u64) {
+    async fn expect(&self, gateway: &InProcessGateway, payloads: &[&str], dead_letters: u64) {
         let has_arrived = || {
             let mut accepted = self.accepted();
             accepted.reverse();
@@ -68,9 +68,9 @@ impl Server {
     }
 }
 
-async fn start(peer: &dyn Peer) -> (Server, Gateway) {
+async fn start(peer: &dyn Peer) -> (Server, InProcessGateway) {
     let server = Server::start(peer).await;
-    let gateway = Gateway::start(peer, &[server.address.to_string()]).await;
+    let gateway = InProcessGateway::start(peer, &[server.address.to_string()]).await;
     (server, gateway)
 }
 
@@ -86,7 +86,7 @@ fn fail(payload: &'static str, answer: Answer, mut times: usize) -> impl FnMut(&
     }
 }
 
-async fn expect_waiting(gateway: &Gateway) {
+async fn expect_waiting(gateway: &InProcessGateway) {
     let is_waiting = || {
         let (state, reason) = gateway.status();
         !matches!(state, RouteState::Idle | RouteState::Flowing) && !reason.is_empty()
@@ -97,7 +97,7 @@ async fn expect_waiting(gateway: &Gateway) {
 /// Messages wait for a peer that starts late.
 pub(crate) async fn outage(peer: &dyn Peer) {
     let address = free_address();
-    let mut gateway = Gateway::start(peer, &[address.to_string()]).await;
+    let mut gateway = InProcessGateway::start(peer, &[address.to_string()]).await;
     gateway.send(&MESSAGES);
     expect_waiting(&gateway).await;
     let server = Server::start_at(peer, address, Script::default()).await;
@@ -219,9 +219,9 @@ pub(crate) async fn newest_reason_for_connections(peer: &dyn Peer) {
 /// The peer requires `credential` from now on, and `renew` writes it after a login has failed.
 async fn follows_renewal(
     server: Server,
-    mut gateway: Gateway,
+    mut gateway: InProcessGateway,
     credential: &[u8],
-    renew: impl FnOnce(&Gateway),
+    renew: impl FnOnce(&InProcessGateway),
 ) {
     gateway.send(&["c1"]);
     server.expect(&gateway, &["c1"], 0).await;
@@ -257,7 +257,7 @@ pub(crate) async fn renewed_certificate(peer: &dyn Peer) {
     script.tls = Some(Arc::new(server_tls(&ca)).into());
     script.require(&first.cert_der);
     let server = Server::start_at(peer, free_address(), script).await;
-    let gateway = Gateway::start_in(folder, peer, &[server.address.to_string()]).await;
+    let gateway = InProcessGateway::start_in(folder, peer, &[server.address.to_string()]).await;
     let renew = |gateway: &Gateway| install(gateway.folder.path(), &second);
     follows_renewal(server, gateway, &second.cert_der, renew).await;
 }
@@ -281,7 +281,7 @@ fn server_tls(ca: &TestCa) -> ServerConfig {
 async fn fails_over_from(peer: &dyn Peer, first: SocketAddr) {
     let second = Server::start(peer).await;
     let addresses = [first.to_string(), second.address.to_string()];
-    let mut gateway = Gateway::start(peer, &addresses).await;
+    let mut gateway = InProcessGateway::start(peer, &addresses).await;
     gateway.send(&MESSAGES);
     second.expect(&gateway, &MESSAGES, 0).await;
     let is_named = || {
@@ -308,10 +308,11 @@ pub(crate) async fn failover_if_connections_end(peer: &dyn Peer) {
 }
 
 /// Returns two servers, and a gateway that chose the second one while the first was down.
-async fn start_at_second_address(peer: &dyn Peer) -> (Server, Server, Gateway) {
+async fn start_at_second_address(peer: &dyn Peer) -> (Server, Server, InProcessGateway) {
     let first = free_address();
     let second = Server::start(peer).await;
-    let mut gateway = Gateway::start(peer, &[first.to_string(), second.address.to_string()]).await;
+    let mut gateway =
+        InProcessGateway::start(peer, &[first.to_string(), second.address.to_string()]).await;
     gateway.send(&["c1"]);
     second.expect(&gateway, &["c1"], 0).await;
     let first = Server::start_at(peer, first, Script::default()).await;
@@ -356,7 +357,7 @@ pub(crate) async fn dns_change(peer: &dyn Peer) {
     let new = Server::start(peer).await;
     let host = format!("peer-{}.test", old.address.port());
     weida_net::set_host(&host, old.address.port());
-    let mut gateway = Gateway::start(peer, &[format!("{host}:1")]).await;
+    let mut gateway = InProcessGateway::start(peer, &[format!("{host}:1")]).await;
     gateway.send(&["c1"]);
     old.expect(&gateway, &["c1"], 0).await;
     old.script.greet_with(Login::Unavailable(7001));

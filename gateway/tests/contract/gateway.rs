@@ -25,7 +25,7 @@ use crate::script::PASSWORD;
 /// The time limit of each step. It is below the 30 s after which a rejected login is retried.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) struct Gateway {
+pub(crate) struct InProcessGateway {
     pub(crate) state: Arc<GatewayState>,
     route: Arc<RouteHandle>,
     source: SourceHandle,
@@ -34,7 +34,7 @@ pub(crate) struct Gateway {
     pub(crate) folder: TempDir,
 }
 
-impl Gateway {
+impl InProcessGateway {
     /// Starts a gateway that reaches `peer` at these `HOST:PORT` addresses.
     pub(crate) async fn start(peer: &dyn Peer, addresses: &[String]) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), peer, addresses).await

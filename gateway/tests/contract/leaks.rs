@@ -10,7 +10,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{free_address, in_own_process};
 
-use crate::gateway::Gateway;
+use crate::gateway::InProcessGateway;
 use crate::peers::{self, Peer};
 use crate::script::Script;
 
@@ -28,7 +28,7 @@ const EVENTS: usize = 4096;
 
 /// Returns the number and the size of the live allocations, once `linger` has passed and they have
 /// stopped falling.
-async fn live_allocations(gateway: &mut Gateway, linger: Duration) -> (usize, usize) {
+async fn live_allocations(gateway: &mut InProcessGateway, linger: Duration) -> (usize, usize) {
     // Virtual time would not reach the threads of `lapin` and `weida-zmq`.
     tokio::time::sleep(linger).await;
     let mut least = (usize::MAX, usize::MAX);
@@ -53,9 +53,9 @@ async fn live_allocations(gateway: &mut Gateway, linger: Duration) -> (usize, us
 /// Calls `rename` with increasing numbers, and panics if memory keeps growing. Timers may hold on
 /// to what a rename has removed for `linger`.
 async fn assert_no_growth(
-    gateway: &mut Gateway,
+    gateway: &mut InProcessGateway,
     linger: Duration,
-    mut rename: impl AsyncFnMut(&mut Gateway, usize),
+    mut rename: impl AsyncFnMut(&mut InProcessGateway, usize),
 ) {
     // The names keep their length.
     let mut numbers = 1000..;
@@ -89,7 +89,7 @@ pub(crate) async fn renames_leak_nothing(peer: &dyn Peer) {
     let address = free_address();
     let script = Script::default();
     let _server = peer.start(address, script.clone()).await;
-    let mut gateway = Gateway::start(peer, &[address.to_string()]).await;
+    let mut gateway = InProcessGateway::start(peer, &[address.to_string()]).await;
     let first = gateway.config();
     // The store keeps the session of a removed MQTT broker, which may still have a backlog for it.
     let broker_names = if first.contains("mqtt://") {
@@ -97,7 +97,7 @@ pub(crate) async fn renames_leak_nothing(peer: &dyn Peer) {
     } else {
         usize::MAX
     };
-    let rename = async |gateway: &mut Gateway, number: usize| {
+    let rename = async |gateway: &mut InProcessGateway, number: usize| {
         let config = first
             .replace("name = 'out'", &format!("name = 'out-{number}'"))
             .replace("'devices'", &format!("'devices-{}'", number / 2))
@@ -172,9 +172,10 @@ async fn renamed_sources_and_rejected_reloads_leak_nothing() {
         "[[listener]]\nname = 'late'\nprotocol = 'http'\nbind = '{}'\nauth = ['anonymous']",
         occupied.local_addr().unwrap()
     );
-    let mut gateway = Gateway::start(&peers::http::Scripted, &[free_address().to_string()]).await;
+    let mut gateway =
+        InProcessGateway::start(&peers::http::Scripted, &[free_address().to_string()]).await;
     let template = gateway.config() + SOURCES;
-    let rename = async |gateway: &mut Gateway, number: usize| {
+    let rename = async |gateway: &mut InProcessGateway, number: usize| {
         let config = template.replace("OTHER", &(number / 2).to_string());
         let rejected = config.replace("ROUTE", &format!("rejected-{number}"));
         gateway.set_config(&(rejected + &unbindable));
@@ -192,7 +193,7 @@ async fn renamed_sources_and_rejected_reloads_leak_nothing() {
 #[tokio::test]
 async fn metrics_of_a_renamed_kafka_source_end() {
     let nowhere = [free_address().to_string()];
-    let mut gateway = Gateway::start(&peers::kafka::Scripted, &nowhere).await;
+    let mut gateway = InProcessGateway::start(&peers::kafka::Scripted, &nowhere).await;
     let first = gateway.config();
     for name in ["old", "new"] {
         gateway.set_config(&format!(

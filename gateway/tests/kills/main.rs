@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weida_mqtt::codec::QoS;
-use weida_testkit::{Process, Ready, eventually};
+use weida_testkit::{Gateway, Process, Ready, eventually};
 
 use client::{Publisher, ReceivedMessages, Subscriber, SubscriberOptions};
 
@@ -50,22 +50,12 @@ bind = "127.0.0.1:0"
 /// Starts a gateway on the existing data in `folder`, and returns it with the port that the system
 /// chose.
 async fn start(folder: &Path) -> (Process, SocketAddr) {
-    let process = Process::builder(env!("CARGO_BIN_EXE_weida-gateway"))
-        .args(["--config", "gateway.toml", "--log-format", "json", "run"])
-        .current_dir(folder)
-        .ready(Ready::Line("\"ready\"".to_owned()))
+    let gateway = Gateway::builder_in(folder)
         .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap();
-    let line = process
-        .wait_for_line("\"listening\"", TIMEOUT)
-        .await
-        .unwrap();
-    let (_, rest) = line.split_once("127.0.0.1:").unwrap();
-    let port: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    let address = SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap()));
-    (process, address)
+        .start()
+        .await;
+    let address = gateway.mqtt_address();
+    (gateway.process, address)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

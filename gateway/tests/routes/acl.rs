@@ -4,7 +4,7 @@ use weida::{REFUSED_LEVEL, TransferMeta, codes};
 use weida_engine::Outcome;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 
-use crate::harness::{Peer, TestGateway, message, with_timeout};
+use crate::harness::{Peer, TestTopology, message, with_timeout};
 
 fn routes(acl: &str) -> String {
     format!(
@@ -42,7 +42,7 @@ subscribe = [{subscribe}]
     )
 }
 
-fn rejection_count(gateway: &TestGateway, op: RefusedOp) -> u64 {
+fn rejection_count(gateway: &TestTopology, op: RefusedOp) -> u64 {
     gateway.rejection_count(0, op, RefusedCause::NotAuthorized)
 }
 
@@ -52,7 +52,7 @@ fn rejection_count(gateway: &TestGateway, op: RefusedOp) -> u64 {
 async fn denied_subscription_receives_no_copies() {
     let allowed = Peer::new();
     let denied = Peer::new();
-    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "", "\"/mqtt\""))).await;
+    let gateway = TestTopology::start(&routes(&acl_rule(&allowed, "", "\"/mqtt\""))).await;
     let mut readers = Vec::new();
     for peer in [&allowed, &denied] {
         let reader = peer.runtime.subscriber(peer.client_tls(&gateway));
@@ -91,7 +91,7 @@ async fn denied_subscription_receives_no_copies() {
 async fn denied_push_is_rejected() {
     let allowed = Peer::new();
     let denied = Peer::new();
-    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/to-mqtt\"", ""))).await;
+    let gateway = TestTopology::start(&routes(&acl_rule(&allowed, "\"/to-mqtt\"", ""))).await;
     let mut sink = gateway.sink("down");
     let pusher = denied.runtime.pusher(denied.client_tls(&gateway));
     with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
@@ -134,7 +134,7 @@ async fn denied_push_is_rejected() {
 async fn denied_request_is_rejected() {
     let allowed = Peer::new();
     let denied = Peer::new();
-    let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/devices\"", ""))).await;
+    let gateway = TestTopology::start(&routes(&acl_rule(&allowed, "\"/devices\"", ""))).await;
     let _sink = gateway.sink("ask");
     let requester = denied.runtime.requester(denied.client_tls(&gateway));
     with_timeout("connect", requester.connect(&gateway.url("/devices")))
@@ -154,7 +154,7 @@ async fn denied_request_is_rejected() {
 async fn denied_path_of_any_pattern_looks_like_a_missing_one() {
     let stranger = Peer::new();
     let neighbour = Peer::new();
-    let gateway = TestGateway::start(&routes(&acl_rule(&neighbour, "\"/other\"", ""))).await;
+    let gateway = TestTopology::start(&routes(&acl_rule(&neighbour, "\"/other\"", ""))).await;
     for peer in [&stranger, &neighbour] {
         for path in ["/mqtt", "/to-mqtt", "/devices", "/missing"] {
             let url = gateway.url(path);

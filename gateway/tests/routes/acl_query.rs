@@ -3,7 +3,7 @@
 
 use weida::Error;
 
-use crate::harness::{Peer, TestGateway, with_timeout};
+use crate::harness::{Peer, TestTopology, with_timeout};
 
 const TABLES: &str = r##"
 [[listener]]
@@ -31,7 +31,7 @@ subscribe = ["/events", "/not-there"]
 /// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn query_reports_whether_a_peer_may_subscribe() {
-    let gateway = TestGateway::start(TABLES).await;
+    let gateway = TestTopology::start(TABLES).await;
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client_tls(&gateway));
     let url = gateway.url_at(1, "/may-i");
@@ -61,7 +61,7 @@ async fn query_reports_whether_a_peer_may_subscribe() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
-    let gateway = TestGateway::start(TABLES).await;
+    let gateway = TestTopology::start(TABLES).await;
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client_tls(&gateway));
     let url = gateway.url_at(1, "/may-i");
@@ -91,7 +91,7 @@ async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_queries_do_not_block_other_peers() {
-    let gateway = TestGateway::start(TABLES).await;
+    let gateway = TestTopology::start(TABLES).await;
     let slow_peer = Peer::new();
     let other_peer = Peer::new();
     let url = gateway.url_at(1, "/may-i");

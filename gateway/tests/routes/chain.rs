@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use weida_engine::{Envelope, Outcome, Refusal};
 use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, TestGateway, TestSink, message, with_timeout};
+use crate::harness::{ANY_PEER, TestSink, TestTopology, message, with_timeout};
 
 /// Longer than the `attempt_timeout` and the retry backoff that the site is configured with.
 const OUTAGE: Duration = Duration::from_millis(600);
@@ -33,7 +33,7 @@ to = {{ listener = "mqtt" }}
     )
 }
 
-pub(crate) fn site_route(hub: &TestGateway, name: &str, rest: &str) -> String {
+pub(crate) fn site_route(hub: &TestTopology, name: &str, rest: &str) -> String {
     let url = hub.url(&format!("/{name}"));
     format!(
         r##"
@@ -46,15 +46,15 @@ to = {{ weida = "{url}", pattern = "push" }}
     )
 }
 
-async fn start_hub() -> TestGateway {
-    TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await
+async fn start_hub() -> TestTopology {
+    TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await
 }
 
 /// Starts a site with short timers.
-async fn start_site(hub: &TestGateway) -> TestGateway {
+async fn start_site(hub: &TestTopology) -> TestTopology {
     let timers = r#"attempt_timeout = "50ms"
 retry = { backoff_min = "5ms", backoff_max = "20ms" }"#;
-    TestGateway::start(&site_route(hub, "r", timers)).await
+    TestTopology::start(&site_route(hub, "r", timers)).await
 }
 
 /// Returns numbered messages of one topic. Their sizes vary, so that later ones overtake earlier
@@ -97,7 +97,7 @@ async fn paused_hub_survives_connection_losses_without_rejections() {
     let hub = start_hub().await;
     let mut sink = hub.sink("r");
     hub.route("r").engine().set_paused(true);
-    let site = TestGateway::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
+    let site = TestTopology::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
     let sent = site.offer("r", numbered(1));
     for losses in 0..5 {
         let is_resent =
@@ -120,7 +120,7 @@ async fn paused_hub_survives_connection_losses_without_rejections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_route_is_waited_for() {
-    let mut hub = TestGateway::start(&(hub_route("other", "") + ANY_PEER)).await;
+    let mut hub = TestTopology::start(&(hub_route("other", "") + ANY_PEER)).await;
     let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
     let has_reason = || site.state("r").1.contains("no route at this path");
@@ -136,7 +136,7 @@ async fn missing_route_is_waited_for() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_acl_rule_rejects_messages_until_it_is_added() {
-    let mut hub = TestGateway::start(&hub_route("other", "")).await;
+    let mut hub = TestTopology::start(&hub_route("other", "")).await;
     let site = start_site(&hub).await;
     // The site cannot tell whether the hub has a route at its path.
     for route in ["other", "r"] {
@@ -173,7 +173,7 @@ async fn messages_pending_at_a_stopping_hub_stay_at_the_site() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_that_the_hub_rejects_blocks_no_other() {
     let hub =
-        TestGateway::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
+        TestTopology::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let site = start_site(&hub).await;
     let sent = site.offer(
@@ -192,7 +192,7 @@ async fn message_that_the_hub_rejects_blocks_no_other() {
 async fn stored_route_falls_back_to_accepted_if_the_hub_does_not_store() {
     let hub = start_hub().await;
     let mut sink = hub.sink("r");
-    let site = TestGateway::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
+    let site = TestTopology::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
     for (at_hub, at_site) in [
         (Outcome::Stored, Outcome::Stored),
         (Outcome::Receipt, Outcome::Accepted),
@@ -212,7 +212,7 @@ async fn order_is_kept_without_a_round_trip_per_message() {
         "delivery = \"at-most-once\"\nordering = \"total\"",
     ] {
         let hub = start_hub().await;
-        let site = TestGateway::start(&site_route(&hub, "r", rest)).await;
+        let site = TestTopology::start(&site_route(&hub, "r", rest)).await;
         let _sent = site.offer("r", numbered(200));
         wait_for("delivery to the hub", || hub.counters("r").received == 200).await;
         assert_received_in_order(&mut hub.sink("r"), 200).await;
@@ -253,7 +253,7 @@ async fn reload_of_the_hub_keeps_order_and_causes_no_duplicates() {
             &format!("buffer = {{ messages = 8 }}\nmax_in_flight = 8\nmax_hops = {hops}"),
         ) + ANY_PEER
     };
-    let mut hub = TestGateway::start(&small(3)).await;
+    let mut hub = TestTopology::start(&small(3)).await;
     let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
     wait_for("backpressure", || {
@@ -284,10 +284,10 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_route_does_not_stall_its_neighbour() {
     let hub =
-        TestGateway::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
+        TestTopology::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
     hub.route("stalled").engine().set_paused(true);
     let stalled = site_route(&hub, "stalled", "buffer = { bytes = \"64MiB\" }");
-    let site = TestGateway::start(&(stalled + &site_route(&hub, "r", ""))).await;
+    let site = TestTopology::start(&(stalled + &site_route(&hub, "r", ""))).await;
     // More than the flow-control window of a connection.
     let payload = bytes::Bytes::from(vec![0; 1 << 20]);
     let _blocked = site.offer(
@@ -309,7 +309,7 @@ async fn resend_of_a_rejected_message_does_not_wait_for_another_ordering_key() {
 max_in_flight = 1
 delivery = "at-most-once"
 overflow = "reject""#;
-    let hub = TestGateway::start(&(hub_route("r", capacity_two) + ANY_PEER)).await;
+    let hub = TestTopology::start(&(hub_route("r", capacity_two) + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let site = start_site(&hub).await;
     let topics = ["plant.a", "plant.held", "plant.refused"];

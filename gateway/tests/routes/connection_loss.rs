@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use weida_engine::Outcome;
 use weida_testkit::wait_for;
 
-use crate::harness::{Peer, TestGateway, message, with_timeout};
+use crate::harness::{Peer, TestTopology, message, with_timeout};
 
 const MESSAGES: u32 = 10_000;
 
@@ -46,7 +46,7 @@ fn count_arrivals(peer: &Peer) -> (Arc<std::sync::Mutex<BTreeMap<u32, u32>>>, Jo
 }
 
 /// Sends numbered messages, and returns the numbers of those that were acknowledged.
-async fn send_all(gateway: &TestGateway, messages: u32) -> Vec<u32> {
+async fn send_all(gateway: &TestTopology, messages: u32) -> Vec<u32> {
     let numbered = (0..messages).map(|number| message("plant.1", number.to_be_bytes().to_vec()));
     let outcomes = (0..).zip(gateway.offer("up", numbered).await);
     let acknowledged = outcomes.filter(|(_, outcome)| *outcome == Outcome::Receipt);
@@ -58,7 +58,7 @@ async fn pushes_arrive_exactly_once_without_failures() {
     let peer = Peer::new();
     let (seen, _reader) = count_arrivals(&peer);
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&push_route(&peer.url(&binding, "/sink"), "")).await;
+    let gateway = TestTopology::start(&push_route(&peer.url(&binding, "/sink"), "")).await;
     gateway.wait_connected("up").await;
     let acknowledged = tokio::time::timeout(Duration::from_secs(120), send_all(&gateway, MESSAGES));
     assert_eq!(acknowledged.await.unwrap().len(), MESSAGES as usize);
@@ -86,7 +86,7 @@ async fn connection_losses_lose_no_acknowledged_message() {
     let peer = Peer::new();
     let (seen, _reader) = count_arrivals(&peer);
     let binding = Arc::new(peer.bind(0).await);
-    let gateway = TestGateway::start(&push_route(
+    let gateway = TestTopology::start(&push_route(
         &peer.url(&binding, "/sink"),
         "max_in_flight = 64",
     ))
@@ -141,7 +141,7 @@ async fn connection_losses_lose_no_acknowledged_message() {
 async fn a_drain_ends_with_every_message_accounted_for() {
     let peer = Peer::new();
     let url = format!("weida://{}@127.0.0.1:9/sink", peer.key());
-    let gateway = TestGateway::start(&push_route(&url, "")).await;
+    let gateway = TestTopology::start(&push_route(&url, "")).await;
     let outcomes = gateway.offer("up", (0..100).map(|_| message("plant.1", "x")));
     assert_eq!(gateway.counters("up").queued, 100);
     gateway.close_routes();

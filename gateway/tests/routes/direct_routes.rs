@@ -7,7 +7,7 @@ use weida_engine::metrics::RouteState;
 use weida_engine::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
 use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 const BROKERS: &str = r#"
 [[broker]]
@@ -34,7 +34,7 @@ to = {{ broker = "far", topic = "copy/{{1}}/{{rest}}" }}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_receives_the_outcome_of_the_destination() {
-    let gateway = TestGateway::start(&archive_route("")).await;
+    let gateway = TestTopology::start(&archive_route("")).await;
     let mut sink = gateway.sink("archive");
     for outcome in [
         Outcome::Receipt,
@@ -61,14 +61,14 @@ async fn source_receives_the_outcome_of_the_destination() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_sink_can_be_taken_only_once() {
-    let gateway = TestGateway::start(&archive_route("")).await;
+    let gateway = TestTopology::start(&archive_route("")).await;
     let _sink = gateway.sink("archive");
     assert!(gateway.route("archive").ends().sink().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn indeterminate_delivery_is_resent() {
-    let gateway = TestGateway::start(&archive_route("")).await;
+    let gateway = TestTopology::start(&archive_route("")).await;
     let mut sink = gateway.sink("archive");
     let sent = gateway.offer("archive", [message("plant.7.temp", "21.5")]);
     with_timeout("a delivery", sink.next())
@@ -81,7 +81,7 @@ async fn indeterminate_delivery_is_resent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_adapter_does_not_change_the_state_of_its_route() {
-    let mut gateway = TestGateway::start(&archive_route("")).await;
+    let mut gateway = TestTopology::start(&archive_route("")).await;
     let old = gateway.route("archive");
     gateway.reload(&archive_route("max_hops = 3")).await;
     let new = gateway.route("archive");
@@ -113,7 +113,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 {ANY_PEER}
 "##
     );
-    let mut gateway = TestGateway::start(&archive_route(&routes)).await;
+    let mut gateway = TestTopology::start(&archive_route(&routes)).await;
     // Components and idle clients may keep the handles of a removed route.
     let adapter = gateway.route("down");
     let idle = gateway.route("up").ends().source();
@@ -139,7 +139,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 async fn request_is_forwarded_and_its_reply_returned() {
     let tables = archive_route("delivery = \"at-most-once\"\ntimeout = \"5s\"")
         .replace("{rest}\" }", "{rest}\", reply = \"response-topic\" }");
-    let gateway = TestGateway::start(&tables).await;
+    let gateway = TestTopology::start(&tables).await;
     let mut sink = gateway.sink("archive");
     assert!(gateway.route("archive").config().route.is_request);
     let expected = Outcome::Reply(Box::new(Reply {

@@ -6,7 +6,7 @@ use weida_engine::metrics::RetryCause;
 use weida_engine::{DropCause, Outcome, Refusal};
 use weida_testkit::{UdpRelay, wait_for};
 
-use crate::harness::{Peer, TIMEOUT, TestGateway, message, with_timeout};
+use crate::harness::{Peer, TIMEOUT, TestTopology, message, with_timeout};
 
 fn route(pattern: &str, url: &str, rest: &str) -> String {
     format!(
@@ -66,7 +66,7 @@ async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     let _puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gateway = TestGateway::start(&route(
+    let gateway = TestTopology::start(&route(
         "push",
         &peer.url(&binding, "/sink"),
         r#"ack_on = "receipt""#,
@@ -120,7 +120,7 @@ async fn request_rejected_by_a_draining_peer_reaches_its_successor() {
     let _replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gateway = TestGateway::start(&route(
+    let gateway = TestTopology::start(&route(
         "request",
         &peer.url(&binding, "/ask"),
         r#"delivery = "at-most-once""#,
@@ -171,7 +171,7 @@ async fn push_rejected_by_a_peer_is_not_retried() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&route("push", &peer.url(&binding, "/sink"), "")).await;
+    let gateway = TestTopology::start(&route("push", &peer.url(&binding, "/sink"), "")).await;
     gateway.wait_connected("up").await;
     let decline = async {
         // Dropping an unread transfer stops it with REJECTED.

@@ -12,7 +12,7 @@ use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
 use weida_testkit::wait_for;
 
 use crate::chain::{assert_received_in_order, hub_route, numbered, site_route};
-use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 use crate::reports::read_and_report;
 
 fn headers(count: usize, value_bytes: usize) -> Headers {
@@ -58,8 +58,8 @@ fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
 }
 
 /// Starts a gateway that publishes with route "up", and one that subscribes with route "down".
-async fn publisher_and_subscriber() -> (TestGateway, TestGateway) {
-    let publisher = TestGateway::start(&format!(
+async fn publisher_and_subscriber() -> (TestTopology, TestTopology) {
+    let publisher = TestTopology::start(&format!(
         r##"
 [[route]]
 name = "up"
@@ -69,7 +69,7 @@ delivery = "at-most-once"
 {ANY_PEER}"##
     ))
     .await;
-    let subscriber = TestGateway::start(&format!(
+    let subscriber = TestTopology::start(&format!(
         r#"
 [[route]]
 name = "down"
@@ -86,9 +86,9 @@ delivery = "at-most-once"
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pushed_message_crosses_two_gateways_unchanged() {
-    let hub = TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let hub = TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
-    let site = TestGateway::start(&site_route(&hub, "r", "")).await;
+    let site = TestTopology::start(&site_route(&hub, "r", "")).await;
     for sample in samples() {
         let sent = site.offer("r", [sample.1.clone()]);
         assert_unchanged(&*sink.accept().await, &sample);
@@ -126,7 +126,7 @@ async fn published_messages_keep_their_order_between_gateways() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_and_reply_cross_two_gateways_unchanged() {
-    let hub = TestGateway::start(&format!(
+    let hub = TestTopology::start(&format!(
         r#"
 [[route]]
 name = "r"
@@ -138,7 +138,7 @@ delivery = "at-most-once"
     .await;
     let mut sink = hub.sink("r");
     let route = site_route(&hub, "r", "delivery = \"at-most-once\"");
-    let site = TestGateway::start(&route.replace("push", "request")).await;
+    let site = TestTopology::start(&route.replace("push", "request")).await;
     site.wait_connected("r").await;
     for sample in samples() {
         let respond = async {
@@ -164,7 +164,7 @@ async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&format!(
+    let gateway = TestTopology::start(&format!(
         r##"
 [[route]]
 name = "up"
@@ -191,7 +191,7 @@ to = {{ weida = "{}", pattern = "push" }}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_wrapped_message_is_not_delivered() {
-    let hub = TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let hub = TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&hub));

@@ -96,13 +96,13 @@ impl Peer {
     }
 
     /// Returns the TLS settings for dialing the gateway with this peer's identity.
-    pub(crate) fn client_tls(&self, gateway: &TestGateway) -> ClientTls {
+    pub(crate) fn client_tls(&self, gateway: &TestTopology) -> ClientTls {
         ClientTls::new(Trust::pin(gateway.key)).with_identity(self.identity.clone())
     }
 }
 
 /// A gateway that runs only the weida component. The test acts as the other adapters.
-pub(crate) struct TestGateway {
+pub(crate) struct TestTopology {
     topology: Topology,
     process: Arc<Process>,
     state: Arc<GatewayState>,
@@ -151,7 +151,7 @@ pub(crate) fn input(file: PathBuf) -> ConfigInput {
     }
 }
 
-impl TestGateway {
+impl TestTopology {
     /// Starts a gateway with these `[[route]]` and `[[acl]]` tables.
     pub(crate) async fn start(tables: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();

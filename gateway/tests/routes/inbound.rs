@@ -6,7 +6,7 @@ use weida::{ExtensionItem, ExtensionValue, TransferMeta};
 use weida_engine::{DropCause, Level, Outcome, Reply};
 use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestTopology, with_timeout};
 
 fn pull_route(rest: &str) -> String {
     format!(
@@ -39,7 +39,7 @@ delivery = "at-most-once"
 /// connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_route_delivers_pushed_transfers() {
-    let gateway = TestGateway::start(&pull_route("")).await;
+    let gateway = TestTopology::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
@@ -92,7 +92,7 @@ async fn pull_route_delivers_pushed_transfers() {
 /// The sender has a receipt and requested no report, so it cannot learn of the rejection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_is_counted_at_its_route() {
-    let gateway = TestGateway::start(&pull_route("max_message_bytes = \"1KiB\"")).await;
+    let gateway = TestTopology::start(&pull_route("max_message_bytes = \"1KiB\"")).await;
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
     with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
@@ -109,7 +109,7 @@ async fn oversized_message_is_counted_at_its_route() {
 /// The stream is stopped while the peer is still writing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn payload_over_the_limit_is_rejected() {
-    let gateway = TestGateway::start(&pull_route("")).await;
+    let gateway = TestTopology::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
@@ -154,7 +154,7 @@ principals = ["peer:*"]
 listener = "small"
 publish = ["*"]
 "#;
-    let gateway = TestGateway::start(&(pull_route("") + small)).await;
+    let gateway = TestTopology::start(&(pull_route("") + small)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
@@ -183,7 +183,7 @@ async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key()
     let anonymous = "[[acl]]\nprincipals = [\"anonymous\"]\nlistener = \"open\"\npublish = [\"*\"]\n\
         [[listener]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
         require_client_identity = false";
-    let gateway = TestGateway::start(&(pull_route("") + anonymous)).await;
+    let gateway = TestTopology::start(&(pull_route("") + anonymous)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
@@ -241,7 +241,7 @@ async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_transfers_do_not_block_other_peers() {
-    let gateway = TestGateway::start(&pull_route("")).await;
+    let gateway = TestTopology::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let slow_peer = Peer::new();
     let other = Peer::new();
@@ -283,7 +283,7 @@ async fn unfinished_transfers_do_not_block_other_peers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_route_applies_backpressure_to_pushers() {
     let rest = "max_in_flight = 2\nbuffer = { messages = 2, bytes = \"1MiB\" }";
-    let gateway = TestGateway::start(&pull_route(rest)).await;
+    let gateway = TestTopology::start(&pull_route(rest)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
@@ -325,7 +325,7 @@ async fn full_route_applies_backpressure_to_pushers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reply_route_returns_the_destinations_reply() {
-    let gateway = TestGateway::start(&reply_route("timeout = \"5s\"")).await;
+    let gateway = TestTopology::start(&reply_route("timeout = \"5s\"")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client_tls(&gateway));
@@ -364,7 +364,7 @@ async fn reply_route_returns_the_destinations_reply() {
 /// A failed request ends with an error, either immediately or at its timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_requests_end_with_an_error() {
-    let gateway = TestGateway::start(&reply_route("timeout = \"300ms\"")).await;
+    let gateway = TestTopology::start(&reply_route("timeout = \"300ms\"")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client_tls(&gateway));
@@ -404,7 +404,7 @@ async fn failed_requests_end_with_an_error() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reply_route_without_replies_returns_the_ack_level_and_no_payload() {
     let tables = reply_route("timeout = \"5s\"").replace("\"response-topic\"", "\"none\"");
-    let gateway = TestGateway::start(&tables).await;
+    let gateway = TestTopology::start(&tables).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
     let requester = peer.runtime.requester(peer.client_tls(&gateway));
@@ -444,7 +444,7 @@ delivery = "at-most-once"
         )
     };
     let gateway =
-        TestGateway::start(&(route("all", "plant.#") + &route("temps", "plant.*.temp"))).await;
+        TestTopology::start(&(route("all", "plant.#") + &route("temps", "plant.*.temp"))).await;
     let mut all = gateway.sink("all");
     let mut temps = gateway.sink("temps");
     wait_for("both filters", || publisher.filter_count() == 2).await;
@@ -475,7 +475,7 @@ delivery = "at-most-once"
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_route_keeps_the_transfers_of_disconnected_senders() {
     const SENDERS: usize = 40;
-    let gateway = TestGateway::start(&pull_route("")).await;
+    let gateway = TestTopology::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     gateway.route("down").engine().set_paused(true);
     // The first sender fills the queues of the source and of the runtime.

@@ -7,7 +7,7 @@ use weida_engine::{Level, Outcome, Refusal, Trace};
 use weida_testkit::wait_for;
 
 use crate::chain::AMQP_LISTENER;
-use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 fn publish_route() -> String {
     format!(
@@ -38,7 +38,7 @@ to = {{ weida = "{url}", pattern = "{pattern}" }}
 /// counts as filtered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_reaches_weida_subscribers() {
-    let gateway = TestGateway::start(&publish_route()).await;
+    let gateway = TestTopology::start(&publish_route()).await;
     let unrouted = gateway.send("up", message("plant.7.temp", "21.5")).await;
     assert!(unrouted.had_no_subscribers());
 
@@ -105,7 +105,7 @@ async fn publish_reaches_weida_subscribers() {
 /// A client ID is not authenticated. Subscribers see the gateway's key as the peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_id_never_becomes_the_peer_identity() {
-    let gateway = TestGateway::start(&publish_route()).await;
+    let gateway = TestTopology::start(&publish_route()).await;
     let peer = Peer::new();
     let reader = peer.runtime.subscriber(peer.client_tls(&gateway));
     reader.subscribe("#").await.unwrap();
@@ -134,7 +134,7 @@ async fn push_is_acknowledged_by_the_transport_receipt() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/sink").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&remote_route(
+    let gateway = TestTopology::start(&remote_route(
         "push",
         &peer.url(&binding, "/sink"),
         r#"ack_on = "receipt""#,
@@ -154,7 +154,7 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
         let peer = Peer::new();
         let binding = peer.bind(0).await;
         let gateway =
-            TestGateway::start(&remote_route("push", &peer.url(&binding, "/late"), "")).await;
+            TestTopology::start(&remote_route("push", &peer.url(&binding, "/late"), "")).await;
         let sent = gateway.offer("up", [message("plant.1", vec![7; bytes])]);
         wait_for("the reason", || {
             gateway.state("up").1.contains("no route at this path")
@@ -174,7 +174,7 @@ async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     let peer = Peer::new();
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/late");
-    let gateway = TestGateway::start(&remote_route("push", &url, r#"ack_on = "receipt""#)).await;
+    let gateway = TestTopology::start(&remote_route("push", &url, r#"ack_on = "receipt""#)).await;
     let sent = gateway.offer("up", (0..3).map(|_| message("plant.1", "x")));
     let has_reason = || gateway.state("up").1.contains("no route at this path");
     wait_for("the reason", has_reason).await;
@@ -196,13 +196,13 @@ name = "up"
 from = { listener = "amqp", address = "up" }
 to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
 "#;
-        let gateway = TestGateway::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
+        let gateway = TestTopology::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
         // Together they exceed a subscriber's buffer.
         let numbered = (0..12).map(|number| message(topic, vec![number; 1 << 20]));
         let sent = gateway.offer("up", numbered);
         let has_reason = || gateway.state("up").1.contains("no matching subscriber");
         wait_for("the reason", has_reason).await;
-        let subscriber = TestGateway::start(&format!(
+        let subscriber = TestTopology::start(&format!(
             r##"
 [[route]]
 name = "down"
@@ -229,7 +229,7 @@ async fn unresponsive_destination_shows_in_the_route_state() {
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/sink");
     let rest = "attempt_timeout = \"100ms\"\ntimeout = \"60s\"";
-    let gateway = TestGateway::start(&remote_route("push", &url, rest)).await;
+    let gateway = TestTopology::start(&remote_route("push", &url, rest)).await;
     gateway.wait_connected("up").await;
     let _pending = gateway.offer("up", [message("plant.1", vec![0; 1 << 20])]);
     wait_for("the route state", || {
@@ -245,7 +245,7 @@ async fn push_with_ack_on_sent_does_not_wait() {
     let binding = peer.bind(0).await;
     let rest = "delivery = \"at-most-once\"\nack_on = \"sent\"";
     let gateway =
-        TestGateway::start(&remote_route("push", &peer.url(&binding, "/sink"), rest)).await;
+        TestTopology::start(&remote_route("push", &peer.url(&binding, "/sink"), rest)).await;
     gateway.wait_connected("up").await;
     let outcome = gateway.send("up", message("plant.1", "x")).await;
     assert_eq!(
@@ -276,7 +276,7 @@ async fn request_returns_the_reply() {
     let peer = Peer::new();
     let replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&remote_route(
+    let gateway = TestTopology::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
         request_route_keys(),
@@ -311,7 +311,7 @@ async fn rejected_requests_keep_their_error_code() {
     let peer = Peer::new();
     let replier = peer.listener.replier("/ask").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&remote_route(
+    let gateway = TestTopology::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
         request_route_keys(),
@@ -348,7 +348,7 @@ async fn unanswered_request_is_indeterminate_at_its_timeout() {
     let binding = peer.bind(0).await;
     let rest = "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"300ms\"";
     let gateway =
-        TestGateway::start(&remote_route("request", &peer.url(&binding, "/ask"), rest)).await;
+        TestTopology::start(&remote_route("request", &peer.url(&binding, "/ask"), rest)).await;
     gateway.wait_connected("up").await;
     let holding = async {
         let request = replier.accept().await.unwrap();

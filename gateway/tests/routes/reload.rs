@@ -8,7 +8,7 @@ use weida_engine::Outcome;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 const PUBLISH: &str = r#"
 [[route]]
@@ -29,7 +29,7 @@ const PUBLISHED_TO_ONE: Outcome = Outcome::Published {
     dropped: 0,
 };
 
-async fn subscribe(peer: &Peer, gateway: &TestGateway) -> Subscriber {
+async fn subscribe(peer: &Peer, gateway: &TestTopology) -> Subscriber {
     let subscriber = peer.runtime.subscriber(peer.client_tls(gateway));
     subscriber.subscribe("#").await.unwrap();
     let connected = with_timeout("connect", subscriber.connect(&gateway.url("/events"))).await;
@@ -38,14 +38,14 @@ async fn subscribe(peer: &Peer, gateway: &TestGateway) -> Subscriber {
     subscriber
 }
 
-fn denied_subscriptions(gateway: &TestGateway) -> u64 {
+fn denied_subscriptions(gateway: &TestTopology) -> u64 {
     gateway.rejection_count(0, RefusedOp::Subscribe, RefusedCause::NotAuthorized)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
     let peer = Peer::new();
-    let mut gateway = TestGateway::start("").await;
+    let mut gateway = TestTopology::start("").await;
     let subscriber = subscribe(&peer, &gateway).await;
     wait_for("the denial", || denied_subscriptions(&gateway) == 1).await;
     gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
@@ -61,7 +61,7 @@ async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn existing_subscription_follows_the_acl() {
     let peer = Peer::new();
-    let mut gateway = TestGateway::start(PUBLISH).await;
+    let mut gateway = TestTopology::start(PUBLISH).await;
     let _subscriber = subscribe(&peer, &gateway).await;
     for (acl, is_served) in [("", false), (ANY_PEER, true), ("", false)] {
         gateway.reload(&format!("{PUBLISH}{acl}")).await;
@@ -73,7 +73,7 @@ async fn existing_subscription_follows_the_acl() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
     let peer = Peer::new();
-    let mut gateway = TestGateway::start("").await;
+    let mut gateway = TestTopology::start("").await;
     let _subscriber = subscribe(&peer, &gateway).await;
     wait_for("the denial", || denied_subscriptions(&gateway) == 1).await;
     let port = weida_testkit::free_port();
@@ -98,7 +98,7 @@ async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_reload_changes_nothing() {
     let peer = Peer::new();
-    let gateway = TestGateway::start(&format!("{PULL}{ANY_PEER}")).await;
+    let gateway = TestTopology::start(&format!("{PULL}{ANY_PEER}")).await;
     let route = gateway.route("down");
     let mut sink = gateway.sink("down");
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -138,7 +138,7 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
              to.listener = 'mqtt'"
         )
     };
-    let mut gateway = TestGateway::start(&route("'a.#'")).await;
+    let mut gateway = TestTopology::start(&route("'a.#'")).await;
     wait_for("one filter", || publisher.filter_count() == 1).await;
     gateway.reload(&route("['a.#', 'b.*']")).await;
     wait_for("two filters", || publisher.filter_count() == 2).await;

@@ -12,7 +12,7 @@ use weida_engine::metrics::{RefusedCause, RefusedOp, RouteState};
 use weida_engine::{DropCause, Outcome, Refusal};
 use weida_testkit::wait_for;
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, message, with_timeout};
+use crate::harness::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 const STORED: CursorLevel = CursorLevel::Known(Acknowledgement::Stored);
@@ -56,7 +56,7 @@ async fn push_is_settled_by_the_peers_report_at_the_requested_level() {
         let puller = peer.listener.puller("/in").unwrap();
         let binding = peer.bind(0).await;
         let route = push_route(&peer.url(&binding, "/in"), &format!("ack_on = {ack_on:?}"));
-        let gateway = TestGateway::start(&route).await;
+        let gateway = TestTopology::start(&route).await;
         gateway.wait_connected("up").await;
         let receive = async {
             let transfer = with_timeout("the push", puller.recv()).await.unwrap();
@@ -83,7 +83,7 @@ async fn peer_that_never_reports_is_shown_in_the_route_state_and_gets_no_duplica
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
     let route = push_route(&peer.url(&binding, "/in"), "attempt_timeout = \"50ms\"");
-    let gateway = TestGateway::start(&route).await;
+    let gateway = TestTopology::start(&route).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
     let transfer = with_timeout("the push", puller.recv()).await.unwrap();
     wait_for("the state", || gateway.state("up").0 == RouteState::Broken).await;
@@ -103,7 +103,7 @@ async fn incomplete_report_is_shown_in_the_route_state_and_never_dead_lettered()
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
-    let gateway = TestGateway::start(&push_route(&peer.url(&binding, "/in"), "")).await;
+    let gateway = TestTopology::start(&push_route(&peer.url(&binding, "/in"), "")).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
     let next = async || with_timeout("the push", puller.recv()).await.unwrap();
     for _ in 0..2 {
@@ -124,7 +124,7 @@ async fn report_below_the_requested_level_causes_no_resend_on_its_connection() {
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
     let route = push_route(&peer.url(&binding, "/in"), r#"ack_on = "processed""#);
-    let gateway = TestGateway::start(&route).await;
+    let gateway = TestTopology::start(&route).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
     let next = async || with_timeout("the push", puller.recv()).await.unwrap();
     read_and_report(next().await, Acknowledgement::Accepted, None).await;
@@ -143,7 +143,7 @@ async fn poison_message_does_not_stop_the_route() {
         let peer = Peer::new();
         let puller = peer.listener.puller("/in").unwrap();
         let binding = peer.bind(0).await;
-        let gateway = TestGateway::start(&push_route(&peer.url(&binding, "/in"), "")).await;
+        let gateway = TestTopology::start(&push_route(&peer.url(&binding, "/in"), "")).await;
         let poison = message("plant.poison", vec![0; bytes]);
         let sent = gateway.offer("up", [poison, message("plant.7", "21.5")]);
         let serve = async {
@@ -179,7 +179,7 @@ max_message_bytes = "64KiB"
 "#;
 
 struct PushFixture {
-    gateway: TestGateway,
+    gateway: TestTopology,
     sink: TestSink,
     pusher: Pusher,
     _peer: Peer,
@@ -191,7 +191,7 @@ impl PushFixture {
     }
 
     async fn with_acl(acl: &str) -> Self {
-        let gateway = TestGateway::start(&format!("{PULL}{acl}")).await;
+        let gateway = TestTopology::start(&format!("{PULL}{acl}")).await;
         let sink = gateway.sink("down");
         let peer = Peer::new();
         let pusher = peer.runtime.pusher(peer.client_tls(&gateway));

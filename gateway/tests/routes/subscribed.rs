@@ -10,7 +10,7 @@ use weida_engine::{DropCause, Outcome};
 use weida_gateway::config::load;
 use weida_testkit::wait_for;
 
-use crate::harness::{Peer, TestGateway, fast_reconnect_config, input, with_timeout};
+use crate::harness::{Peer, TestTopology, fast_reconnect_config, input, with_timeout};
 
 fn route(name: &str, url: &str, filter: &str) -> String {
     format!(
@@ -35,7 +35,7 @@ async fn routes_share_one_connection_and_deduplicate_filters() {
     let tables: String = (0..300)
         .map(|n| route(&format!("r{n}"), &url, &format!("t.{}", n % 200)))
         .collect();
-    let gateway = TestGateway::start(&tables).await;
+    let gateway = TestTopology::start(&tables).await;
     wait_for("every filter", || publisher.filter_count() == 200).await;
     assert_eq!(publisher.subscriber_count(), 1);
     let mut sinks = [199, 7, 207].map(|n: u32| gateway.sink(&format!("r{n}")));
@@ -59,7 +59,7 @@ async fn size_limit_of_one_route_does_not_affect_another() {
     let binding = peer.bind(0).await;
     let url = peer.url(&binding, "/md");
     let small = route("small", &url, "t.#") + "max_message_bytes = \"1KiB\"\n";
-    let gateway = TestGateway::start(&(small + &route("large", &url, "t.*"))).await;
+    let gateway = TestTopology::start(&(small + &route("large", &url, "t.*"))).await;
     let mut large = gateway.sink("large");
     let mut small = gateway.sink("small");
     wait_for("both filters", || publisher.filter_count() == 2).await;
@@ -98,7 +98,7 @@ async fn full_route_does_not_block_other_routes() {
         + "overflow = \"block\"\nmax_in_flight = 1\nbuffer = { messages = 1 }\n";
     let before = route("before", &url, "#");
     let after = route("after", &url, "t.*");
-    let gateway = TestGateway::start(&(before + &full + &after)).await;
+    let gateway = TestTopology::start(&(before + &full + &after)).await;
     let sink = |name: &str| gateway.sink(name);
     let mut before = sink("before");
     let mut after = sink("after");
@@ -177,7 +177,7 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     let port = binding.local_addr().port();
     let url = strict.url(&binding, "/md");
     let tables = [route("a", &url, "t.a"), route("b", &url, "t.b")].concat();
-    let gateway = TestGateway::start(&tables).await;
+    let gateway = TestTopology::start(&tables).await;
     let mut sink = gateway.sink("b");
     // On each connection, the first filter reaches the admission callback and the second closes the
     // connection.
@@ -212,7 +212,7 @@ async fn disconnected_publisher_shows_in_the_route_state() {
     let _publisher = peer.listener.publisher("/md").unwrap();
     let binding = peer.bind(0).await;
     let port = binding.local_addr().port();
-    let gateway = TestGateway::start(&route("a", &peer.url(&binding, "/md"), "#")).await;
+    let gateway = TestTopology::start(&route("a", &peer.url(&binding, "/md"), "#")).await;
     let state = || gateway.route("a").state(tokio::time::Instant::now());
     wait_for("the connection", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();

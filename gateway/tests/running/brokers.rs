@@ -6,11 +6,11 @@ use std::net::TcpListener;
 use weida_testkit::free_address;
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
-use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
 /// Starts a gateway that forwards client messages to a broker. The arguments are extra keys for
 /// `[gateway]` and for the broker.
-fn start_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
+fn start_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
     let (mut gateway, socket) = configure_with_broker(gateway, broker);
     gateway.start();
     (gateway, socket)
@@ -18,14 +18,14 @@ fn start_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
 
 /// Like [`start_with_broker`], but adds `keys` to the route and appends `more` to the broker's
 /// table.
-pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) {
+pub(crate) fn with_route_keys(keys: &str, more: &str) -> (BlockingGateway, TcpListener) {
     let (mut gateway, socket) = configure_with_broker("drain_timeout = '1s'", more);
     gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
     gateway.start();
     (gateway, socket)
 }
 
-fn configure_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
+fn configure_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
     // Some tests close this socket and expect connections to be refused.
     let socket = TcpListener::bind(free_address()).unwrap();
     let address = socket.local_addr().unwrap();
@@ -43,7 +43,7 @@ fn configure_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) 
         mqtt = {{ version = '5' }}
         {broker}"
     );
-    (Gateway::new(&text), socket)
+    (BlockingGateway::new(&text), socket)
 }
 
 pub(crate) fn accept_mqtt(socket: &TcpListener) -> MqttStream {
@@ -159,7 +159,7 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
     wait_until(|| error().contains("PayloadFormatInvalid (0x99)"));
     wait_until(|| {
         gateway
-            .json_lines("log")
+            .log()
             .iter()
             .any(|line| line["code"] == "RTE014" && line["state"] == "failing")
     });
@@ -206,7 +206,7 @@ fn default_client_id_differs_between_installations_and_survives_a_key_rotation()
 async fn zeromq_broker_reconnects_on_request() {
     let pull = PullSocket::new(&Context::new()).unwrap();
     let address = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{MQTT}
         [[route]]
         name = 'out'
@@ -251,7 +251,7 @@ fn reconnected_broker_shows_its_last_error() {
 fn full_store_raises_an_alarm_for_the_spilling_route() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{MQTT}
         [[route]]
         name = 'out'
@@ -287,7 +287,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
         max_hops = 4";
     let producer = PushSocket::new(&Context::new()).unwrap();
     let jobs = producer.bind("tcp://127.0.0.1:*").unwrap();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "[[listener]]
         name = 'workers'
         protocol = 'zmq'
@@ -355,7 +355,7 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     let publisher = PubSocket::new(&Context::new()).unwrap();
     let feed = publisher.bind("tcp://127.0.0.1:*").unwrap();
     let nats = free_address();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "[[listener]]
         name = 'screens'
         protocol = 'zmq'

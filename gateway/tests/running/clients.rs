@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85};
 
-use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 const TRUSTED_PROXY: &str = "proxy_protocol = ['127.0.0.1']";
 const BANNED: u8 = 0x8A;
@@ -24,7 +24,7 @@ fn zmq_hello() -> Vec<u8> {
 }
 
 /// Opens a connection with a PROXY protocol header for this client address.
-fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
+fn dial_from(gateway: &BlockingGateway, address: [u8; 4]) -> MqttStream {
     let mut stream = gateway.dial();
     let proxy_header = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
     stream
@@ -45,7 +45,7 @@ fn every_listener_takes_the_client_address_from_the_proxy_header() {
         ("http", basic),
         ("mqtt", connect),
     ] {
-        let mut gateway = Gateway::new(&format!(
+        let mut gateway = BlockingGateway::new(&format!(
             "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
              auth = ['password']\nproxy_protocol = ['127.0.0.0/8']\n[[credential]]\nfile = 'users'"
         ));
@@ -59,7 +59,7 @@ fn every_listener_takes_the_client_address_from_the_proxy_header() {
 
 #[test]
 fn protocol_violations_do_not_lock_an_address_out() {
-    let gateway = Gateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
+    let gateway = BlockingGateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
     for _ in 0..30 {
         let mut violator = dial_from(&gateway, [192, 0, 2, 7]);
         violator.send(0, b"");
@@ -73,7 +73,7 @@ fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
     let listener = MQTT
         .replace("auth = [", "auth = ['password', ")
         .replace("principals = [", "principals = ['user:*', ");
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
     ));
     gateway.write("word", "sesame sesame");
@@ -102,7 +102,7 @@ fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
 
 #[test]
 fn a_session_is_shown_and_ended_by_its_number() {
-    let gateway = Gateway::run(MQTT);
+    let gateway = BlockingGateway::run(MQTT);
     let [mut kept_client, mut ended_client] = ["stays", "goes"].map(|id| gateway.client(id));
     let page = format!(
         "sessions/{}",
@@ -126,7 +126,7 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
         (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
         (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
     ] {
-        let gateway = Gateway::run(&format!(
+        let gateway = BlockingGateway::run(&format!(
             "{listener}\nauth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\n\
              publish = ['{allowed}']"
         ));
@@ -158,7 +158,7 @@ fn session_shows_its_tenant_and_messages_in_flight() {
         "[[tenant]]\nname = 't'\n[[listener]]\ntenant = 't'",
         1,
     );
-    let gateway = Gateway::run(&listener);
+    let gateway = BlockingGateway::run(&listener);
     let mut client = gateway.client("a");
     let session = || gateway.get("sessions")["items"][0].clone();
     wait_until(|| session()["silent_seconds"].as_u64() >= Some(1));
@@ -174,7 +174,7 @@ fn session_shows_its_tenant_and_messages_in_flight() {
 #[test]
 fn connection_storm_waits_in_the_listen_backlog() {
     for (listener, allowed, hello) in [(AMQP, "a", AMQP_OPEN.to_vec()), (ZMQ, "", zmq_hello())] {
-        let gateway = Gateway::run(&format!(
+        let gateway = BlockingGateway::run(&format!(
             "{listener}\nauth = ['anonymous']\n[limits]\nnew_connections_per_second = 5\n\
              [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['{allowed}']"
         ));
@@ -195,7 +195,7 @@ fn connection_storm_waits_in_the_listen_backlog() {
 
 #[test]
 fn amqp_client_is_rejected_under_memory_pressure() {
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{AMQP}\nauth = ['anonymous']\n[limits]\nmemory_high = '1MiB'"
     ));
     wait_until(|| gateway.has_alarm("memory_high", "process"));
@@ -213,7 +213,7 @@ fn amqp_client_is_rejected_under_memory_pressure() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_curve_key_is_rejected_after_a_reload() {
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{ZMQ}
         curve = {{ secret_key_file = 'secret', allowed_keys_file = 'allowed' }}
         [[acl]]

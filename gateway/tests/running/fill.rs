@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::brokers::{accept_mqtt, ack_publish, with_route_keys};
-use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 /// Publishes 150 KiB to `t`. Six such messages fit into 1 MiB.
 fn publish_large(client: &mut MqttStream) {
@@ -20,11 +20,11 @@ fn fill(client: &mut MqttStream, messages: usize) {
     }
 }
 
-fn limit_to_one_mib(gateway: &Gateway) {
+fn limit_to_one_mib(gateway: &BlockingGateway) {
     gateway.reload_with("[gateway]", "store.max_bytes = '1MiB'\n[gateway]");
 }
 
-fn level(gateway: &Gateway, kind: &str) -> Value {
+fn level(gateway: &BlockingGateway, kind: &str) -> Value {
     let status = gateway.get("status");
     let mut levels = status["store_usage"].as_array().unwrap().iter();
     levels.find(|level| level["kind"] == kind).unwrap().clone()
@@ -68,7 +68,7 @@ fn nearly_full_spool_is_shown_and_a_reload_changes_the_limit() {
 #[test]
 fn sessions_fill_the_store_and_drain_it_after_the_limit_was_lowered() {
     const SESSION: &[u8] = b"\0\x04MQTT\x05\0\0\0\x05\x11\0\0\x10\0\0\x01s";
-    let gateway = Gateway::run(&format!("{MQTT}anonymous_sessions = true"));
+    let gateway = BlockingGateway::run(&format!("{MQTT}anonymous_sessions = true"));
     let resume = || {
         let mut subscriber = gateway.dial();
         subscriber.send(0x10, SESSION);

@@ -2,18 +2,13 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::ops::Deref;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::time::Instant;
-
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
+pub(crate) use weida_testkit::TIMEOUT;
+use weida_testkit::gateway::GatewayBuilder;
+use weida_testkit::{Gateway, Signal, block_on, poll_blocking};
 
 /// An MQTT listener that allows everything. More listener keys can be appended.
 pub(crate) const MQTT: &str = r##"
@@ -31,36 +26,37 @@ auth = ["anonymous"]
 
 #[track_caller]
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for the condition"
-        );
-        #[expect(clippy::disallowed_methods, reason = "the gateway is another process")]
-        std::thread::sleep(Duration::from_millis(20));
+    let holds = poll_blocking(TIMEOUT, || condition().then_some(()));
+    assert!(holds.is_some(), "timed out waiting for the condition");
+}
+
+/// The kit's [`Gateway`] for tests that use blocking sockets.
+pub(crate) struct BlockingGateway {
+    builder: GatewayBuilder,
+    started: Option<Gateway>,
+}
+
+impl Deref for BlockingGateway {
+    type Target = GatewayBuilder;
+
+    fn deref(&self) -> &GatewayBuilder {
+        &self.builder
     }
 }
 
-pub(crate) struct Gateway {
-    folder: tempfile::TempDir,
-    child: Option<Child>,
-}
-
-impl Gateway {
+impl BlockingGateway {
     /// Creates the folder and the configuration without starting the gateway. `text` continues the
     /// `[gateway]` table.
     pub(crate) fn new(text: &str) -> Self {
-        let gateway = Self {
-            folder: tempfile::tempdir().unwrap(),
-            child: None,
-        };
         let head = "admin.bind = '127.0.0.1:0'\nstore.min_free_disk = '0B'";
-        gateway.write(
-            "gateway.toml",
-            &format!("{head}\n[gateway]\ndata_dir = 'data'\n{text}"),
-        );
-        gateway
+        let builder = Gateway::builder()
+            .config(&format!("{head}\n[gateway]\ndata_dir = 'data'\n{text}"))
+            .arguments("-c gateway.toml --log-format json run".split(' '))
+            .grace(Duration::ZERO);
+        Self {
+            builder,
+            started: None,
+        }
     }
 
     pub(crate) fn run(text: &str) -> Self {
@@ -69,86 +65,37 @@ impl Gateway {
         gateway
     }
 
-    pub(crate) fn path(&self, file: &str) -> PathBuf {
-        self.folder.path().join(file)
-    }
-
-    pub(crate) fn write(&self, file: &str, text: &str) {
-        std::fs::write(self.path(file), text).unwrap();
-        std::fs::set_permissions(self.path(file), std::fs::Permissions::from_mode(0o600)).unwrap();
-    }
-
-    /// Replaces a text in the configuration file.
-    pub(crate) fn edit(&self, from: &str, to: &str) {
-        let text = std::fs::read_to_string(self.path("gateway.toml")).unwrap();
-        assert!(text.contains(from), "{from} is not in {text}");
-        self.write("gateway.toml", &text.replace(from, to));
-    }
-
-    /// Edits the configuration file and reloads it.
-    pub(crate) fn reload_with(&self, from: &str, to: &str) {
-        self.edit(from, to);
-        let generation = self.get("status")["generation"].clone();
-        let response = self.request("POST", "reload");
-        assert_ne!(self.get("status")["generation"], generation, "{response}");
-    }
-
-    pub(crate) fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(BINARY);
-        command
-            .current_dir(self.folder.path())
-            .args(["-c", "gateway.toml"])
-            .args(arguments.split(' '))
-            .stdin(Stdio::null());
-        command
-    }
-
-    /// Runs a command that must succeed, and returns its stdout.
-    pub(crate) fn stdout_of(&self, arguments: &str) -> String {
-        let output = self.command(arguments).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    }
-
     pub(crate) fn start(&mut self) {
-        let log = std::fs::File::create(self.path("log")).unwrap();
-        self.start_as(self.command("--log-format json run").stderr(log));
+        self.start_as(|builder| builder);
     }
 
-    pub(crate) fn start_as(&mut self, command: &mut Command) {
-        self.child = Some(command.spawn().unwrap());
-        wait_until(|| {
-            assert_eq!(self.child.as_mut().unwrap().try_wait().unwrap(), None);
-            UnixStream::connect(self.path("data/admin.sock")).is_ok()
-                && self.get("status")["state"] != "starting"
-        });
+    pub(crate) fn start_as(&mut self, adjust: impl FnOnce(GatewayBuilder) -> GatewayBuilder) {
+        self.started = Some(block_on(adjust(self.builder.clone()).start()));
+        wait_until(|| self.get("status")["state"] != "starting");
     }
 
-    pub(crate) fn terminate(&self) {
-        kill_process(Pid::from_child(self.child.as_ref().unwrap()), Signal::TERM).unwrap();
+    pub(crate) fn started(&self) -> &Gateway {
+        self.started.as_ref().unwrap()
+    }
+
+    pub(crate) fn reload_with(&self, from: &str, to: &str) {
+        block_on(self.started().reload_with(from, to));
+    }
+
+    pub(crate) fn terminate(&mut self) {
+        self.started.as_mut().unwrap().signal(Signal::Term);
     }
 
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        let child = self.child.as_mut().unwrap();
-        wait_until(|| child.try_wait().unwrap().is_some());
-        child.wait().unwrap().code()
+        block_on(self.started.as_mut().unwrap().wait_for_exit(TIMEOUT))
     }
 
     pub(crate) fn stop(&mut self) {
-        self.terminate();
-        assert_eq!(self.exit_code(), Some(0));
-    }
-
-    fn body(&self, method: &str, path: &str) -> String {
-        let mut stream = UnixStream::connect(self.path("data/admin.sock")).unwrap();
-        let request = format!("{method} {path} HTTP/1.0\r\nhost: x\r\n\r\n");
-        stream.write_all(request.as_bytes()).unwrap();
-        let response = std::io::read_to_string(stream).unwrap();
-        response.split_once("\r\n\r\n").unwrap().1.to_owned()
+        block_on(self.started.as_mut().unwrap().stop());
     }
 
     pub(crate) fn request(&self, method: &str, path: &str) -> Value {
-        serde_json::from_str(&self.body(method, &format!("/api/v1/{path}"))).unwrap()
+        block_on(self.started().request(method, path))
     }
 
     pub(crate) fn get(&self, path: &str) -> Value {
@@ -157,19 +104,11 @@ impl Gateway {
 
     /// Returns the sum of all series whose lines contain `text`.
     pub(crate) fn metric(&self, text: &str) -> f64 {
-        let page = self.body("GET", "/metrics");
-        let lines = page
-            .lines()
-            .filter(|line| !line.starts_with('#') && line.contains(text));
-        lines
-            .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
-            .sum()
+        block_on(self.started().sum_matching(text))
     }
 
     pub(crate) fn has_alarm(&self, code: &str, subject: &str) -> bool {
-        let status = self.get("status");
-        let mut alarms = status["alarms"].as_array().unwrap().iter();
-        alarms.any(|alarm| alarm["code"] == code && alarm["subject"] == subject)
+        block_on(self.started().has_alarm(code, subject))
     }
 
     /// Parses the complete lines of a JSON Lines file.
@@ -183,16 +122,16 @@ impl Gateway {
             .collect()
     }
 
-    /// Waits for the first line of the log with this code.
-    #[track_caller]
+    /// Returns the log, every line of which must be JSON.
+    pub(crate) fn log(&self) -> Vec<Value> {
+        let lines = self.started().process.stderr().into_iter();
+        lines
+            .map(|line| serde_json::from_str(&line).unwrap())
+            .collect()
+    }
+
     pub(crate) fn wait_for_log(&self, code: &str) -> Value {
-        let find = || {
-            self.json_lines("log")
-                .into_iter()
-                .find(|line| line["code"] == code)
-        };
-        wait_until(|| find().is_some());
-        find().unwrap()
+        block_on(self.started().wait_for_log(code))
     }
 
     /// Returns the address of the first listener.
@@ -211,21 +150,6 @@ impl Gateway {
         let mut stream = self.dial();
         assert_eq!(stream.connect(id), 0);
         stream
-    }
-}
-
-impl Drop for Gateway {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            // It may have exited already.
-            let _: std::io::Result<()> = child.kill();
-            let _: std::io::Result<_> = child.wait();
-        }
-        if std::thread::panicking()
-            && let Ok(log) = std::fs::read(self.path("log"))
-        {
-            let _: std::io::Result<()> = std::io::stderr().write_all(&log);
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 
 use weida_testkit::{TestCa, free_address};
 
-use crate::harness::{Gateway, MQTT, TIMEOUT, wait_until};
+use crate::harness::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
 /// Answers the next request with `status`, and returns its head.
 fn respond(server: &TcpListener, status: u16) -> Vec<String> {
@@ -38,7 +38,7 @@ pub(crate) fn read_head(stream: &TcpStream) -> Vec<String> {
 #[test]
 fn spooled_message_keeps_its_idempotency_key_across_a_restart() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut gateway = Gateway::run(&format!(
+    let mut gateway = BlockingGateway::run(&format!(
         "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
          auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\
          [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
@@ -69,7 +69,7 @@ fn spooled_message_keeps_its_idempotency_key_across_a_restart() {
 #[test]
 fn header_rules_and_deny_lists_hold_in_any_spelling() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{MQTT}[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['admin/#']\n\
          [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
          [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in/#' }}\n\
@@ -107,7 +107,7 @@ fn header_rules_and_deny_lists_hold_in_any_spelling() {
 
 #[test]
 fn check_says_that_a_route_is_not_ordered() {
-    let gateway = Gateway::new(&format!(
+    let gateway = BlockingGateway::new(&format!(
         "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://localhost'\n[[route]]\nname = 'r'\n\
          from = {{ listener = 'mqtt', topic = '#' }}\nto = {{ broker = 'hook', ordered = false }}"
     ));
@@ -118,7 +118,7 @@ fn check_says_that_a_route_is_not_ordered() {
 #[test]
 fn client_event_reaches_a_webhook_over_mutual_tls() {
     let address = free_address();
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{MQTT}\
          [[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '{address}'\n\
          auth = ['client-cert']\n\

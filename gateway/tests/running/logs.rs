@@ -3,11 +3,11 @@
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 #[test]
 fn log_line_is_one_flat_json_object() {
-    let mut gateway = Gateway::run(&format!(
+    let mut gateway = BlockingGateway::run(&format!(
         "{MQTT}[telemetry.log]\nrate_limit_per_site = '1/s'"
     ));
     // Repeat until the call site has exceeded its rate limit and logs again.
@@ -16,12 +16,12 @@ fn log_line_is_one_flat_json_object() {
         client.send(0, b"");
         client.receive(0xE0);
         gateway
-            .json_lines("log")
+            .log()
             .iter()
             .any(|line| line["suppressed"].as_u64() > Some(0))
     });
     gateway.stop();
-    let lines = gateway.json_lines("log");
+    let lines = gateway.log();
     for line in &lines {
         let [ts, ..] = ["ts", "level", "target", "msg"].map(|key| line[key].as_str().unwrap());
         assert!(humantime::parse_rfc3339(ts).is_ok(), "{line}");
@@ -45,12 +45,15 @@ fn log_line_is_one_flat_json_object() {
 
 #[test]
 fn unread_log_does_not_block_the_gateway() {
-    let mut gateway = Gateway::new(MQTT);
-    gateway.start_as(
-        gateway
-            .command("--log-format json --log debug run")
-            .stderr(Stdio::piped()),
-    );
+    let mut gateway = BlockingGateway::new(MQTT);
+    // The reader of the log stops after the gateway's start, but keeps the pipe open.
+    let script = r#"exec "$@" 2> >(sed /LIF001/q >&2; while kill -0 $$; do sleep 0.1; done)"#;
+    let arguments = "-c gateway.toml --log-format json --log debug run".split(' ');
+    gateway.start_as(|builder| {
+        builder
+            .wrapper(["bash", "-c", script, "bash"])
+            .arguments(arguments)
+    });
     let mut reader = gateway.client("reader");
     reader.send(0x82, b"\0\x01\0\0\x01t\0");
     reader.receive(0x90);

@@ -6,14 +6,16 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
+use weida_testkit::gateway::GatewayBuilder;
+use weida_testkit::{TIMEOUT, block_on};
 
-use crate::harness::{BINARY, Gateway, MQTT, wait_until};
+use crate::harness::{BlockingGateway, MQTT, wait_until};
 use crate::store_commands::flip_bit;
 
 const BROKER: &str = "[[broker]]\nname = 'b'\nprotocol = 'mqtt'\nurl = 'mqtts://127.0.0.1:1'\n";
 
 /// Writes `cert` and `key`.
-fn write_certificate(gateway: &Gateway, days: u32) {
+fn write_certificate(gateway: &BlockingGateway, days: u32) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.not_after = (SystemTime::now() + Duration::from_hours(24) * days).into();
@@ -24,7 +26,7 @@ fn write_certificate(gateway: &Gateway, days: u32) {
 #[test]
 fn expiring_certificates_raise_alarms() {
     let files = "cert_file = 'cert'\nkey_file = 'key'";
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{MQTT}{BROKER}[broker.tls]\n{files}\n[identity]\n{files}"
     ));
     write_certificate(&gateway, 3);
@@ -41,7 +43,7 @@ fn expiring_certificates_raise_alarms() {
 
 #[test]
 fn reload_rereads_the_otlp_ca_file() {
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "{MQTT}[telemetry.otlp]\nendpoint = 'https://127.0.0.1:1'\nca_file = 'cert'"
     ));
     write_certificate(&gateway, 90);
@@ -53,7 +55,7 @@ fn reload_rereads_the_otlp_ca_file() {
 
 #[test]
 fn damaged_store_is_counted_and_raises_an_alarm() {
-    let mut gateway = Gateway::run(MQTT);
+    let mut gateway = BlockingGateway::run(MQTT);
     let corrupt = "store_errors_total{kind=\"corrupt\"}";
     let mut client = gateway.client("a");
     client.send(0x33, b"\0\x01t\0\x01\0retained for long");
@@ -69,22 +71,16 @@ fn damaged_store_is_counted_and_raises_an_alarm() {
 
 #[test]
 fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
-    let limited = |gateway: &Gateway| {
-        let mut command = Command::new("sh");
-        command
-            .args([
-                "-c",
-                "ulimit -n 100 && exec \"$0\" -c gateway.toml run",
-                BINARY,
-            ])
-            .current_dir(gateway.path(""));
-        command
+    let limited = |builder: GatewayBuilder| {
+        builder.wrapper(["sh", "-c", "ulimit -n 100 && exec \"$@\"", "sh"])
     };
-    let greedy = Gateway::new(&format!("{MQTT}[limits]\nmax_sessions = 100"));
-    assert_eq!(limited(&greedy).output().unwrap().status.code(), Some(3));
+    let greedy = BlockingGateway::new(&format!("{MQTT}[limits]\nmax_sessions = 100"));
+    let mut process = block_on(limited(GatewayBuilder::clone(&greedy)).process().spawn()).unwrap();
+    let status = block_on(process.wait(TIMEOUT)).unwrap().unwrap();
+    assert_eq!(status.code(), Some(3));
 
-    let mut gateway = Gateway::new(MQTT);
-    gateway.start_as(&mut limited(&gateway));
+    let mut gateway = BlockingGateway::new(MQTT);
+    gateway.start_as(limited);
     let open = gateway.metric("process_open_fds") as usize;
     let address = gateway.address();
     let connections: Vec<_> = (open..95)
@@ -98,7 +94,7 @@ fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
 
 #[test]
 fn key_rotation_is_shown_and_audited() {
-    let mut gateway = Gateway::run(MQTT);
+    let mut gateway = BlockingGateway::run(MQTT);
     let public = gateway.stdout_of("identity export --public");
     assert!(public.starts_with("-----BEGIN CERTIFICATE") && !public.contains("PRIVATE"));
     let old = gateway.get("status")["fingerprint"].clone();
@@ -126,7 +122,7 @@ fn key_rotation_is_shown_and_audited() {
 
 #[test]
 fn status_watch_runs_until_the_gateway_stops() {
-    let mut gateway = Gateway::run(MQTT);
+    let mut gateway = BlockingGateway::run(MQTT);
     let mut watch = gateway
         .command("status --watch")
         .stdout(Stdio::piped())
@@ -147,7 +143,7 @@ fn status_watch_runs_until_the_gateway_stops() {
 #[test]
 fn secret_can_be_a_systemd_credential() {
     let login = "username = 'u'\npassword_file = '${CREDENTIALS_DIRECTORY}/word'";
-    let gateway = Gateway::new(&format!("{MQTT}{BROKER}{login}"));
+    let gateway = BlockingGateway::new(&format!("{MQTT}{BROKER}{login}"));
     std::fs::create_dir(gateway.path("given")).unwrap();
     gateway.write("given/word", "sesame");
     for (folder, code) in [("given", 0), ("other", 3)] {
@@ -172,6 +168,6 @@ fn route_buffers_count_toward_memory_without_listeners() {
         )
     };
     let routes: String = (0..64).map(route).collect();
-    let gateway = Gateway::new(&format!("{BROKER}{routes}"));
+    let gateway = BlockingGateway::new(&format!("{BROKER}{routes}"));
     assert!(gateway.stdout_of("check --format json").contains("W014"));
 }

@@ -10,10 +10,7 @@ use weida::{
 };
 use weida_testkit::free_address;
 
-use crate::harness::{Gateway, MQTT, TIMEOUT, wait_until};
-
-#[path = "../../../weida/runtime/examples/receiver.rs"]
-mod receiver;
+use crate::harness::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
 const JOBS: &str = "[[route]]
 name = 'jobs'
@@ -29,7 +26,7 @@ to = { weida = '/events', pattern = 'subscriptions' }
 
 /// A gateway with a weida listener that keeps its address across restarts, and a client runtime.
 struct Hub {
-    gateway: Gateway,
+    gateway: BlockingGateway,
     url: String,
     runtime: Runtime,
 }
@@ -39,7 +36,7 @@ impl Hub {
     fn run(tables: &str) -> Self {
         let identity = Identity::generate().unwrap();
         let address = free_address();
-        let mut gateway = Gateway::new(&format!(
+        let mut gateway = BlockingGateway::new(&format!(
             "[identity]\nkey_file = 'key'
             [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\npublish = ['*']\nsubscribe = ['*']
             [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '{address}'\n{tables}"
@@ -437,32 +434,6 @@ async fn full_store_refuses_producers_until_consumers_have_made_room() {
         weida_testkit::eventually_some(|| async { producer.send(b"1").await.ok() }, TIMEOUT);
     assert_eq!(accepted.await, Some(Acknowledgement::Stored));
     expect(&consumer, "1").await.ack().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
-    let identity = Identity::generate().unwrap();
-    let address = free_address().to_string();
-    let pem = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&pem, identity.to_pem().unwrap()).unwrap();
-    let hub = Hub::run(&format!(
-        "{MQTT}[[route]]\nname = 'readings'\nfrom = {{ listener = 'mqtt', topic = '#' }}
-        to = {{ weida = 'weida://{}@{address}/readings' }}",
-        identity.fingerprint().unwrap()
-    ));
-    let (lines, printed) = std::sync::mpsc::channel();
-    let key = hub.key().to_string();
-    let print = |line| lines.send(line).unwrap();
-    let receive = receiver::run(&address, pem.path().to_str().unwrap(), &key, print);
-    tokio::select! {
-        ended = Box::pin(receive) => panic!("{ended:?}"),
-        acknowledged = hub.publish_reading() => acknowledged.unwrap(),
-    }
-    assert_eq!(printed.try_recv().unwrap(), "v1.0/t from anonymous: 21.5");
-
-    let example = include_str!("../../../weida/runtime/examples/receiver.rs");
-    let code = &example[example.find("use ").unwrap()..example.find("#[cfg").unwrap()];
-    assert!(include_str!("../../../docs/rust-receiver.md").contains(code));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use weida_testkit::free_address;
 use weida_zmq::{Context, PairSocket, PubSocket, PullSocket, PushSocket};
 
 use crate::brokers::accept_mqtt;
-use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
 const TO_BROKER: &str = "to = { broker = 'down', qos = 1 }";
 const TO_CLIENTS: &str = "to = { listener = 'mqtt', topic = 'copy' }";
@@ -20,9 +20,9 @@ fn publish(client: &mut MqttStream, id: u8) {
 
 /// Returns a gateway, a client that has four messages for the full route `a`, and a subscriber to
 /// `copy`.
-fn with_backlog() -> (Gateway, MqttStream, MqttStream) {
+fn with_backlog() -> (BlockingGateway, MqttStream, MqttStream) {
     let address = free_address();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "drain_timeout = '1m'{MQTT}
         [[broker]]
         name = 'down'
@@ -87,7 +87,7 @@ fn route_that_takes_a_name_gets_the_retained_messages() {
         format!("[[broker]]\nname = '{name}'\nurl = 'mqtt://{address}'\nmqtt.version = '5'\n")
     };
     let before = route("a", "down");
-    let gateway = Gateway::run(&format!("{MQTT}{}{before}", broker("down", down)));
+    let gateway = BlockingGateway::run(&format!("{MQTT}{}{before}", broker("down", down)));
     let mut client = gateway.client("c");
     client.send(0x33, b"\0\x01t\0\x01\0x");
     client.ping();
@@ -108,7 +108,7 @@ async fn zeromq_subscriber_feeds_routes_that_swap_names() {
     };
     let before = route("a", "x") + &route("b", "y");
     let [x, y] = [(); 2].map(|()| free_address());
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "drain_timeout = '100ms'
         [[broker]]
         name = 'feed'
@@ -157,7 +157,7 @@ async fn zeromq_push_socket_drains_routes_that_swap_names() {
         let swapped = between_sockets("a", "y", "out") + &between_sockets("b", "x", "out") + keys;
         let sockets =
             socket("x", "pull", x) + &socket("y", "pull", y) + &socket("out", "push", &out);
-        let gateway = Gateway::run(&format!(
+        let gateway = BlockingGateway::run(&format!(
             "drain_timeout = '5m'\n{sockets}{}",
             routes("a", "b")
         ));
@@ -192,7 +192,7 @@ async fn zeromq_pairs_keep_their_messages_when_the_directions_swap_names() {
     let routes =
         |out, back| between_sockets(out, "near", "far") + &between_sockets(back, "far", "near");
     let sockets = socket("near", "pair", near_url) + &socket("far", "pair", &far_url);
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "drain_timeout = '5m'\n{sockets}{}",
         routes("a", "b")
     ));
@@ -230,7 +230,7 @@ async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
     };
     let other = MQTT.replace("listener = \"mqtt", "listener = \"other");
     let other = other.replace("name = \"mqtt", "name = \"other");
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{MQTT}{other}mqtt.group = 'other'
         {link}
         [[route]]
@@ -264,7 +264,7 @@ async fn route_leaves_a_stalled_zeromq_socket() {
     let worker = PullSocket::new(&context).unwrap();
     let stalled_url = format!("tcp://{}", free_address());
     let route = |to| between_sockets("a", "in", to) + "buffer.bytes = '64MiB'\n";
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{}{}{}zmq.sndhwm = 1\n{}",
         socket("in", "pull", producer.bind("tcp://127.0.0.1:*").unwrap()),
         socket("out", "push", worker.bind("tcp://127.0.0.1:*").unwrap()),

@@ -3,13 +3,13 @@
 
 use std::net::TcpListener;
 
-use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 #[test]
 fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{MQTT}
         [[route]]
         name = 'up'
@@ -53,7 +53,7 @@ fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
         "{dead_letters}"
     );
     wait_until(|| {
-        let mut lines = gateway.json_lines("log").into_iter();
+        let mut lines = gateway.log().into_iter();
         lines.any(|line| line.to_string().contains(r#"reserved space \"$CONTROL\""#))
     });
     let mut dry_run = gateway.command("routes test up --topic up/$SYS/x");

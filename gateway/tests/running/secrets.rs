@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
-use crate::harness::{Gateway, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MqttStream, wait_until};
 use crate::http::read_head;
 
 const MARKER: &str = "Zq81x";
@@ -45,7 +45,7 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
     let [server, broker] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let http = server.local_addr().unwrap();
     let mqtt = broker.local_addr().unwrap();
-    let mut gateway = Gateway::new(&format!(
+    let mut gateway = BlockingGateway::new(&format!(
         "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
          auth = ['jwt', 'http', 'anonymous']\n\
          [[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\
@@ -62,8 +62,7 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
          to = {{ broker = 'plant' }}"
     ));
     gateway.write("secret", &format!("{MARKER}6"));
-    let log = std::fs::File::create(gateway.path("log")).unwrap();
-    gateway.start_as(gateway.command("--log debug run").stderr(log));
+    gateway.start_as(|builder| builder.arguments("-c gateway.toml --log debug run".split(' ')));
 
     let mut refused = MqttStream::new(broker.accept().unwrap().0);
     refused.receive(0x10);
@@ -77,7 +76,7 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
         client
     });
     server.set_nonblocking(true).unwrap();
-    let log = || String::from_utf8_lossy(&std::fs::read(gateway.path("log")).unwrap()).into_owned();
+    let log = || gateway.started().process.stderr().join("\n");
     wait_until(|| {
         echo(&server);
         gateway.has_alarm("token_keys", "i")

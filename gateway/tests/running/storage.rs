@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use crate::brokers::{
     accept_mqtt, accept_replacement, ack_publish, discard_backlog, with_route_keys,
 };
-use crate::harness::{Gateway, wait_until};
+use crate::harness::{BlockingGateway, wait_until};
 
 const SUCCESS: u8 = 0;
 const NOT_AUTHORIZED: u8 = 0x87;
@@ -61,7 +61,7 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
 }
 
 /// Leaves a dead letter and three spooled messages in the route `out`.
-fn with_stored_messages() -> (Gateway, TcpListener) {
+fn with_stored_messages() -> (BlockingGateway, TcpListener) {
     let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
@@ -155,7 +155,7 @@ fn check_and_the_alarm_print_the_id_line_that_keeps_the_state() {
 }
 
 /// Replaces the route `out` and its stored messages by the route `new`.
-fn with_orphaned_spool() -> (Gateway, TcpListener) {
+fn with_orphaned_spool() -> (BlockingGateway, TcpListener) {
     let (gateway, socket) = with_stored_messages();
     gateway.reload_with("name = 'out'", "name = 'new'");
     wait_until(|| {
@@ -292,7 +292,7 @@ fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
 }
 
 /// Starts a route whose dead letters go to a second broker. Returns the sockets of both brokers.
-fn start_with_dead_letter_broker() -> (Gateway, TcpListener, TcpListener) {
+fn start_with_dead_letter_broker() -> (BlockingGateway, TcpListener, TcpListener) {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = dead.local_addr().unwrap();
     let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");

@@ -7,12 +7,12 @@ use serde_json::Value;
 use weida_store::FORMAT_VERSION;
 
 use crate::brokers::with_route_keys;
-use crate::harness::{Gateway, wait_until};
+use crate::harness::{BlockingGateway, wait_until};
 
 const MESSAGES: u8 = 20;
 
 /// Starts a gateway and spools numbered messages.
-fn with_backlog() -> (Gateway, TcpListener) {
+fn with_backlog() -> (BlockingGateway, TcpListener) {
     let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
     let mut client = gateway.client("a");
     for number in 0..MESSAGES {
@@ -23,7 +23,7 @@ fn with_backlog() -> (Gateway, TcpListener) {
     (gateway, socket)
 }
 
-fn store_files(gateway: &Gateway) -> Vec<(PathBuf, Vec<u8>)> {
+fn store_files(gateway: &BlockingGateway) -> Vec<(PathBuf, Vec<u8>)> {
     let entries = std::fs::read_dir(gateway.path("data/store")).unwrap();
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
@@ -34,7 +34,7 @@ fn store_files(gateway: &Gateway) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Flips a bit in each copy of `text` in the store.
-pub(crate) fn flip_bit(gateway: &Gateway, text: &[u8]) {
+pub(crate) fn flip_bit(gateway: &BlockingGateway, text: &[u8]) {
     for (path, mut bytes) in store_files(gateway) {
         while let Some(at) = bytes.windows(text.len()).position(|part| part == text) {
             bytes[at] ^= 1;
@@ -43,12 +43,12 @@ pub(crate) fn flip_bit(gateway: &Gateway, text: &[u8]) {
     }
 }
 
-fn status(gateway: &Gateway) -> Value {
+fn status(gateway: &BlockingGateway) -> Value {
     serde_json::from_str(&gateway.stdout_of("store status --json")).unwrap()
 }
 
 /// Runs a command that must fail, and returns its output.
-fn failure_of(gateway: &Gateway, arguments: &str) -> String {
+fn failure_of(gateway: &BlockingGateway, arguments: &str) -> String {
     let output = gateway.command(arguments).output().unwrap();
     assert!(!output.status.success(), "{output:?}");
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
@@ -117,7 +117,7 @@ fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
 }
 
 /// Rewrites the version in both checkpoints. It follows the length and the checksum of their body.
-fn set_format_version(gateway: &Gateway, version: u64) {
+fn set_format_version(gateway: &BlockingGateway, version: u64) {
     for path in ["data/store/index-a", "data/store/index-b"] {
         let mut bytes = std::fs::read(gateway.path(path)).unwrap();
         let length = u64::from_le_bytes(*bytes.first_chunk().unwrap());
@@ -153,7 +153,7 @@ fn store_of_another_format_version_is_refused_untouched() {
 
 #[test]
 fn restore_keeps_the_bans_of_both_stores() {
-    let mut gateway = Gateway::run(crate::harness::MQTT);
+    let mut gateway = BlockingGateway::run(crate::harness::MQTT);
     gateway.stdout_of("bans add client-id:earlier");
     gateway.stdout_of("store backup copy");
     gateway.stdout_of("bans remove client-id:earlier");

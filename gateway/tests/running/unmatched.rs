@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use serde_json::{Value, json};
 
 use crate::brokers::accept_mqtt;
-use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
+use crate::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 fn route(name: &str, from: &str) -> String {
     format!(
@@ -21,12 +21,12 @@ fn publish(stream: &mut MqttStream, topic: &str) {
     stream.send(0x30, &[&length, topic.as_bytes(), b"\x001"].concat());
 }
 
-fn hint(gateway: &Gateway, route: &str) -> Value {
+fn hint(gateway: &BlockingGateway, route: &str) -> Value {
     gateway.get(&format!("routes/{route}"))["unmatched"].take()
 }
 
 /// Repeats `send` until the route suggests a topic, and returns the suggestions.
-fn similar_after(gateway: &Gateway, route: &str, mut send: impl FnMut()) -> Value {
+fn similar_after(gateway: &BlockingGateway, route: &str, mut send: impl FnMut()) -> Value {
     wait_until(|| {
         send();
         hint(gateway, route)["similar_topics"][0].is_string()
@@ -40,7 +40,7 @@ fn misspelled_filter_at_a_listener_shows_similar_topics_until_it_matches() {
                  auth = ['anonymous']\nmqtt.group = 'other'\n";
     let routes = route("r", "listener = 'mqtt', topic = 'plnat/#'")
         + &route("elsewhere", "listener = 'other', topic = 'plants/#'");
-    let gateway = Gateway::run(&format!("{MQTT}{other}{routes}"));
+    let gateway = BlockingGateway::run(&format!("{MQTT}{other}{routes}"));
     let mut client = gateway.client("a");
     let similar = similar_after(&gateway, "r", || {
         publish(&mut client, "orders/7");
@@ -57,7 +57,7 @@ fn misspelled_filter_at_a_listener_shows_similar_topics_until_it_matches() {
     gateway.reload_with("plnat/#", "plant/#");
     publish(&mut client, "plant/7/temp");
     wait_until(|| hint(&gateway, "r").is_null());
-    let log = gateway.json_lines("log");
+    let log = gateway.log();
     let is_about_r = |line: &&Value| line["code"] == "RTE021" && line["route"] == "r";
     assert_eq!(log.iter().filter(is_about_r).count(), 1);
     assert!(!json!(log).to_string().contains("plant/7"));
@@ -78,7 +78,7 @@ fn route_from_a_broker_is_shown_the_topics_of_other_routes() {
     let address = socket.local_addr().unwrap();
     let routes = route("r", "broker = 'b', topic = 'plant/+/tmep', qos = 0")
         + &route("all", "broker = 'b', topic = 'plant/+/temp', qos = 0");
-    let gateway = Gateway::run(&format!(
+    let gateway = BlockingGateway::run(&format!(
         "{MQTT}{routes}[[broker]]\nname = 'b'\nurl = 'mqtt://{address}'\nmqtt.version = '5'"
     ));
     assert!(hint(&gateway, "r").is_null(), "the route is not connected");
@@ -105,7 +105,7 @@ fn path_that_an_http_listener_rejects_is_a_similar_topic() {
         .replace("\"mqtt\"", "\"http\"")
         .replace("subscribe = [\"#\"]", "");
     let route = route("r", "listener = 'http', topic = 'hoks/#'");
-    let gateway = Gateway::run(&format!("{http}{MQTT}{route}"));
+    let gateway = BlockingGateway::run(&format!("{http}{MQTT}{route}"));
     let similar = similar_after(&gateway, "r", || {
         let mut stream = TcpStream::connect(gateway.address()).unwrap();
         let request = "POST /hooks/git HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n";
@@ -122,7 +122,7 @@ fn route_that_has_matched_gets_no_hint_after_other_edits() {
     let two = route("two", from);
     let silent = route("silent", "listener = 'mqtt', topic = 'plnat/#'");
     let routes = format!("{one}when = 'json > 0'\n{silent}{two}when = 'json < 5'\n");
-    let gateway = Gateway::run(&format!("{MQTT}{routes}"));
+    let gateway = BlockingGateway::run(&format!("{MQTT}{routes}"));
     let mut client = gateway.client("a");
     // Without a subscriber, the message would count as filtered.
     client.send(0x82, b"\0\x01\0\0\x05out/#\0");

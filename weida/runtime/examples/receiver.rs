@@ -25,11 +25,14 @@ pub(crate) async fn run(bind: &str, pem: &str, gateway: &str, print: impl Fn(Str
     }
 }
 
-#[cfg(not(test))]
 #[expect(clippy::print_stdout, reason = "the example prints its result")]
 #[tokio::main]
 async fn main() -> Result {
-    let gateway = std::env::args().nth(1).ok_or("usage: receiver KEY")?;
+    let gateway = std::env::args()
+        .nth(1)
+        .ok_or("usage: receiver KEY [ADDRESS]")?;
+    let bind = std::env::args().nth(2);
+    let bind = bind.as_deref().unwrap_or("127.0.0.1:7444");
     let print = |line| println!("{line}");
-    run("127.0.0.1:7444", "receiver.pem", &gateway, print).await
+    run(bind, "receiver.pem", &gateway, print).await
 }

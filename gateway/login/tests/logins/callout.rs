@@ -8,7 +8,7 @@ use weida_login::{CalloutConfig, CredentialConfig};
 use weida_testkit::eventually;
 
 use crate::server::Server;
-use crate::{Gateway, passwords};
+use crate::{LoginFixture, passwords};
 
 const ALLOW: &str = r#"{"allow": true}"#;
 
@@ -30,7 +30,7 @@ fn config(server: &Server) -> CredentialConfig {
 async fn server_receives_the_login_and_names_the_user() {
     let body = json!({ "allow": true, "user": "p7", "claims": { "site": "a" }, "expires_in": 99 });
     let server = Server::start(200, &body.to_string()).await;
-    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
     let identity = gateway.log_in("ann", "secret").await.unwrap();
     assert_eq!(identity.principal().as_str(), "user:p7");
     assert!(identity.claim("site") == Some("a") && identity.expiry().is_some());
@@ -53,7 +53,7 @@ async fn server_receives_the_login_and_names_the_user() {
 #[tokio::test]
 async fn disconnect_removes_only_the_selected_logins_from_the_cache() {
     let server = Server::start(200, ALLOW).await;
-    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
     for (selector, keeps_bob) in [
         ("user:ann", true),
         ("address:192.0.2.0/24", false),
@@ -73,7 +73,7 @@ async fn disconnect_removes_only_the_selected_logins_from_the_cache() {
 #[tokio::test]
 async fn only_an_explicit_approval_logs_in() {
     let server = Server::start(200, ALLOW).await;
-    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
     let huge = format!(r#"{{"allow": true{}}}"#, " ".repeat(1 << 20));
     for (status, body, is_denied) in [
         (200, r#"{"allow": false}"#, true),
@@ -100,7 +100,7 @@ async fn hanging_server_delays_no_cached_or_local_user_and_the_cache_fails_close
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(200, ALLOW).await;
     let file = passwords::config(&folder, &format!("local:{}", passwords::BCRYPT));
-    let gateway = Gateway::start(&[Password, Http], &[config(&server), file]);
+    let gateway = LoginFixture::start(&[Password, Http], &[config(&server), file]);
     gateway.log_in("ann", "secret").await.unwrap();
     // A wrong password for a user in the file does not fall back to the server.
     gateway.log_in("local", "wrong").await.unwrap_err();
@@ -120,7 +120,7 @@ async fn hanging_server_delays_no_cached_or_local_user_and_the_cache_fails_close
 #[tokio::test]
 async fn hanging_requests_do_not_block_other_logins() {
     let server = Server::start(200, ALLOW).await;
-    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
     server.state.lock().response = None;
     let hanging = futures_util::future::join_all((0..70).map(|_| gateway.log_in("eve", "x")));
     let bystander = async {
@@ -137,7 +137,7 @@ async fn hanging_requests_do_not_block_other_logins() {
 #[tokio::test]
 async fn connection_is_reused_and_replaced_when_the_server_closes_it() {
     let server = Server::start(200, ALLOW).await;
-    let gateway = Gateway::start(&[Http], &[config(&server)]);
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
     for (user, closes, connections) in [("a", false, 1), ("b", true, 1), ("c", true, 2)] {
         server.state.lock().closes = closes;
         gateway.log_in(user, "secret").await.unwrap();

@@ -16,14 +16,14 @@ use weida_engine::config::{AuthMethod, FilePath};
 use weida_login::{CredentialConfig, Credentials};
 
 /// The logins of a gateway with one listener.
-struct Gateway {
+struct LoginFixture {
     security: Arc<Security>,
     credentials: Arc<Credentials>,
     methods: Vec<AuthMethod>,
     _tasks: JoinSet<std::convert::Infallible>,
 }
 
-impl Gateway {
+impl LoginFixture {
     fn start(methods: &[AuthMethod], configs: &[CredentialConfig]) -> Self {
         let security = Arc::<Security>::default();
         let credentials = Arc::<Credentials>::default();

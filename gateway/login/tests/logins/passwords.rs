@@ -3,7 +3,7 @@ use weida_engine::config::AuthMethod::Password;
 use weida_login::CredentialConfig;
 use weida_login::passwd::{HashScheme, PasswordFile};
 
-use crate::{Gateway, write};
+use crate::{LoginFixture, write};
 
 /// The hash of `secret`, written by libxcrypt.
 pub(crate) const BCRYPT: &str = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW";
@@ -24,7 +24,7 @@ async fn only_a_known_user_with_the_right_password_logs_in() {
     file.set("argon", "secret", HashScheme::Argon2id).unwrap();
     file.set("scram", "secret", HashScheme::Scram).unwrap();
     file.save(config.file.as_ref().unwrap()).unwrap();
-    let gateway = Gateway::start(&[Password], &[config]);
+    let gateway = LoginFixture::start(&[Password], &[config]);
     for user in file.names() {
         let identity = gateway.log_in(user, "secret").await.unwrap();
         assert_eq!(identity.principal().as_str(), format!("user:{user}"));
@@ -43,7 +43,7 @@ async fn only_a_known_user_with_the_right_password_logs_in() {
 async fn reload_revokes_only_removed_changed_and_moved_users() {
     let folder = tempfile::tempdir().unwrap();
     let before = format!("kept:{BCRYPT}\nchanged:{BCRYPT}\nremoved:{BCRYPT}\n");
-    let gateway = Gateway::start(&[Password], &[config(&folder, &before)]);
+    let gateway = LoginFixture::start(&[Password], &[config(&folder, &before)]);
     let mut identities = Vec::new();
     for user in ["kept", "changed", "removed"] {
         identities.push(gateway.log_in(user, "secret").await.unwrap());

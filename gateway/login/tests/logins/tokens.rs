@@ -15,7 +15,7 @@ use weida_login::{CredentialConfig, JwtConfig};
 use weida_testkit::eventually;
 
 use crate::server::Server;
-use crate::{Gateway, fixture, passwords};
+use crate::{LoginFixture, fixture, passwords};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +98,7 @@ async fn every_public_key_algorithm_works_and_none_can_be_confused_with_hmac() {
             *jwt = JwtConfig::default();
             jwt.key_file = Some(fixture(file).into());
         });
-        let gateway = Gateway::start(&[Jwt], &config);
+        let gateway = LoginFixture::start(&[Jwt], &config);
         let claims = json!({ "sub": "root", "exp": now() + 600 });
         for valid in tokens.lines() {
             let identity = gateway.log_in("ignored", valid).await.expect(valid);
@@ -123,7 +123,7 @@ async fn every_public_key_algorithm_works_and_none_can_be_confused_with_hmac() {
 
 #[tokio::test]
 async fn invalid_tokens_are_rejected_with_their_reason_and_lock_no_client_out() {
-    let gateway = Gateway::start(&[Jwt], &with_secret(SECRET));
+    let gateway = LoginFixture::start(&[Jwt], &with_secret(SECRET));
     let valid = claims(json!({}));
     let critical = json!({ "alg": "HS256", "crit": ["b64"] });
     for (token, reason) in [
@@ -182,7 +182,7 @@ async fn reload_revokes_tokens_that_it_no_longer_accepts() {
         (changed(|jwt| jwt.audience = Vec::new().into()), false),
         (with_secret(&SECRET.repeat(2)), false),
     ] {
-        let gateway = Gateway::start(&[Jwt], &with_secret(SECRET));
+        let gateway = LoginFixture::start(&[Jwt], &with_secret(SECRET));
         let identity = gateway.log_in("", &token).await.unwrap();
         gateway.reload(&next);
         assert_eq!(identity.is_accepted(), is_accepted);
@@ -197,7 +197,7 @@ async fn tokens_and_passwords_share_a_listener() {
     let file = passwords::config(&folder, &format!("bob:{}", passwords::BCRYPT));
     let configs = [jwt, file];
     for methods in [&[Jwt, Password][..], &[Jwt], &[Password]] {
-        let gateway = Gateway::start(methods, &configs);
+        let gateway = LoginFixture::start(methods, &configs);
         let with_token = gateway.log_in("bob", &signed(json!({}))).await;
         assert_eq!(with_token.is_ok(), methods.contains(&Jwt));
         let with_password = gateway.log_in("bob", "secret").await;
@@ -209,7 +209,7 @@ async fn tokens_and_passwords_share_a_listener() {
 async fn rotation_admits_the_new_key_and_disconnects_the_old_one() {
     let server = Server::start(200, &key_set(&[1])).await;
     let config = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
-    let gateway = Gateway::start(&[Jwt], &config);
+    let gateway = LoginFixture::start(&[Jwt], &config);
     let [old, new] = [1, 2].map(|number| ed25519(number).1);
     let identity = gateway.log_in("", &old).await.unwrap();
     let is_closed = Arc::new(AtomicBool::new(false));
@@ -233,7 +233,7 @@ async fn rotation_admits_the_new_key_and_disconnects_the_old_one() {
 async fn refresh_finds_a_withdrawn_key_without_a_login() {
     let server = Server::start(200, &key_set(&[1, 2])).await;
     let config = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
-    let gateway = Gateway::start(&[Jwt], &config);
+    let gateway = LoginFixture::start(&[Jwt], &config);
     let identity = gateway.log_in("", &ed25519(1).1).await.unwrap();
     server.respond(200, &key_set(&[2]));
     gateway.credentials.refresh_keys();
@@ -245,7 +245,7 @@ async fn key_set_without_a_usable_key_withdraws_the_last_one() {
     let symmetric = json!({ "keys": [{ "kty": "oct", "k": BASE64.encode(SECRET.as_bytes()) }] });
     let server = Server::start(200, &key_set(&[1])).await;
     let remote = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
-    let gateway = Gateway::start(&[Jwt], &remote);
+    let gateway = LoginFixture::start(&[Jwt], &remote);
     let identity = gateway.log_in("", &ed25519(1).1).await.unwrap();
     server.respond(200, &symmetric.to_string());
     gateway.log_in("", &signed(json!({}))).await.unwrap_err();
@@ -282,13 +282,13 @@ async fn keys_are_discovered_at_the_issuer_and_fetched_with_a_token() {
             200,
             &json!({ "issuer": named, "jwks_uri": url }).to_string(),
         );
-        let gateway = Gateway::start(&[Jwt], &config);
+        let gateway = LoginFixture::start(&[Jwt], &config);
         gateway.log_in("", &token).await.unwrap_err();
         assert!(gateway.credentials.key_problems()[&issuer].contains(problem));
     }
     let document = json!({ "issuer": issuer, "jwks_uri": keys.url });
     server.respond(200, &document.to_string());
-    let gateway = Gateway::start(&[Jwt], &config);
+    let gateway = LoginFixture::start(&[Jwt], &config);
     gateway.log_in("", &token).await.unwrap();
     let [first, second] = [server, keys].map(|server| server.state.lock().requests[0].clone());
     assert!(first.starts_with("GET /auth/.well-known/openid-configuration "));
@@ -299,7 +299,7 @@ async fn keys_are_discovered_at_the_issuer_and_fetched_with_a_token() {
 
 #[tokio::test]
 async fn lists_keep_their_values_and_mark_omitted_ones() {
-    let gateway = Gateway::start(&[Jwt], &with_secret(SECRET));
+    let gateway = LoginFixture::start(&[Jwt], &with_secret(SECRET));
     let token = signed(json!({
         "a": ["x", 7], "b": ["y", {}], "c": Vec::from_iter(0..253), "realm": { "id": "r" },
     }));
@@ -317,7 +317,7 @@ async fn lists_keep_their_values_and_mark_omitted_ones() {
 async fn key_server_that_lies_or_hangs_affects_only_unknown_keys() {
     let server = Server::start(200, &key_set(&[1])).await;
     let config = config(|jwt| jwt.jwks_url = Some(server.url.clone()));
-    let gateway = Gateway::start(&[Jwt], &config);
+    let gateway = LoginFixture::start(&[Jwt], &config);
     let [known, unknown] = [1, 2].map(|number| ed25519(number).1);
     let identity = gateway.log_in("", &known).await.unwrap();
 
