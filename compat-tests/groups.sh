@@ -9,33 +9,35 @@ groups=()
 declare -A group_summary group_needs
 group() { groups+=("$1"); group_summary[$1]="$2"; group_needs[$1]="python $3"; }
 
+# Tests run the current broker. The system's package has the clients, and a broker with WebSocket.
+mosquitto="system-mosquitto current-mosquitto"
 # Every group needs `python`: that environment also holds the test runner, cargo-nextest.
-group mqtt "Mosquitto, Aedes, Paho, aiomqtt, MQTT.js, Node-RED and nginx" "mosquitto nginx node"
+group mqtt "Mosquitto, Aedes, Paho, aiomqtt, MQTT.js, Node-RED and nginx" "$mosquitto nginx node"
 group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
-group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j mosquitto"
-group kafka "Apache Kafka: routes, logins, and seeded faults with three brokers" "kafka mosquitto"
+group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j $mosquitto"
+group kafka "Apache Kafka: routes, logins, and seeded faults with three brokers" "kafka $mosquitto"
 group zmq "libzmq, through C and pyzmq" "libzmq"
-group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "mosquitto influxdb tinyproxy"
-group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
-group workers "gateways that share the work of a broker, or a fleet of devices" "kafka mosquitto rabbitmq nats-versions haproxy"
-group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
-group dashboard "the dashboard in Chromium" "mosquitto node chromium"
+group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "$mosquitto influxdb tinyproxy"
+group scenarios "the gateway between real brokers" "$mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
+group workers "gateways that share the work of a broker, or a fleet of devices" "kafka $mosquitto rabbitmq nats-versions haproxy"
+group faults "seeded faults over every protocol pair and recipe" "$mosquitto rabbitmq rabbitmq4"
+group dashboard "the dashboard in Chromium" "$mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
 group tools "Helm chart, Compose files, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
-group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq mq-bridge kafka haproxy"
+group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg"
+group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq proton libzmq mq-bridge kafka haproxy"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
-group_needs[arm64]="python root podman dpkg mosquitto nats-versions arm64-tools arm64-rust"
+group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
 declare -A source_of size_of packages_of provides
 prerequisite() { source_of[$1]="$2"; size_of[$1]="$3"; packages_of[$1]="$4"; provides[$1]="${5:-}"; }
 
-prerequisite mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto mosquitto_pub"
+prerequisite system-mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto mosquitto_pub"
 prerequisite nginx apt 3 "nginx libnginx-mod-stream" \
     "/usr/sbin/nginx /usr/lib/nginx/modules/ngx_stream_module.so"
 prerequisite haproxy apt 5 "haproxy" "/usr/sbin/haproxy"
@@ -80,6 +82,7 @@ prerequisite broker-j Maven 30 \
 prerequisite kafka Maven 55 \
     "$(echo org.apache.kafka:kafka{_2.13,-tools}:4.4.0) org.slf4j:slf4j-simple:1.7.36" \
     "kafka/lib/kafka_2.13-4.4.0.jar"
+prerequisite current-mosquitto conda-forge 60 "mosquitto=2.0.20" "mosquitto-2.0.20/sbin/mosquitto"
 prerequisite rabbitmq4 conda-forge 330 "rabbitmq-server=4.2" "rabbitmq-4/bin/rabbitmq-server"
 prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook=0.5 actionlint shellcheck" \
     "conda/bin/helm conda/bin/mdbook conda/bin/actionlint"

@@ -10,15 +10,13 @@
 
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
-#[path = "../tests/shared/rumqttd.rs"]
-pub(crate) mod rumqttd;
-
 use std::error::Error;
 use std::time::Duration;
 
 use rumqttc::{AsyncClient, MqttOptions, v5};
 use tokio::time::timeout;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_compat_tests::peers::rumqttd;
 use weida_testkit::{Process, Ready, bin};
 
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,6 +9,7 @@ pub mod counting_peer;
 mod environment;
 pub mod figures;
 pub mod fleet;
+pub mod peers;
 pub mod raw_quic;
 pub mod zmq_config;
 

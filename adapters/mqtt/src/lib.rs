@@ -33,6 +33,8 @@ mod routes;
 mod server;
 mod setup;
 pub mod state;
+#[cfg(feature = "test-util")]
+pub mod testing;
 
 pub use adapter::{MqttBroker, MqttListener, adapters};
 pub use config::Config;

@@ -8,12 +8,12 @@ use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueBindOptions};
 use lapin::types::FieldTable;
 use tokio::time::{Instant, sleep, timeout};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_testkit::load::RunLength;
 use weida_testkit::{free_address, free_port};
 
 use super::client::ArrivalCounter;
 use super::peers::{Receiver, TIMEOUT};
-use super::rabbit::{Client, Rabbit};
 use crate::harness::BenchResult;
 
 /// Payload size of every message.

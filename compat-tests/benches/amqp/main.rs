@@ -22,9 +22,6 @@ mod peers;
 mod client;
 #[path = "../mqtt/publisher.rs"]
 mod publisher;
-#[expect(dead_code, reason = "shared with the tests, which use all of it")]
-#[path = "../../tests/second_tier/amqp/rabbit.rs"]
-mod rabbit;
 
 mod broker;
 mod exchanges;

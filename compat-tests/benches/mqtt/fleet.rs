@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 use weida_compat_tests::bench_gateway;
+use weida_testkit::mosquitto::MosquittoBuild;
 use weida_testkit::{Process, Ready, free_address};
 
 use super::client::{self, ArrivalCounter};
@@ -155,10 +156,9 @@ async fn start(contender: Contender, fleet: &Fleet, dir: &std::path::Path) -> Be
             Process::builder(bench_gateway::program()).arg("run"),
         )
     } else {
-        let path = std::env::var("PATH").unwrap_or_default();
         (
             MOSQUITTO_CONFIG,
-            Process::builder("mosquitto").env("PATH", format!("{path}:/usr/sbin")),
+            Process::builder(MosquittoBuild::Current.program()),
         )
     };
     let config = config.replace("PORT", &fleet.address.port().to_string());

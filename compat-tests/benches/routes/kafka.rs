@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
+use weida_compat_tests::peers::kafka::{Client, Kafka};
 
-use super::kafka_cluster::{Client, Kafka};
 use super::peers::Receiver;
 
 const PARTITIONS: u32 = 3;

@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 use tokio::time::{Instant, timeout};
+use weida_compat_tests::peers::kafka::Client;
 use weida_testkit::Process;
 use weida_testkit::load::RunLength;
 
 use super::client;
-use super::kafka_cluster::Client;
 use super::nats::NatsClient;
 use super::peers::{self, Receiver, TIMEOUT};
 use crate::harness::BenchResult;

@@ -13,9 +13,6 @@
 mod client;
 #[path = "../shared/harness.rs"]
 mod harness;
-#[expect(dead_code, reason = "shared with the Kafka tests")]
-#[path = "../../tests/second_tier/kafka/cluster.rs"]
-mod kafka_cluster;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;

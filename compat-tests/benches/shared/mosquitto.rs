@@ -1,8 +1,8 @@
-//! Runs the system's Mosquitto as a child process.
+//! Runs Mosquitto with the settings of the benchmarks.
 
 use std::net::SocketAddr;
 
-use weida_testkit::{Process, Ready, free_address};
+use weida_testkit::{Process, free_address, mosquitto};
 
 /// A running broker, stopped on drop.
 pub(crate) struct Mosquitto {
@@ -15,21 +15,9 @@ pub(crate) struct Mosquitto {
 pub(crate) async fn start(extra_config: &str) -> Mosquitto {
     let address = free_address();
     let dir = tempfile::tempdir().unwrap();
-    let config = dir.path().join("m.conf");
-    let port = address.port();
-    let text = format!(
-        "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n\
-         max_queued_messages 0\nmax_inflight_messages 100\nlog_dest none\n{extra_config}"
-    );
-    std::fs::write(&config, text).unwrap();
-    let path = std::env::var("PATH").unwrap_or_default();
-    let process = Process::builder("mosquitto")
-        .args(["-c", config.to_str().unwrap()])
-        .env("PATH", format!("{path}:/usr/sbin"))
-        .ready(Ready::Port(address))
-        .spawn()
-        .await
-        .unwrap();
+    let limits = "max_queued_messages 0\nmax_inflight_messages 100\n";
+    let settings = [mosquitto::ANONYMOUS, limits, extra_config].concat();
+    let process = mosquitto::start(dir.path(), address.port(), &settings).await;
     Mosquitto {
         address,
         process,

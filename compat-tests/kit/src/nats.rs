@@ -39,10 +39,7 @@ impl NatsVersion {
     #[must_use]
     pub fn program(self) -> PathBuf {
         let env_path = |name| std::env::var_os(name).map(PathBuf::from);
-        let home = || env_path("HOME").unwrap_or_default().join(".cache");
-        let cache = env_path("XDG_CACHE_HOME")
-            .unwrap_or_else(home)
-            .join("weida");
+        let cache = crate::settings::cache_folder();
         let server = match self {
             Self::System => return "/usr/sbin/nats-server".into(),
             Self::V2_10 => cache.join("nats-server-2.10"),

@@ -1,12 +1,6 @@
 //! Reimplements the checks of the Paho interoperability suites. They run against the gateway binary
 //! with `conformance.toml`, the configuration that is also used for those suites.
 
-#[expect(
-    dead_code,
-    reason = "shared with the adapter's tests, which use all of it"
-)]
-#[path = "../../../adapters/mqtt/tests/listener/common/client.rs"]
-mod client;
 mod common;
 mod harness;
 mod limits;

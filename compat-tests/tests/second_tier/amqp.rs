@@ -9,7 +9,6 @@ mod harness;
 mod nodes;
 mod outages;
 mod queues;
-mod rabbit;
 mod recovery;
 mod regressions;
 mod relay;

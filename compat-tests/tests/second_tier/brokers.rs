@@ -3,6 +3,4 @@
 mod both_ways;
 mod harness;
 mod outages;
-#[path = "../shared/rumqttd.rs"]
-mod rumqttd;
 mod tls;

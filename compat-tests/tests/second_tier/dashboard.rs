@@ -5,9 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{Gateway, Process, Ready, bin, free_port};
+use weida_testkit::{Gateway, Process, bin, free_port, mosquitto};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The browser renders in software, on a machine that may be busy with other tests.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(150);
 const TOKEN: &str = "a-token-for-the-dashboard-test";
@@ -118,21 +117,12 @@ subscribe = ["cmd/#"]
 }
 
 async fn mosquitto(folder: &Path, port: u16) -> Process {
-    let file = folder.join("mosquitto.conf");
-    let rules = folder.join("acl");
-    std::fs::write(&rules, "topic deny locked/#\ntopic readwrite #\n").unwrap();
-    let rules = rules.display();
-    let text =
-        format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\nacl_file {rules}\n");
-    std::fs::write(&file, text).unwrap();
-    Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap()
+    std::fs::write(
+        folder.join("acl"),
+        "topic deny locked/#\ntopic readwrite #\n",
+    )
+    .unwrap();
+    mosquitto::start(folder, port, "allow_anonymous true\nacl_file acl\n").await
 }
 
 /// Publishes repeatedly until the test ends.

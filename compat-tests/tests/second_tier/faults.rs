@@ -26,17 +26,9 @@ mod deployment;
 mod driver;
 mod flow;
 mod http;
-#[expect(dead_code, reason = "shared with the Java tests")]
-#[path = "java/peers.rs"]
-mod java;
 mod kafka;
-#[path = "kafka/cluster.rs"]
-mod kafka_cluster;
 mod pairs;
 mod producer;
-#[expect(dead_code, reason = "shared with the AMQP tests")]
-#[path = "amqp/rabbit.rs"]
-mod rabbit;
 mod site;
 mod soak;
 

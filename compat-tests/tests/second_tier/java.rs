@@ -5,6 +5,4 @@
 mod brokers;
 mod listener;
 mod mqtt;
-#[expect(dead_code, reason = "shared with the fault tests")]
-mod peers;
 mod stock;

@@ -3,8 +3,6 @@
 //! A broker takes long to start, so each test runs several scenarios on one.
 //! `compat-tests/tests/second_tier/faults/kafka.rs` has the fault test.
 
-#[expect(dead_code, reason = "shared with the fault tests")]
-mod cluster;
 mod logins;
 mod routes;
 
@@ -13,9 +11,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
+use weida_compat_tests::peers::kafka::Client;
 use weida_testkit::{Gateway, http_get};
-
-use crate::kafka::cluster::Client;
 
 /// The time limit of each step. It covers the 30 s after which a refused login is retried.
 const STEP: Duration = Duration::from_secs(90);

@@ -24,15 +24,12 @@ mod loops;
 mod losses;
 mod memory_pressure;
 mod migration;
-mod mosquitto;
 mod nats;
 mod outages;
 mod quickstart;
 mod rabbit;
 mod reloads;
 mod requests;
-#[path = "../shared/rumqttd.rs"]
-mod rumqttd;
 mod shutdown;
 mod sockets;
 mod spool;

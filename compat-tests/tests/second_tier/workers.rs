@@ -2,15 +2,6 @@
 
 mod devices;
 mod fixture;
-#[expect(dead_code, reason = "shared with the Kafka tests")]
-#[path = "kafka/cluster.rs"]
-mod kafka;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "scenario/mosquitto.rs"]
-mod mosquitto;
-#[expect(dead_code, reason = "shared with the AMQP tests")]
-#[path = "amqp/rabbit.rs"]
-mod rabbit;
 
 use serde_json::json;
 use weida_testkit::{TIMEOUT, TcpRelay, eventually};

@@ -6,10 +6,10 @@ use weida_engine::config::{Count, Parsed};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, QueueFull};
 
-use crate::common::client::message;
 use crate::common::{
     Client, Disk, TestServer, advance_clock, persistent_config, persistent_options,
 };
+use weida_mqtt::testing::message;
 
 /// Returns a configuration whose queues block publishers after one message.
 fn blocking_config() -> Config {

@@ -4,10 +4,10 @@ use weida_engine::config::Size;
 use weida_engine::{AckOn, MemoryRouteTable};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, Version};
 
-use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, Disk, TestServer, allow, config, egress, envelope, persistent_config,
 };
+use weida_mqtt::testing::message;
 
 const STATE: &str = "$SYS/broker/connection/site/state";
 

@@ -11,8 +11,8 @@ use weida_mqtt::codec::{
     TopicFilter, Version,
 };
 
-use crate::common::client::message;
 use crate::common::{Client, TestServer, config};
+use weida_mqtt::testing::message;
 
 /// Publishes messages of the given sizes in one write, as an MQTT 3.1.1 client.
 async fn burst(client: &mut Client, qos: QoS, sizes: &[usize]) {

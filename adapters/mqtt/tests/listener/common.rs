@@ -1,6 +1,5 @@
 //! A test server with an in-memory route table, and configuration helpers.
 
-pub(crate) mod client;
 pub(crate) mod disk;
 pub(crate) mod log;
 
@@ -26,8 +25,8 @@ use weida_mqtt::config::{
 use weida_mqtt::metrics::ListenerMetrics;
 use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
-pub(crate) use client::{Client, ConnectOptions};
 pub(crate) use disk::Disk;
+pub(crate) use weida_mqtt::testing::{Client, ConnectOptions};
 use weida_testkit::wait_for;
 
 pub(crate) const HOUR: u32 = 3600;

@@ -5,9 +5,9 @@ use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 use weida_testkit::wait_for;
 
-use crate::common::client::user_properties;
 use crate::common::log::LogCapture;
 use crate::common::{Client, ConnectOptions, TestServer, config};
+use weida_mqtt::testing::user_properties;
 
 /// When the handshake limit is reached, the oldest pending connection is closed.
 #[tokio::test]

@@ -3,8 +3,8 @@
 use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{QoS, ReasonCode};
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, Disk, TestServer, allow, config, push_route};
+use weida_mqtt::testing::message;
 
 #[tokio::test]
 async fn named_topic_reaches_routes_and_subscribers_and_is_retained() {

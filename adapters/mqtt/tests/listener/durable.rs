@@ -10,11 +10,11 @@ use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, WillOnShutdown};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, egress, envelope,
     persistent_config, persistent_options,
 };
+use weida_mqtt::testing::message;
 
 const QOS1: QoS = QoS::AtLeastOnce;
 

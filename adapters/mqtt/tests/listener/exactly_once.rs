@@ -6,8 +6,8 @@ use weida_engine::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, TestServer, allow, config, push_route};
+use weida_mqtt::testing::message;
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, Disk, TestServer, config, persistent_config, persistent_options,
 };
@@ -13,6 +12,7 @@ use weida_mqtt::codec::{
     TopicFilter, Utf8Bytes,
 };
 use weida_mqtt::metrics::{CloseCause, PublishResult};
+use weida_mqtt::testing::{message, user_properties};
 use weida_testkit::wait_for;
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::PublishResult;
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, TestServer, config};
+use weida_mqtt::testing::message;
 
 const EVERY_QOS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 

@@ -15,8 +15,8 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::config::{Config, SessionExpiry};
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, Disk, TestServer, config};
+use weida_mqtt::testing::message;
 
 const TOPICS: [&str; 2] = ["a", "b"];
 const LEVELS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];

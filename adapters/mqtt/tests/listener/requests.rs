@@ -8,11 +8,11 @@ use weida_engine::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
 use weida_testkit::wait_for;
 
-use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, TestServer, allow, config, egress, envelope, persistent_config,
     request_route,
 };
+use weida_mqtt::testing::{message, user_properties};
 
 fn request(topic: &str, response_topic: &str) -> Publish {
     let mut publish = message(topic, b"question", QoS::AtLeastOnce);

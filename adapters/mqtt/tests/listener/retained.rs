@@ -10,11 +10,11 @@ use weida_mqtt::codec::{
 };
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, filters,
     push_route,
 };
+use weida_mqtt::testing::message;
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
 

@@ -15,11 +15,11 @@ use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
 use weida_testkit::wait_for;
 
-use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, ingress,
     push_route,
 };
+use weida_mqtt::testing::{message, user_properties};
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
 

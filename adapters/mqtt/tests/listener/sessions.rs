@@ -9,11 +9,11 @@ use weida_mqtt::codec::{Ack, Disconnect, Packet, PacketId, Publish, QoS, ReasonC
 use weida_mqtt::config::{QueueFull, SessionExpiry};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, HOUR, TestServer, password_config, persistent_config,
     persistent_options, push_route,
 };
+use weida_mqtt::testing::message;
 
 /// Drops the connection and waits until the session is offline.
 async fn drop_connection(server: &TestServer, client: Client) {

@@ -7,8 +7,8 @@ use weida_mqtt::codec::{Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Reassign, SessionExpiry};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, TestServer, config, egress, envelope};
+use weida_mqtt::testing::message;
 
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
 const SHARED_FILTER: &str = "$share/workers/work/#";

@@ -14,11 +14,11 @@ use weida_mqtt::codec::{
 };
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent_config,
     persistent_options,
 };
+use weida_mqtt::testing::message;
 
 const QOS1: QoS = QoS::AtLeastOnce;
 const QUIET_PERIOD: Duration = Duration::from_millis(60);

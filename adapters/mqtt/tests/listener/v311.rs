@@ -7,8 +7,8 @@ use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, TestServer, allow, config, push_route};
+use weida_mqtt::testing::message;
 
 /// A 3.1.1 connection is closed without a reason, and a 5.0 client gets 0x9B or 0x9A.
 #[tokio::test]

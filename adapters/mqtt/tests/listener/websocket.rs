@@ -15,8 +15,8 @@ use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
 use weida_testkit::wait_for;
 
-use crate::common::client::message;
 use crate::common::{ConnectOptions, TestServer, config, password_config};
+use weida_mqtt::testing::message;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
+use weida_mqtt::testing::{Client, message};
 
-use crate::conformance::client::{Client, message};
 use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 const ALL: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];

@@ -5,8 +5,6 @@ use std::net::SocketAddr;
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode, Version};
 use weida_testkit::{Gateway, NatsServer, NatsVersion};
 
-use crate::conformance::client::{Client, ConnectOptions, message};
-
 pub(crate) struct TestGateway {
     pub(crate) addr: SocketAddr,
     _gateway: Gateway,
@@ -147,3 +145,4 @@ macro_rules! run_cases {
     }};
 }
 pub(crate) use run_cases;
+use weida_mqtt::testing::{Client, ConnectOptions, message};

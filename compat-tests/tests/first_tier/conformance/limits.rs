@@ -4,8 +4,8 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use weida_mqtt::codec::{QoS, ReasonCode, TopicName};
+use weida_mqtt::testing::{Client, message};
 
-use crate::conformance::client::{Client, message};
 use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 /// An alias of 0 or above the maximum closes the connection. Aliases do not outlive their

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_mqtt::codec::{Ack, Disconnect, Packet, QoS, ReasonCode, Version};
+use weida_mqtt::testing::{Client, ConnectOptions};
 
-use crate::conformance::client::{Client, ConnectOptions};
 use crate::conformance::harness::{TestCase, publish, receive, receive_until_end};
 
 /// Returns options for a session that outlives its connection by at least a minute.

@@ -7,8 +7,8 @@ use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, TopicName,
     Utf8Bytes,
 };
+use weida_mqtt::testing::{message, user_properties};
 
-use crate::conformance::client::{message, user_properties};
 use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 fn retained(topic: &str, payload: &str) -> Publish {

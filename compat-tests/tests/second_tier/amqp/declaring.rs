@@ -4,13 +4,13 @@ use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::amqp091::{ConnectorConfig, ExchangeSink, QueueSource};
 use weida_amqp::{AMQP, URLS};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::config::Secret;
 use weida_engine::{MemoryRouteTable, Outcome, Pattern, Template};
 
 use crate::amqp::harness::{
     DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, parse_table, route, sink, source,
 };
-use crate::amqp::rabbit::{Client, Rabbit};
 
 pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
     destination_queue_is_declared_whenever_it_is_missing(rabbit, client).await;

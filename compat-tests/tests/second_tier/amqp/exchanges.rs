@@ -9,6 +9,7 @@ use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use tokio::time::timeout;
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::ExchangeSink;
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::adapter::memory::EgressProbe;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
@@ -19,7 +20,6 @@ use weida_testkit::eventually;
 use crate::amqp::harness::{
     Harness, TIMEOUT, broker, envelope, long_or_short, parse_table, sink, source,
 };
-use crate::amqp::rabbit::{Client, Rabbit};
 use crate::amqp::{queues, regressions};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,7 +210,7 @@ async fn denied_routing_keys_do_not_block_other_messages(rabbit: &Rabbit, client
         client.ready("deny").await <= 185,
         "only the first five can be duplicated"
     );
-    assert_eq!(client.take_distinct("deny").await, allowed);
+    assert_eq!(take_distinct(client, "deny").await, allowed);
 }
 
 /// A confirm counts as stored only for a durable queue that the gateway declared.
@@ -229,18 +229,16 @@ async fn stored_outcome_needs_a_declared_queue(rabbit: &Rabbit, client: &Client)
     assert_eq!(client.ready("ours").await, 1);
 }
 
-impl Client {
-    /// Empties a queue of numbers, and returns them in order of first occurrence.
-    pub(crate) async fn take_distinct(&self, queue: &str) -> Vec<usize> {
-        let messages = self
-            .take_many(queue, self.ready(queue).await as usize)
-            .await;
-        let number = |message: Delivery| String::from_utf8(message.data).unwrap().parse().unwrap();
-        let mut seen = BTreeSet::new();
-        messages
-            .into_iter()
-            .map(number)
-            .filter(|number| seen.insert(*number))
-            .collect()
-    }
+/// Empties a queue of numbers, and returns them in order of first occurrence.
+pub(crate) async fn take_distinct(client: &Client, queue: &str) -> Vec<usize> {
+    let messages = client
+        .take_many(queue, client.ready(queue).await as usize)
+        .await;
+    let number = |message: Delivery| String::from_utf8(message.data).unwrap().parse().unwrap();
+    let mut seen = BTreeSet::new();
+    messages
+        .into_iter()
+        .map(number)
+        .filter(|number| seen.insert(*number))
+        .collect()
 }

@@ -15,12 +15,12 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use tokio::time::timeout;
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_compat_tests::{python, script};
 use weida_testkit::{Gateway, Process, free_port, run_command};
 
 use self::generators::{Message10, Message091, message_10, message_091};
 use crate::amqp::harness::{TIMEOUT, long_or_short};
-use crate::amqp::rabbit::{Client, Rabbit};
 
 /// Returns a configuration with the brokers `v091` and `v10`, which are both `rabbit`.
 pub(crate) fn configuration(rabbit: &Rabbit, rest: &str) -> String {

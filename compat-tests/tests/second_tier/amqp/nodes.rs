@@ -13,6 +13,7 @@ use weida_amqp::URLS;
 use weida_amqp::amqp10::config::broker::{Broker, NodeSink, NodeSource};
 use weida_amqp::amqp10::{Connector, ConnectorConfig};
 use weida_amqp::metrics::BrokerMetrics;
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::config::{Secret, Time};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
@@ -22,7 +23,6 @@ use weida_engine::{
 use weida_testkit::{Process, Ready, eventually, free_address};
 
 use crate::amqp::harness::{self, Harness, TIMEOUT, envelope, route};
-use crate::amqp::rabbit::{Client, Rabbit};
 
 /// An AMQP 1.0 connector on an in-memory route table.
 struct NodeHarness {

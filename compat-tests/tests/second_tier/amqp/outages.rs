@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::config::Time;
 use weida_engine::engine::RouteSettings;
@@ -14,7 +15,6 @@ use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
 use weida_testkit::eventually;
 
 use crate::amqp::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, sink, source};
-use crate::amqp::rabbit::{Client, Rabbit};
 use crate::amqp::relay::Relay;
 
 #[tokio::test(flavor = "multi_thread")]

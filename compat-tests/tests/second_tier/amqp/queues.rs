@@ -8,17 +8,18 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp091::{Binding, Declarations, Exchange, Queue, Topology};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::engine::{DeadLetterTarget, Rate, RouteSettings};
 use weida_engine::{
     ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, RouteId, RouteTable, SinkHandle,
 };
 use weida_testkit::{eventually, eventually_some};
 
+use crate::amqp::exchanges::take_distinct;
 use crate::amqp::harness::{
     DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, long_or_short, sink, source,
 };
 use crate::amqp::nodes::rabbitmq_3_works_with_its_amqp10_plugin;
-use crate::amqp::rabbit::{Client, Rabbit};
 use crate::amqp::relay::{CORRUPT_MARKER, Relay};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -370,7 +371,7 @@ async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client:
     wait_for_ready_messages(client, "a16", 400).await;
     standby.stop().await;
     assert_eq!(client.ready("a16").await, 400, "each message arrives once");
-    assert!(client.take_distinct("a16").await.into_iter().eq(0..400));
+    assert!(take_distinct(client, "a16").await.into_iter().eq(0..400));
 }
 
 pub(crate) async fn shutdown_loses_nothing(rabbit: &Rabbit, client: &Client) {

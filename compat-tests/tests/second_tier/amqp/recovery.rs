@@ -5,11 +5,11 @@ use std::ops::Range;
 use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions, ExchangeDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, ExchangeKind};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_testkit::{Gateway, Signal, eventually_some, http_get};
 
 use crate::amqp::fidelity::{configuration, route};
 use crate::amqp::harness::TIMEOUT;
-use crate::amqp::rabbit::{Client, Rabbit};
 
 pub(crate) async fn run(rabbit: &Rabbit) {
     tokio::join!(

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::config::{Secret, Time};
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome};
 use weida_testkit::{TcpRelay, eventually};
 
 use crate::amqp::harness::{Harness, TIMEOUT, broker, sink, source};
-use crate::amqp::rabbit::{Client, Rabbit};
 
 /// Two routes consume one queue and stall for longer than the heartbeat timeout. Then their
 /// connection is cut.

@@ -11,11 +11,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_amqp::AMQP;
 use weida_amqp::amqp091::{ExchangeSink, QueueSource};
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern, Reply, Template};
 use weida_testkit::eventually;
 
 use crate::amqp::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, route};
-use crate::amqp::rabbit::{Client, Rabbit};
 use crate::amqp::regressions;
 
 const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";

@@ -4,9 +4,8 @@ use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::json;
+use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_testkit::{Gateway, TIMEOUT, bin, eventually_some, free_port, run_command};
-
-use crate::amqp::rabbit::{Client, Rabbit};
 
 /// The queues that the shovels fill, each through one kind of shovel.
 const DESTINATIONS: [&str; 4] = ["sh.queue", "sh.rekeyed", "sh.copied", "sh.linked"];

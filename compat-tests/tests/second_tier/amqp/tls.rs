@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 use weida_amqp::amqp091::{Broker, Mechanism};
+use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::config::{ClientTlsConfig, Secret};
 use weida_engine::{MemoryRouteTable, Outcome};
 use weida_testkit::{Process, Ready, TestCa, eventually, free_address, free_port};
 
 use crate::amqp::harness::{Harness, TIMEOUT, broker, envelope, sink};
-use crate::amqp::rabbit::Rabbit;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_verified_both_ways() {

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use tokio::time::timeout;
+use weida_compat_tests::peers::rumqttd;
 use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::Version;
 use weida_mqtt::config::VersionChoice;
@@ -12,7 +13,6 @@ use weida_testkit::{Gateway, Process, Ready, free_port};
 use crate::brokers::harness::{
     Mosquitto, TIMEOUT, TestClient, broker, envelope, publish, sink, source, subscriber,
 };
-use crate::brokers::rumqttd;
 
 /// Sends a message each way at every QoS. The adapter is configured with `version`, and must
 /// negotiate `expected_version`, which the other clients also use.

@@ -23,7 +23,7 @@ use weida_mqtt::client::{
 };
 use weida_mqtt::codec::{TopicFilter, Version};
 use weida_mqtt::config::VersionChoice;
-use weida_testkit::{Process, Ready, eventually, free_port};
+use weida_testkit::{Process, Ready, eventually, free_port, mosquitto};
 
 /// The time limit for one step.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,21 +43,9 @@ impl Mosquitto {
     /// Starts Mosquitto in `folder` on `port`. `extra_config` is appended after its `listener`
     /// line.
     pub(crate) async fn start_in(folder: &Path, port: u16, extra_config: &str) -> Self {
-        let location = folder.display();
-        let config = format!(
-            "allow_anonymous true\npersistence true\npersistence_location {location}/\nuser root\n\
-             log_dest stderr\nlistener {port} 127.0.0.1\n{extra_config}\n"
-        );
-        let file = folder.join("mosquitto.conf");
-        std::fs::write(&file, config).unwrap();
-        let process = Process::builder("/usr/sbin/mosquitto")
-            .arg("-c")
-            .arg(&file)
-            .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-            .ready_within(TIMEOUT)
-            .spawn()
-            .await
-            .unwrap();
+        let settings =
+            format!("allow_anonymous true\npersistence true\nlog_dest stderr\n{extra_config}\n");
+        let process = mosquitto::start(folder, port, &settings).await;
         Self { process, port }
     }
 

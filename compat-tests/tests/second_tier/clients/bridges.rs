@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_testkit::{Gateway, Process, Ready, free_port};
+use weida_testkit::{Gateway, Process, Ready, free_port, mosquitto};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -61,21 +61,12 @@ async fn mosquitto_bridge_has_no_echo_keeps_retain_and_reports_its_state() {
     let monitor = subscriber(centre, "$SYS/broker/connection/+/state").await;
     for version in ["mqttv31", "mqttv311", "mqttv50"] {
         let site = free_port();
-        let file = folder.path().join("mosquitto.conf");
         let config = format!(
-            "allow_anonymous true\nlistener {site} 127.0.0.1\nconnection {version}\n\
+            "allow_anonymous true\nconnection {version}\n\
              address 127.0.0.1:{centre}\ntopic {version}/# both 1\n\
              bridge_protocol_version {version}\n"
         );
-        std::fs::write(&file, config).unwrap();
-        let mut mosquitto = Process::builder("/usr/sbin/mosquitto")
-            .arg("-c")
-            .arg(&file)
-            .ready(Ready::Port(([127, 0, 0, 1], site).into()))
-            .ready_within(TIMEOUT)
-            .spawn()
-            .await
-            .unwrap();
+        let mut mosquitto = mosquitto::start(folder.path(), site, &config).await;
         let state = monitor
             .wait_for_line(&format!("{version}/state 1"), TIMEOUT)
             .await;

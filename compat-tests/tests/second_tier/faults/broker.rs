@@ -3,17 +3,16 @@
 use std::net::SocketAddr;
 
 use tempfile::TempDir;
-use weida_testkit::{NatsServer, Process, Ready, TIMEOUT, free_address};
-
-use crate::faults::java::{Artemis, BrokerJ};
-use crate::faults::rabbit::Rabbit;
+use weida_compat_tests::peers::java::{Artemis, BrokerJ};
+use weida_compat_tests::peers::rabbit::Rabbit;
+use weida_testkit::{NatsServer, Process, TIMEOUT, free_address, mosquitto};
 
 pub(crate) enum Broker {
     Artemis(Box<Artemis>),
     Qpid(Box<BrokerJ>),
     Mosquitto(Box<Mosquitto>),
     Nats(Box<NatsServer>),
-    Kafka(Box<crate::faults::kafka_cluster::Node>),
+    Kafka(Box<weida_compat_tests::peers::kafka::Node>),
     Rabbit(Box<Rabbit>),
 }
 
@@ -46,13 +45,6 @@ impl Mosquitto {
     pub(crate) async fn start() -> Self {
         let address = free_address();
         let dir = tempfile::tempdir().unwrap();
-        let config = format!(
-            "listener {} {}\nallow_anonymous true\nuser root\npersistence true\n\
-             max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\n",
-            address.port(),
-            address.ip(),
-        );
-        std::fs::write(dir.path().join("mosquitto.conf"), config).unwrap();
         let process = Self::spawn(&dir, address).await;
         Self {
             address,
@@ -62,13 +54,8 @@ impl Mosquitto {
     }
 
     async fn spawn(dir: &TempDir, address: SocketAddr) -> Process {
-        let path = std::env::var("PATH").unwrap_or_default();
-        let process = Process::builder("mosquitto")
-            .args(["-c", "mosquitto.conf"])
-            .env("PATH", format!("{path}:/usr/sbin"))
-            .current_dir(dir.path())
-            .ready(Ready::Port(address))
-            .ready_within(TIMEOUT);
-        process.spawn().await.unwrap()
+        let settings = "allow_anonymous true\npersistence true\nmax_queued_messages 0\n\
+                        max_inflight_messages 100\nset_tcp_nodelay true\n";
+        mosquitto::start(dir.path(), address.port(), settings).await
     }
 }

@@ -50,7 +50,7 @@ pub(crate) enum Consumer {
     /// A ZeroMQ PULL socket that binds.
     ZmqPull(SocketAddr),
     /// A Kafka client that reads a topic.
-    Kafka(crate::faults::kafka_cluster::Client, &'static str),
+    Kafka(weida_compat_tests::peers::kafka::Client, &'static str),
     /// An HTTP server.
     Http(SocketAddr),
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::json;
 use weida::ServerTls;
+use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_compat_tests::report;
 use weida_testkit::{NatsServer, NatsVersion, bin, free_address, run_command};
 use weida_zmq::{Security, curve_keypair, z85};
@@ -18,7 +19,6 @@ use crate::faults::driver;
 use crate::faults::flow::Guarantee::{AtLeastOnce, AtMostOnce};
 use crate::faults::flow::MessageSeries;
 use crate::faults::producer::{LOGIN, Producer};
-use crate::faults::rabbit::Rabbit;
 use crate::faults::site::Site;
 
 /// The brokers that all recipes share.

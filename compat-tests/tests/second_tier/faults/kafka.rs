@@ -4,6 +4,7 @@
 //! times. `WEIDA_KAFKA_FAULTS` sets the number of faults.
 
 use serde_json::json;
+use weida_compat_tests::peers::kafka::{Client, Kafka};
 use weida_compat_tests::report;
 use weida_testkit::{Signal, is_long};
 
@@ -13,7 +14,6 @@ use crate::faults::consumer::Consumer;
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver::{self, Fault};
 use crate::faults::flow::{Flows, Guarantee, MessageSeries};
-use crate::faults::kafka_cluster::{Client, Kafka};
 use crate::faults::producer::{Producer, next_burst};
 use crate::faults::site::Site;
 

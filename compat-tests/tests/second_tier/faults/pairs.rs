@@ -12,6 +12,9 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedMutRandom as _, IndexedRandom as _, SliceRandom as _};
 use serde_json::json;
+use weida_compat_tests::peers::java::{Artemis, BrokerJ};
+use weida_compat_tests::peers::kafka::{Client, Kafka};
+use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_compat_tests::report;
 use weida_testkit::{NatsServer, NatsVersion, free_address, is_long};
 
@@ -20,10 +23,7 @@ use crate::faults::consumer::{Consumer, jetstream};
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver;
 use crate::faults::flow::{Guarantee, MessageSeries};
-use crate::faults::java::{Artemis, BrokerJ};
-use crate::faults::kafka_cluster::{Client, Kafka};
 use crate::faults::producer::Producer;
-use crate::faults::rabbit::Rabbit;
 use crate::faults::site::Site;
 
 /// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens

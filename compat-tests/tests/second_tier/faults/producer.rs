@@ -58,7 +58,7 @@ pub(crate) enum Producer {
     /// A ZeroMQ PUSH socket that binds.
     ZmqPush(SocketAddr),
     /// A Kafka client that writes to a topic.
-    Kafka(crate::faults::kafka_cluster::Client, String),
+    Kafka(weida_compat_tests::peers::kafka::Client, String),
     /// An HTTP client that posts to a path.
     Http(SocketAddr, String),
 }

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use weida_testkit::{Gateway, Process, Ready, TestCert, free_address};
+use weida_testkit::{Gateway, Process, Ready, TestCert, free_address, mosquitto};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 /// The content of every secret file.
@@ -78,13 +78,11 @@ impl Folder {
     /// Starts a Mosquitto. `listener` has further settings for its listener.
     pub(crate) async fn mosquitto(&self, listener: &str) -> Mosquitto {
         let address = free_address();
-        // As root, it would otherwise change to a user who cannot read the folder.
-        let config = format!(
-            "user root\nallow_anonymous true\nmax_queued_messages 0\nlog_type subscribe\n\
-             set_tcp_nodelay true\nlistener {} 127.0.0.1\n{listener}\n",
-            address.port()
+        let settings = format!(
+            "allow_anonymous true\nmax_queued_messages 0\nlog_type subscribe\n\
+             set_tcp_nodelay true\n{listener}\n"
         );
-        let process = self.start(&["/usr/sbin/mosquitto", "-c"], &config, address);
+        let process = mosquitto::start(self.0.path(), address.port(), &settings);
         Mosquitto {
             process: process.await,
             address,

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use weida_compat_tests::peers::java::{Artemis, BrokerJ, Jms};
 use weida_testkit::gateway::base_config;
 use weida_testkit::{
-    Gateway, Process, Ready, TIMEOUT, bin, eventually_some, free_address, http_get, run_command,
+    Gateway, TIMEOUT, bin, eventually_some, free_address, http_get, mosquitto, run_command,
 };
-
-use crate::java::peers::{Artemis, BrokerJ, Jms};
 
 /// Returns the configuration of a recipe in the cookbook, with local addresses and no login.
 fn recipe(title: &str, mosquitto: SocketAddr, artemis: SocketAddr) -> String {
@@ -76,18 +75,7 @@ async fn recipes_and_topics_work_at_a_stock_artemis() {
     let folder = tempfile::tempdir().unwrap();
     let site = free_address();
     let folder = folder.path();
-    let config = format!(
-        "listener {} {}\nallow_anonymous true\n",
-        site.port(),
-        site.ip()
-    );
-    std::fs::write(folder.join("mosquitto.conf"), config).unwrap();
-    let mosquitto = Process::builder("mosquitto")
-        .args(["-c", "mosquitto.conf"])
-        .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")
-        .current_dir(folder)
-        .ready(Ready::Port(site));
-    let _mosquitto = mosquitto.spawn().await.unwrap();
+    let _mosquitto = mosquitto::start(folder, site.port(), mosquitto::ANONYMOUS).await;
 
     // The queue does not exist yet, and no sender can make Artemis discard a message.
     let config = recipe("Send MQTT messages to an Artemis queue", site, artemis.amqp);

@@ -1,9 +1,8 @@
 //! Qpid JMS applications at the AMQP 1.0 listener.
 
+use weida_compat_tests::peers::java::Jms;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, free_address};
-
-use crate::java::peers::Jms;
 
 #[tokio::test]
 async fn jms_application_gets_what_it_asks_for_or_an_error() {

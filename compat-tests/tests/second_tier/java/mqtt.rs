@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weida_compat_tests::peers::java::{Artemis, Jms};
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, TIMEOUT, eventually_some, http_get};
-
-use crate::java::peers::{Artemis, Jms};
 
 /// Starts a gateway whose routes, given by name and filters, publish to `out/NAME`.
 async fn start(folder: &Path, artemis: &Artemis, keys: &str, routes: &[(&str, &str)]) -> Gateway {

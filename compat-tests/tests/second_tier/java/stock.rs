@@ -1,10 +1,9 @@
 //! Routes between brokers that have their default settings.
 
 use serde_json::json;
+use weida_compat_tests::peers::java::{Artemis, BrokerJ, Jms};
 use weida_testkit::Gateway;
 use weida_testkit::gateway::base_config;
-
-use crate::java::peers::{Artemis, BrokerJ, Jms};
 
 #[tokio::test]
 async fn queue_at_artemis_is_forwarded_to_broker_j() {

@@ -18,10 +18,10 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use weida_compat_tests::peers::kafka::{Kafka, Listener};
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, TestCa, free_address};
 
-use crate::kafka::cluster::{Kafka, Listener};
 use crate::kafka::{expect_reason, expect_values, numbered, produce};
 
 const PASSWORD: &str = "s3cret,with=signs";

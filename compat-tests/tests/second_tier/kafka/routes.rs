@@ -5,11 +5,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
+use weida_compat_tests::peers::kafka::Kafka;
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, is_long, run_command};
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, free_port, is_long, mosquitto, run_command,
+};
 
-use crate::kafka::cluster::Kafka;
 use crate::kafka::{api, expect_reason, expect_values, numbered, produce, receive, until};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,11 +249,8 @@ async fn commands_know_kafka(kafka: &Kafka) {
 async fn recipes_work(kafka: &Kafka) {
     let client = &kafka.client;
     let port = free_port();
-    let mosquitto = Process::builder("mosquitto")
-        .args(["-p", &port.to_string()])
-        .env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin")
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()));
-    let _mosquitto = mosquitto.spawn().await.unwrap();
+    let broker_folder = tempfile::tempdir().unwrap();
+    let _mosquitto = mosquitto::start(broker_folder.path(), port, mosquitto::ANONYMOUS).await;
     let mqtt = async |program: &str, arguments: &str| {
         let arguments = format!("-h 127.0.0.1 -p {port} -q 1 {arguments}");
         let arguments = Vec::from_iter(arguments.split(' '));

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
-use weida_testkit::{Gateway, Process, Ready, TIMEOUT, free_port, http_get, run_command};
-
-use crate::scenario::mosquitto;
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, free_port, http_get, mosquitto, run_command,
+};
 
 /// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.
 fn documented_config() -> String {
@@ -153,7 +153,7 @@ async fn documented_bridge_example_runs() {
 /// One route writes a topic that another reads, and each side gets one copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_routes_form_a_pipeline_through_a_broker() {
-    let (_, port) = crate::scenario::rumqttd::start().await;
+    let (_, port) = weida_compat_tests::peers::rumqttd::start().await;
     let admin = free_port();
     let gateway = Gateway::run(&format!(
         r##"

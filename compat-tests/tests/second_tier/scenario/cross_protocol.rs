@@ -1,9 +1,9 @@
 //! Routes between two external protocols, without a weida listener.
 
 use serde_json::json;
-use weida_testkit::{Gateway, free_port, run_command};
+use weida_testkit::mosquitto::ANONYMOUS;
+use weida_testkit::{Gateway, free_port, mosquitto, run_command};
 
-use crate::scenario::mosquitto::{self, ANONYMOUS};
 use crate::scenario::sockets::LibzmqSocket;
 
 const MESSAGES: usize = 20;

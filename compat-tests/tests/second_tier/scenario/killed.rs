@@ -10,11 +10,11 @@ use weida::{
     Acknowledgement, ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
 use weida_compat_tests::counting_peer::Peer;
+use weida_testkit::mosquitto::ANONYMOUS;
 use weida_testkit::{
-    Direction, Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, free_port, run_command,
+    Direction, Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, free_port, mosquitto,
+    run_command,
 };
-
-use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 /// The number of unacknowledged messages that Mosquitto sends.
 const WINDOW: u32 = 20;

@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, eventually, free_port, run_command};
-
-use crate::scenario::mosquitto::{self, ANONYMOUS};
+use weida_testkit::mosquitto::ANONYMOUS;
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, eventually, free_port, mosquitto, run_command,
+};
 
 /// The identity and address of a gateway, allocated before it starts so that others can refer to
 /// it.

@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use weida_compat_tests::{python, script};
-use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, http_get, run_command};
-
-use crate::scenario::mosquitto::{self, ANONYMOUS};
+use weida_testkit::mosquitto::{ANONYMOUS, MosquittoBuild};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, http_get, mosquitto, run_command};
 
 /// Makes certificates as most Mosquitto tutorials do. `server.crt` has no extensions, which is
 /// X.509 version 1 before OpenSSL 3.2. `no-san.crt` is version 3. `self.crt` has `CA:TRUE`.
@@ -26,14 +25,12 @@ async fn shell(folder: &Path, commands: &str) -> String {
     stdout
 }
 
-/// Starts Mosquitto in `folder`, with `openssl.cnf` from there if it exists.
+/// Starts the system's Mosquitto, from which users migrate and which has WebSocket listeners, in
+/// `folder`, with `openssl.cnf` from there if it exists.
 async fn start(folder: &Path, file: &str, port: u16) -> Process {
-    let process = Process::builder("/usr/sbin/mosquitto")
-        .args(["-c", file])
-        .current_dir(folder)
-        .env("OPENSSL_CONF", folder.join("openssl.cnf"))
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT);
+    let process = MosquittoBuild::System
+        .process(folder, file, port)
+        .env("OPENSSL_CONF", folder.join("openssl.cnf"));
     process.spawn().await.unwrap()
 }
 

@@ -9,14 +9,14 @@ use tokio::time::{Instant, sleep};
 use weida_compat_tests::counting_peer::Peer;
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
+use weida_testkit::mosquitto::ANONYMOUS;
 use weida_testkit::raw_mqtt::{Client, publish};
 use weida_testkit::{
     Gateway, Process, Ready, Signal, TIMEOUT, TcpRelay, eventually, eventually_some, free_port,
-    is_long, run_command,
+    is_long, mosquitto, run_command,
 };
 
 use crate::scenario::at_least_once::start_publisher_with_count;
-use crate::scenario::mosquitto::{self, ANONYMOUS};
 
 /// A persistent Mosquitto that can restart on the same directory and port.
 pub(crate) struct Broker {

@@ -1,8 +1,5 @@
 //! The gateway between RabbitMQ, weida peers and AMQP 1.0 clients.
 
-#[expect(dead_code, reason = "the adapter's tests use more of this module")]
-#[path = "../amqp/rabbit.rs"]
-mod broker;
 mod kills;
 mod operations;
 mod slow;
@@ -14,11 +11,9 @@ use lapin::BasicProperties;
 use lapin::options::{BasicPublishOptions, QueueBindOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use weida_compat_tests::counting_peer::Peer;
+use weida_compat_tests::peers::rabbit::Client;
+pub(crate) use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_testkit::{Gateway, Process, Signal, TIMEOUT, eventually, free_port, run_command};
-
-pub(crate) use self::broker::Rabbit;
-
-use self::broker::Client;
 
 /// Builds the command for the Proton client script, which needs Debian's system Python.
 pub(crate) fn proton(

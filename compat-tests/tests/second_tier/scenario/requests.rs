@@ -4,9 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida_compat_tests::{python, script};
-use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, run_command};
-
-use crate::scenario::mosquitto::{self, ANONYMOUS};
+use weida_testkit::mosquitto::ANONYMOUS;
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, mosquitto, run_command};
 
 async fn gateway(route: &str) -> Gateway {
     let admin = free_port();

@@ -6,10 +6,9 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use weida_compat_tests::fleet::{self, Balancer, Member};
+use weida_compat_tests::peers::kafka::Kafka;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
 use weida_testkit::{NatsServer, NatsVersion, TIMEOUT, bin};
-
-use crate::workers::kafka::Kafka;
 
 const DEVICES: usize = 30;
 
@@ -156,7 +155,7 @@ async fn receive_until(device: &mut Client, name: &str, last: &str) -> Vec<Strin
 /// The broker's client that reads the readings and sends the commands.
 enum Application {
     Nats(async_nats::Client),
-    Kafka(crate::workers::kafka::Client),
+    Kafka(weida_compat_tests::peers::kafka::Client),
 }
 
 impl Application {

@@ -8,14 +8,14 @@ use futures_util::StreamExt as _;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
+use weida_compat_tests::peers::kafka::Kafka;
+use weida_compat_tests::peers::rabbit;
+use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_testkit::gateway::{GENERATION, base_config};
 use weida_testkit::{
-    Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, free_port, http_get, run_command,
+    Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, free_port, http_get, mosquitto,
+    run_command,
 };
-
-use crate::workers::kafka::Kafka;
-use crate::workers::mosquitto;
-use crate::workers::rabbit::{self, Rabbit};
 
 /// The time limit of each step. It covers JetStream's default `ack_wait`.
 const STEP: Duration = Duration::from_secs(90);

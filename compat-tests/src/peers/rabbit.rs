@@ -21,10 +21,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The start-up timeout. The broker must boot an Erlang VM, load its plugins and open its port.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
-pub(crate) struct Rabbit {
-    pub(crate) process: Process,
+pub struct Rabbit {
+    pub process: Process,
     _epmd: Process,
-    pub(crate) port: u16,
+    pub port: u16,
     epmd_port: u16,
     dist_port: u16,
     folder: TempDir,
@@ -37,24 +37,24 @@ pub(crate) struct Rabbit {
 const SYSTEM_BIN: &str = "/usr/lib/rabbitmq/bin";
 
 impl Rabbit {
-    pub(crate) async fn start() -> Self {
+    pub async fn start() -> Self {
         let port = free_port();
         Self::start_with(port, "").await
     }
 
     /// Starts the system's broker with the AMQP 1.0 plugin.
-    pub(crate) async fn start_with_plugin() -> Self {
+    pub async fn start_with_plugin() -> Self {
         let port = free_port();
         Self::start_with(port, "amqp1_0.default_user = guest").await
     }
 
     /// Starts RabbitMQ 4, as installed by `compat-tests/install`, with the shovel plugin.
-    pub(crate) async fn start_version_4() -> Self {
+    pub async fn start_version_4() -> Self {
         Self::start_version_4_with("# shovel").await
     }
 
     /// Starts RabbitMQ 4, with `extra_config` appended to its configuration.
-    pub(crate) async fn start_version_4_with(extra_config: &str) -> Self {
+    pub async fn start_version_4_with(extra_config: &str) -> Self {
         let port = free_port();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
@@ -63,7 +63,7 @@ impl Rabbit {
     }
 
     /// Starts the system's broker, with `extra_config` appended to its configuration.
-    pub(crate) async fn start_with(port: u16, extra_config: &str) -> Self {
+    pub async fn start_with(port: u16, extra_config: &str) -> Self {
         Self::start_from(SYSTEM_BIN.into(), port, extra_config).await
     }
 
@@ -94,7 +94,7 @@ impl Rabbit {
     }
 
     /// Kills the broker, and restarts it on the same data.
-    pub(crate) async fn kill_and_restart(&mut self) {
+    pub async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
         let epmd = self.epmd_port;
         let dist = self.dist_port;
@@ -102,17 +102,17 @@ impl Rabbit {
         self.process = boot(directories, self.port, epmd, dist, &self.extra_config).await;
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("amqp://127.0.0.1:{}", self.port)
     }
 
     /// Connects an independent client.
-    pub(crate) async fn client(&self) -> Client {
+    pub async fn client(&self) -> Client {
         Client::connect(self.port).await
     }
 
     /// Runs `rabbitmqctl` against this broker, and returns its output.
-    pub(crate) async fn ctl(&self, args: &[&str]) -> String {
+    pub async fn ctl(&self, args: &[&str]) -> String {
         let mut command = tokio::process::Command::new(self.programs.join("rabbitmqctl"));
         command.args(args);
         command.env("PATH", format!("{}:/usr/bin:/bin", self.programs.display()));
@@ -204,13 +204,13 @@ async fn boot(
 }
 
 /// An independent `lapin` client of the broker.
-pub(crate) struct Client {
-    pub(crate) channel: Channel,
+pub struct Client {
+    pub channel: Channel,
     connection: Connection,
 }
 
 impl Client {
-    pub(crate) async fn connect(port: u16) -> Self {
+    pub async fn connect(port: u16) -> Self {
         let url = format!("amqp://guest:guest@127.0.0.1:{port}/%2f");
         let connection = eventually_some(
             || async {
@@ -233,11 +233,11 @@ impl Client {
     }
 
     /// Declares a durable queue.
-    pub(crate) async fn queue(&self, name: &str) {
+    pub async fn queue(&self, name: &str) {
         self.queue_with(name, FieldTable::default()).await;
     }
 
-    pub(crate) async fn queue_with(&self, name: &str, arguments: FieldTable) {
+    pub async fn queue_with(&self, name: &str, arguments: FieldTable) {
         let durable = QueueDeclareOptions {
             durable: true,
             ..QueueDeclareOptions::default()
@@ -247,7 +247,7 @@ impl Client {
     }
 
     /// Declares a topic exchange, and a queue of the same name that is bound to it with `key`.
-    pub(crate) async fn exchange(&self, name: &str, key: &str) {
+    pub async fn exchange(&self, name: &str, key: &str) {
         let durable = ExchangeDeclareOptions {
             durable: true,
             ..ExchangeDeclareOptions::default()
@@ -266,19 +266,19 @@ impl Client {
         bound.await.unwrap();
     }
 
-    pub(crate) async fn delete(&self, queue: &str) {
+    pub async fn delete(&self, queue: &str) {
         let options = QueueDeleteOptions::default();
         let deleted = self.channel.queue_delete(queue.into(), options);
         deleted.await.unwrap();
     }
 
     /// Publishes a persistent message to a queue, and waits for the confirm.
-    pub(crate) async fn put(&self, queue: &str, payload: &str) {
+    pub async fn put(&self, queue: &str, payload: &str) {
         let properties = BasicProperties::default().with_delivery_mode(2);
         self.put_with(queue, payload.as_bytes(), properties).await;
     }
 
-    pub(crate) async fn put_with(&self, queue: &str, payload: &[u8], properties: BasicProperties) {
+    pub async fn put_with(&self, queue: &str, payload: &[u8], properties: BasicProperties) {
         let options = BasicPublishOptions::default();
         let sent =
             self.channel
@@ -287,11 +287,11 @@ impl Client {
     }
 
     /// Publishes the numbers `0..count` to a queue.
-    pub(crate) async fn put_numbers(&self, queue: &str, count: usize) {
+    pub async fn put_numbers(&self, queue: &str, count: usize) {
         self.put_range(queue, 0..count).await;
     }
 
-    pub(crate) async fn put_range(&self, queue: &str, numbers: std::ops::Range<usize>) {
+    pub async fn put_range(&self, queue: &str, numbers: std::ops::Range<usize>) {
         let mut confirms = Vec::new();
         for number in numbers {
             let properties = BasicProperties::default().with_delivery_mode(2);
@@ -312,7 +312,7 @@ impl Client {
     }
 
     /// Waits for the next message of a queue, and acknowledges it.
-    pub(crate) async fn take(&self, queue: &str) -> lapin::message::Delivery {
+    pub async fn take(&self, queue: &str) -> lapin::message::Delivery {
         let received = eventually_some(
             || async {
                 let options = BasicGetOptions::default();
@@ -335,11 +335,7 @@ impl Client {
     }
 
     /// Consumes `count` messages from a queue.
-    pub(crate) async fn take_many(
-        &self,
-        queue: &str,
-        count: usize,
-    ) -> Vec<lapin::message::Delivery> {
+    pub async fn take_many(&self, queue: &str, count: usize) -> Vec<lapin::message::Delivery> {
         let options = BasicConsumeOptions {
             no_ack: true,
             ..BasicConsumeOptions::default()
@@ -354,7 +350,7 @@ impl Client {
     }
 
     /// Returns whether a queue exists. This uses a separate channel, because an error closes it.
-    pub(crate) async fn has_queue(&self, queue: &str) -> bool {
+    pub async fn has_queue(&self, queue: &str) -> bool {
         let passive = QueueDeclareOptions {
             passive: true,
             ..QueueDeclareOptions::default()
@@ -365,7 +361,7 @@ impl Client {
     }
 
     /// Returns the number of ready messages in a queue.
-    pub(crate) async fn ready(&self, queue: &str) -> u32 {
+    pub async fn ready(&self, queue: &str) -> u32 {
         let passive = QueueDeclareOptions {
             passive: true,
             ..QueueDeclareOptions::default()
@@ -378,7 +374,7 @@ impl Client {
 
     /// Waits until the queue is empty. Call this after its consumers have stopped, which requeues
     /// their unacknowledged messages.
-    pub(crate) async fn is_settled(&self, queue: &str) -> bool {
+    pub async fn is_settled(&self, queue: &str) -> bool {
         eventually_some(
             || async { (self.ready(queue).await == 0).then_some(()) },
             TIMEOUT,
@@ -387,7 +383,7 @@ impl Client {
         .is_some()
     }
 
-    pub(crate) async fn close(self) {
+    pub async fn close(self) {
         self.connection.close(200, "OK".into()).await.unwrap();
     }
 }

@@ -1,5 +1,12 @@
 //! A minimal MQTT test client that sends only what the test specifies.
 
+#![expect(clippy::unwrap_used, reason = "a failing client fails its test")]
+#![expect(
+    missing_docs,
+    missing_debug_implementations,
+    reason = "only tests use these types"
+)]
+
 use std::net::SocketAddr;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
@@ -8,7 +15,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_mqtt::codec::{
+
+use crate::codec::{
     Ack, ClientId, Connack, Connect, Decoded, Decoder, Disconnect, Encoder, Limits, Packet,
     PacketId, Password, Publish, PublishProperties, QoS, ReasonCode, Suback, Subscribe,
     SubscribeOptions, SubscribeProperties, TopicFilter, TopicName, Unsuback, Unsubscribe, UserName,
@@ -19,62 +27,62 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A builder for the CONNECT packet.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnectOptions {
-    pub(crate) connect: Connect,
+pub struct ConnectOptions {
+    pub connect: Connect,
 }
 
 impl ConnectOptions {
-    pub(crate) fn v5(id: &str) -> Self {
+    pub fn v5(id: &str) -> Self {
         Self::new(Version::V5, id)
     }
 
-    pub(crate) fn v4(id: &str) -> Self {
+    pub fn v4(id: &str) -> Self {
         Self::new(Version::V311, id)
     }
 
-    pub(crate) fn new(version: Version, id: &str) -> Self {
+    pub fn new(version: Version, id: &str) -> Self {
         let mut connect = Connect::new(version, ClientId::parse(id).unwrap());
         connect.keep_alive_secs = 60;
         Self { connect }
     }
 
-    pub(crate) fn login(mut self, user: &str, password: &str) -> Self {
+    pub fn login(mut self, user: &str, password: &str) -> Self {
         self.connect.user_name = Some(UserName::parse(user).unwrap());
         self.connect.password = Some(Password::new(Bytes::copy_from_slice(password.as_bytes())));
         self
     }
 
-    pub(crate) fn keep_alive(mut self, secs: u16) -> Self {
+    pub fn keep_alive(mut self, secs: u16) -> Self {
         self.connect.keep_alive_secs = secs;
         self
     }
 
-    pub(crate) fn not_clean(mut self) -> Self {
+    pub fn not_clean(mut self) -> Self {
         self.connect.clean_start = false;
         self
     }
 
-    pub(crate) fn expiry(mut self, secs: u32) -> Self {
+    pub fn expiry(mut self, secs: u32) -> Self {
         self.connect.properties.session_expiry_secs = Some(secs);
         self
     }
 
-    pub(crate) fn receive_maximum(mut self, count: u16) -> Self {
+    pub fn receive_maximum(mut self, count: u16) -> Self {
         self.connect.properties.receive_maximum = NonZeroU16::new(count);
         self
     }
 
-    pub(crate) fn max_packet(mut self, bytes: u32) -> Self {
+    pub fn max_packet(mut self, bytes: u32) -> Self {
         self.connect.properties.maximum_packet_bytes = NonZeroU32::new(bytes);
         self
     }
 
-    pub(crate) fn aliases(mut self, count: u16) -> Self {
+    pub fn aliases(mut self, count: u16) -> Self {
         self.connect.properties.topic_alias_maximum = Some(count);
         self
     }
 
-    pub(crate) fn will(mut self, topic: &str, payload: &str, delay_secs: Option<u32>) -> Self {
+    pub fn will(mut self, topic: &str, payload: &str, delay_secs: Option<u32>) -> Self {
         let properties = WillProperties {
             delay_secs,
             ..WillProperties::default()
@@ -91,9 +99,9 @@ impl ConnectOptions {
 }
 
 /// A client connection, over TCP by default.
-pub(crate) struct Client<S = TcpStream> {
-    pub(crate) stream: S,
-    pub(crate) connack: Option<Connack>,
+pub struct Client<S = TcpStream> {
+    pub stream: S,
+    pub connack: Option<Connack>,
     decoder: Decoder,
     encoder: Encoder,
     input: BytesMut,
@@ -102,7 +110,7 @@ pub(crate) struct Client<S = TcpStream> {
 
 impl Client {
     /// Connects and asserts that the server accepts.
-    pub(crate) async fn connect(addr: SocketAddr, options: ConnectOptions) -> Self {
+    pub async fn connect(addr: SocketAddr, options: ConnectOptions) -> Self {
         let mut client = Self::try_connect(addr, options).await;
         let connack = client.connack.take().expect("a CONNACK");
         assert_eq!(connack.reason, ReasonCode::Success);
@@ -111,14 +119,14 @@ impl Client {
     }
 
     /// Connects and stores the CONNACK, if any.
-    pub(crate) async fn try_connect(addr: SocketAddr, options: ConnectOptions) -> Self {
+    pub async fn try_connect(addr: SocketAddr, options: ConnectOptions) -> Self {
         let mut client = Self::open(addr, options.connect.version).await;
         client.handshake(options).await;
         client
     }
 
     /// Like `try_connect`, with a PROXY header for the address 192.0.2.7.
-    pub(crate) async fn via_proxy(addr: SocketAddr, options: ConnectOptions) -> Self {
+    pub async fn via_proxy(addr: SocketAddr, options: ConnectOptions) -> Self {
         let mut client = Self::open(addr, options.connect.version).await;
         let header = b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 1883\r\n";
         client.send_raw(header).await;
@@ -127,7 +135,7 @@ impl Client {
     }
 
     /// Opens a TCP connection without sending CONNECT.
-    pub(crate) async fn open(addr: SocketAddr, version: Version) -> Self {
+    pub async fn open(addr: SocketAddr, version: Version) -> Self {
         let stream = TcpStream::connect(addr).await.unwrap();
         stream.set_nodelay(true).unwrap();
         Self::from_stream(stream, version)
@@ -136,7 +144,7 @@ impl Client {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Wraps a connected transport.
-    pub(crate) fn from_stream(stream: S, version: Version) -> Self {
+    pub fn from_stream(stream: S, version: Version) -> Self {
         Self {
             stream,
             connack: None,
@@ -154,7 +162,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends CONNECT and stores the CONNACK, if any.
-    pub(crate) async fn handshake(&mut self, options: ConnectOptions) {
+    pub async fn handshake(&mut self, options: ConnectOptions) {
         self.send(&Packet::Connect(Box::new(options.connect))).await;
         self.connack = match self.next().await {
             Some(Packet::Connack(connack)) => Some(*connack),
@@ -163,27 +171,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         };
     }
 
-    pub(crate) fn session_present(&self) -> bool {
+    pub fn session_present(&self) -> bool {
         self.connack.as_ref().unwrap().session_present
     }
 
-    pub(crate) fn connack_reason(&self) -> Option<ReasonCode> {
+    pub fn connack_reason(&self) -> Option<ReasonCode> {
         self.connack.as_ref().map(|connack| connack.reason)
     }
 
-    pub(crate) async fn send(&mut self, packet: &Packet) {
+    pub async fn send(&mut self, packet: &Packet) {
         let mut bytes = BytesMut::new();
         self.encoder.encode(packet, &mut bytes).unwrap();
         self.send_raw(&bytes).await;
     }
 
     /// Writes bytes, ignoring errors because the server may have closed the connection.
-    pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
+    pub async fn send_raw(&mut self, bytes: &[u8]) {
         let _: std::io::Result<()> = self.stream.write_all(bytes).await;
     }
 
     /// Writes bytes given as hex with optional spaces.
-    pub(crate) async fn send_hex(&mut self, hex: &str) {
+    pub async fn send_hex(&mut self, hex: &str) {
         let digits: String = hex.split_whitespace().collect();
         let bytes: Vec<u8> = (0..digits.len())
             .step_by(2)
@@ -193,7 +201,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Returns the next packet, or `None` if the server closed the connection.
-    pub(crate) async fn next(&mut self) -> Option<Packet> {
+    pub async fn next(&mut self) -> Option<Packet> {
         timeout(TIMEOUT, self.next_unbounded())
             .await
             .expect("timed out waiting for a packet")
@@ -212,7 +220,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Asserts that no packet arrives within `duration`.
-    pub(crate) async fn assert_silent_for(&mut self, duration: Duration) {
+    pub async fn assert_silent_for(&mut self, duration: Duration) {
         if let Ok(packet) = timeout(duration, self.next_unbounded()).await {
             panic!("expected silence, got {packet:?}");
         }
@@ -220,7 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// Waits for the connection to close. Returns the reason code of the last DISCONNECT or
     /// CONNACK, if any.
-    pub(crate) async fn wait_closed(&mut self) -> Option<ReasonCode> {
+    pub async fn wait_closed(&mut self) -> Option<ReasonCode> {
         let mut reason = None;
         loop {
             match self.next().await {
@@ -232,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    pub(crate) async fn ping(&mut self) {
+    pub async fn ping(&mut self) {
         self.send(&Packet::Pingreq).await;
         loop {
             match self.next().await {
@@ -243,13 +251,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    pub(crate) fn next_packet_id(&mut self) -> PacketId {
+    pub fn next_packet_id(&mut self) -> PacketId {
         let id = PacketId::new(self.next_id).unwrap();
         self.next_id = self.next_id.wrapping_add(1).max(1);
         id
     }
 
-    pub(crate) async fn subscribe(&mut self, filter: &str, qos: QoS) -> ReasonCode {
+    pub async fn subscribe(&mut self, filter: &str, qos: QoS) -> ReasonCode {
         self.subscribe_with(
             filter,
             SubscribeOptions::new(qos),
@@ -258,7 +266,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         .await
     }
 
-    pub(crate) async fn subscribe_with(
+    pub async fn subscribe_with(
         &mut self,
         filter: &str,
         options: SubscribeOptions,
@@ -277,9 +285,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Subscribes at QoS 1 with a Subscription Identifier.
-    pub(crate) async fn subscribe_with_id(&mut self, filter: &str, id: u32) {
+    pub async fn subscribe_with_id(&mut self, filter: &str, id: u32) {
         let properties = SubscribeProperties {
-            subscription_id: weida_mqtt::codec::SubscriptionId::new(id),
+            subscription_id: crate::codec::SubscriptionId::new(id),
             ..SubscribeProperties::default()
         };
         let options = SubscribeOptions::new(QoS::AtLeastOnce);
@@ -287,7 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Acknowledges `count` copies of `payload`, and returns their Subscription Identifiers, sorted.
-    pub(crate) async fn copies(&mut self, count: usize, payload: &[u8]) -> Vec<Vec<u32>> {
+    pub async fn copies(&mut self, count: usize, payload: &[u8]) -> Vec<Vec<u32>> {
         let mut copies: Vec<Vec<u32>> = Vec::new();
         for _ in 0..count {
             let copy = self.next_message().await;
@@ -300,14 +308,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         copies
     }
 
-    pub(crate) async fn suback(&mut self) -> Suback {
+    pub async fn suback(&mut self) -> Suback {
         match self.next().await {
             Some(Packet::Suback(suback)) => suback,
             other => panic!("expected SUBACK, got {other:?}"),
         }
     }
 
-    pub(crate) async fn unsubscribe(&mut self, filters: &[&str]) -> Unsuback {
+    pub async fn unsubscribe(&mut self, filters: &[&str]) -> Unsuback {
         let packet_id = self.next_packet_id();
         let filters = filters
             .iter()
@@ -327,17 +335,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends a publish and returns its identifier.
-    pub(crate) async fn publish(
-        &mut self,
-        topic: &str,
-        payload: &[u8],
-        qos: QoS,
-    ) -> Option<PacketId> {
+    pub async fn publish(&mut self, topic: &str, payload: &[u8], qos: QoS) -> Option<PacketId> {
         let publish = message(topic, payload, qos);
         self.publish_with(publish).await
     }
 
-    pub(crate) async fn publish_with(&mut self, mut publish: Publish) -> Option<PacketId> {
+    pub async fn publish_with(&mut self, mut publish: Publish) -> Option<PacketId> {
         if publish.qos != QoS::AtMostOnce && publish.packet_id.is_none() {
             publish.packet_id = Some(self.next_packet_id());
         }
@@ -347,7 +350,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Publishes at QoS 1 and returns the code of the PUBACK.
-    pub(crate) async fn publish_acked(&mut self, topic: &str, payload: &[u8]) -> ReasonCode {
+    pub async fn publish_acked(&mut self, topic: &str, payload: &[u8]) -> ReasonCode {
         let id = self
             .publish(topic, payload, QoS::AtLeastOnce)
             .await
@@ -358,21 +361,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Publishes a retained message at QoS 1, and returns the code of its PUBACK.
-    pub(crate) async fn retain(&mut self, topic: &str, payload: &[u8]) -> ReasonCode {
+    pub async fn retain(&mut self, topic: &str, payload: &[u8]) -> ReasonCode {
         let mut publish = message(topic, payload, QoS::AtLeastOnce);
         publish.retain = true;
         self.publish_with(publish).await;
         self.puback().await.1
     }
 
-    pub(crate) async fn puback(&mut self) -> (PacketId, ReasonCode) {
+    pub async fn puback(&mut self) -> (PacketId, ReasonCode) {
         match self.next().await {
             Some(Packet::PubAck(ack)) => (ack.packet_id, ack.reason),
             other => panic!("expected PUBACK, got {other:?}"),
         }
     }
 
-    pub(crate) async fn pubrec(&mut self) -> (PacketId, ReasonCode) {
+    pub async fn pubrec(&mut self) -> (PacketId, ReasonCode) {
         match self.next().await {
             Some(Packet::PubRec(ack)) => (ack.packet_id, ack.reason),
             other => panic!("expected PUBREC, got {other:?}"),
@@ -380,7 +383,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends PUBREL and returns the code of the PUBCOMP.
-    pub(crate) async fn release(&mut self, packet_id: PacketId) -> ReasonCode {
+    pub async fn release(&mut self, packet_id: PacketId) -> ReasonCode {
         self.send(&Packet::PubRel(Ack::new(packet_id, ReasonCode::Success)))
             .await;
         match self.next().await {
@@ -390,27 +393,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Returns the next PUBLISH without acknowledging it.
-    pub(crate) async fn next_message(&mut self) -> Publish {
+    pub async fn next_message(&mut self) -> Publish {
         match self.next().await {
             Some(Packet::Publish(publish)) => publish,
             other => panic!("expected PUBLISH, got {other:?}"),
         }
     }
 
-    pub(crate) async fn acknowledge(&mut self, publish: &Publish) {
+    pub async fn acknowledge(&mut self, publish: &Publish) {
         if let Some(packet_id) = publish.packet_id {
             self.send(&Packet::PubAck(Ack::new(packet_id, ReasonCode::Success)))
                 .await;
         }
     }
 
-    pub(crate) async fn disconnect(&mut self, reason: ReasonCode) {
+    pub async fn disconnect(&mut self, reason: ReasonCode) {
         self.send(&Packet::Disconnect(Disconnect::new(reason)))
             .await;
     }
 }
 
-pub(crate) fn message(topic: &str, payload: &[u8], qos: QoS) -> Publish {
+pub fn message(topic: &str, payload: &[u8], qos: QoS) -> Publish {
     Publish {
         qos,
         topic: TopicName::parse(topic).unwrap(),
@@ -420,7 +423,7 @@ pub(crate) fn message(topic: &str, payload: &[u8], qos: QoS) -> Publish {
     }
 }
 
-pub(crate) fn user_properties(pairs: &[(&str, &str)]) -> UserProperties {
+pub fn user_properties(pairs: &[(&str, &str)]) -> UserProperties {
     let mut properties = UserProperties::default();
     for (name, value) in pairs {
         let text = |text: &str| Utf8Bytes::parse(text).unwrap();

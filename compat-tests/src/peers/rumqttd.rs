@@ -12,7 +12,7 @@ use weida_testkit::{eventually_some, free_port};
 ///
 /// rumqttd panics when a message with properties reaches a 3.1.1 subscriber, so subscribers must
 /// use the same port as the publisher.
-pub(crate) async fn start() -> (u16, u16) {
+pub async fn start() -> (u16, u16) {
     let v311 = free_port();
     let v5 = free_port();
     let config = Config {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 use tempfile::TempDir;
-use weida_compat_tests::script;
 use weida_testkit::{Process, ProcessBuilder, Ready, TIMEOUT, free_address};
+
+use crate::script;
 
 /// The time limit for starting a JVM on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
@@ -35,23 +36,23 @@ fn java(peer: &str) -> ProcessBuilder {
 
 /// ActiveMQ Artemis as `artemis create` sets it up. It accepts anonymous clients and the login
 /// `admin`/`admin`.
-pub(crate) struct Artemis {
-    pub(crate) process: Process,
+pub struct Artemis {
+    pub process: Process,
     /// The acceptor for Artemis's own protocol.
-    pub(crate) core: SocketAddr,
-    pub(crate) amqp: SocketAddr,
-    pub(crate) mqtt: SocketAddr,
+    pub core: SocketAddr,
+    pub amqp: SocketAddr,
+    pub mqtt: SocketAddr,
     folder: TempDir,
 }
 
 impl Artemis {
-    pub(crate) async fn start() -> Self {
+    pub async fn start() -> Self {
         Self::start_with(&[]).await
     }
 
     /// Starts the broker with additions to `broker.xml`. Each is the name of an element, such as
     /// `addresses` or `address-settings`, and the XML to append to its content.
-    pub(crate) async fn start_with(additions: &[(&str, &str)]) -> Self {
+    pub async fn start_with(additions: &[(&str, &str)]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let options = "--silent --allow-anonymous --user admin --password admin --host 127.0.0.1 \
                        --nio --no-autotune --no-web --no-stomp-acceptor --no-hornetq-acceptor";
@@ -92,12 +93,12 @@ impl Artemis {
     }
 
     /// Replaces text in `broker.xml`. The broker applies the change within five seconds.
-    pub(crate) fn edit(&self, old: &str, new: &str) {
+    pub fn edit(&self, old: &str, new: &str) {
         edit_broker_xml(self.folder.path(), old, new);
     }
 
     /// Kills the broker, and restarts it on the same data.
-    pub(crate) async fn kill_and_restart(&mut self) {
+    pub async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
         self.process = Self::boot(self.folder.path()).await;
     }
@@ -111,17 +112,17 @@ fn edit_broker_xml(folder: &Path, old: &str, new: &str) {
 }
 
 /// Qpid Broker-J with a Derby store. It accepts anonymous clients.
-pub(crate) struct BrokerJ {
-    pub(crate) process: Process,
+pub struct BrokerJ {
+    pub process: Process,
     /// The address for both AMQP 1.0 and 0-9-1.
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
     folder: TempDir,
 }
 
 impl BrokerJ {
     /// Starts the broker. `queues` is an array with the attributes of each queue, such as
     /// `[{ "name": "orders" }]`.
-    pub(crate) async fn start(queues: serde_json::Value) -> Self {
+    pub async fn start(queues: serde_json::Value) -> Self {
         let address = free_address();
         let folder = tempfile::tempdir().unwrap();
         let exchanges = ["direct", "topic", "fanout"]
@@ -166,21 +167,21 @@ impl BrokerJ {
     }
 
     /// Kills the broker, and restarts it on the same data.
-    pub(crate) async fn kill_and_restart(&mut self) {
+    pub async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
         self.process = Self::boot(self.folder.path()).await;
     }
 }
 
 /// A JMS application. `compat-tests/clients/Jms.java` lists its commands.
-pub(crate) struct Jms {
+pub struct Jms {
     process: Process,
     commands: u32,
 }
 
 impl Jms {
     /// Starts the application without a connection.
-    pub(crate) async fn start() -> Self {
+    pub async fn start() -> Self {
         let process = java(ARTEMIS).args(["-Dlog4j2.level=OFF", &script("Jms.java")]);
         Self {
             process: process.spawn().await.unwrap(),
@@ -189,7 +190,7 @@ impl Jms {
     }
 
     /// Runs a command, and returns its result or the text of its exception.
-    pub(crate) async fn try_run(&mut self, words: &[&str]) -> Result<String, String> {
+    pub async fn try_run(&mut self, words: &[&str]) -> Result<String, String> {
         self.commands += 1;
         let line = words.join("\t") + "\n";
         let prefix = format!("#{} ", self.commands);
@@ -203,19 +204,19 @@ impl Jms {
     }
 
     /// Runs a command that must succeed.
-    pub(crate) async fn run(&mut self, words: &[&str]) -> String {
+    pub async fn run(&mut self, words: &[&str]) -> String {
         let result = self.try_run(words).await;
         result.unwrap_or_else(|error| panic!("{words:?}: {error}"))
     }
 
     /// Connects Qpid JMS to `address`.
-    pub(crate) async fn connect(&mut self, address: SocketAddr) {
+    pub async fn connect(&mut self, address: SocketAddr) {
         self.run(&["connect", &format!("amqp://{address}")]).await;
     }
 
     /// Waits for the next message of a consumer. Returns its body, then `KEY=VALUE` for each
     /// header.
-    pub(crate) async fn receive(&mut self, consumer: &str) -> Vec<String> {
+    pub async fn receive(&mut self, consumer: &str) -> Vec<String> {
         let timeout = TIMEOUT.as_millis().to_string();
         let message = self.run(&["receive", consumer, &timeout]).await;
         assert!(!message.is_empty(), "{consumer} received nothing");

@@ -40,37 +40,37 @@ fn java(main: &str) -> ProcessBuilder {
 }
 
 /// A further listener of a single node.
-pub(crate) struct Listener {
-    pub(crate) name: &'static str,
+pub struct Listener {
+    pub name: &'static str,
     /// The security protocol, such as `SASL_SSL`.
-    pub(crate) protocol: &'static str,
-    pub(crate) address: SocketAddr,
-    pub(crate) advertised: SocketAddr,
+    pub protocol: &'static str,
+    pub address: SocketAddr,
+    pub advertised: SocketAddr,
 }
 
 /// A cluster whose topics are replicated to all nodes, and are not created automatically.
-pub(crate) struct Kafka {
-    pub(crate) nodes: Vec<Node>,
+pub struct Kafka {
+    pub nodes: Vec<Node>,
     /// A relay for each node. The brokers advertise only these addresses to a relayed client.
-    pub(crate) relays: Vec<TcpRelay>,
+    pub relays: Vec<TcpRelay>,
     /// The addresses without a relay.
-    pub(crate) direct: Vec<SocketAddr>,
-    pub(crate) client: Client,
+    pub direct: Vec<SocketAddr>,
+    pub client: Client,
 }
 
 /// A process that is both broker and controller.
-pub(crate) struct Node {
-    pub(crate) process: Process,
+pub struct Node {
+    pub process: Process,
     folder: TempDir,
 }
 
 impl Kafka {
-    pub(crate) async fn start(nodes: usize) -> Self {
+    pub async fn start(nodes: usize) -> Self {
         Self::start_with(nodes, &[], "").await
     }
 
     /// Starts a cluster with further listeners and broker properties.
-    pub(crate) async fn start_with(nodes: usize, further: &[Listener], properties: &str) -> Self {
+    pub async fn start_with(nodes: usize, further: &[Listener], properties: &str) -> Self {
         let addresses = || Vec::from_iter((0..nodes).map(|_| free_address()));
         let direct = addresses();
         let relayed = addresses();
@@ -157,7 +157,7 @@ impl Node {
         process.spawn().await.unwrap()
     }
 
-    pub(crate) async fn kill_and_restart(&mut self) {
+    pub async fn kill_and_restart(&mut self) {
         self.process.kill().unwrap();
         self.process = Self::spawn(&self.folder).await;
     }
@@ -165,10 +165,10 @@ impl Node {
 
 /// A process that runs `clients/kafka_peer.py`. Clones share it, and take turns.
 #[derive(Debug, Clone)]
-pub(crate) struct Client(Arc<Mutex<(ChildStdin, BufReader<ChildStdout>, Child)>>);
+pub struct Client(Arc<Mutex<(ChildStdin, BufReader<ChildStdout>, Child)>>);
 
 impl Client {
-    pub(crate) fn new(addresses: &[SocketAddr]) -> Self {
+    pub fn new(addresses: &[SocketAddr]) -> Self {
         let venv = std::env::var_os("WEIDA_VENV").map_or_else(|| cache().join("venv"), Into::into);
         let mut child = Command::new(venv.join("bin/python"))
             .arg(concat!(
@@ -187,7 +187,7 @@ impl Client {
     }
 
     /// Calls a function of the script, given as its name and arguments. Not cancel safe.
-    pub(crate) async fn try_call(&self, call: &Value) -> Result<Value, String> {
+    pub async fn try_call(&self, call: &Value) -> Result<Value, String> {
         let (input, output, _) = &mut *self.0.lock().await;
         let request = format!("{call}\n");
         let mut line = String::new();
@@ -200,16 +200,16 @@ impl Client {
         }
     }
 
-    pub(crate) async fn call(&self, call: Value) -> Value {
+    pub async fn call(&self, call: Value) -> Value {
         self.try_call(&call).await.unwrap()
     }
 
-    pub(crate) async fn create(&self, topic: &str, partitions: u32) {
+    pub async fn create(&self, topic: &str, partitions: u32) {
         self.call(json!(["create", topic, partitions, {}])).await;
     }
 
     /// Returns the records that have arrived since the last call.
-    pub(crate) async fn read(&self, topic: &str) -> Result<Vec<Value>, String> {
+    pub async fn read(&self, topic: &str) -> Result<Vec<Value>, String> {
         let records = self.try_call(&json!(["read", topic])).await?;
         Ok(serde_json::from_value(records).unwrap())
     }
