@@ -19,7 +19,6 @@ mod outages;
 mod pairs;
 mod peer_loss;
 mod queues;
-mod reloads;
 mod signals;
 mod status;
 mod zmq_fidelity;

@@ -18,7 +18,6 @@ mod identity;
 mod killed;
 mod large_messages;
 mod lifecycle;
-mod listener_reloads;
 mod logging;
 mod loops;
 mod losses;

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::Cluster;
 use crate::config::{ConfigInput, load};
 
-const TABLES: &str = include_str!("../../tests/running/cluster.toml");
+const TABLES: &str = include_str!("../../tests/integration/running/cluster.toml");
 
 /// Returns a cluster whose files are in `folder`, and whose broker is unreachable.
 pub(super) fn cluster(folder: &Path) -> Cluster {

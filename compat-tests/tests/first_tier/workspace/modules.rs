@@ -1,12 +1,13 @@
 //! The layout of the crates: sibling modules form layers, and names stay behind their boundaries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use cargo_metadata::Package;
 use regex::Regex;
 
 use crate::workspace::graph::metadata;
-use crate::workspace::{files, read, root};
+use crate::workspace::{files, read, root, text_files};
 
 /// A path from the crate root, such as `["routes", "sink"]`.
 type ModulePath = Vec<String>;
@@ -213,4 +214,26 @@ fn only_the_registry_and_the_demo_name_a_protocol() {
     assert!(!paths.is_empty());
     paths.retain(|path| !allowed.is_match(path));
     assert_eq!(paths, [""; 0]);
+}
+
+#[test]
+fn modules_are_named_files_of_their_own_crate() {
+    let attribute = Regex::new(r#"(?m)^ *#\[path = "(.*)"\]"#).unwrap();
+    let crate_of = |path: PathBuf| {
+        let path = path.canonicalize().unwrap();
+        path.ancestors()
+            .find(|folder| folder.join("Cargo.toml").exists())
+            .map(PathBuf::from)
+    };
+    for (path, text) in text_files() {
+        assert!(!path.ends_with("/mod.rs"), "{path}");
+        let file = root().join(&path);
+        for found in attribute.captures_iter(&text) {
+            assert_eq!(
+                crate_of(file.with_file_name(&found[1])),
+                crate_of(file.clone()),
+                "{path}"
+            );
+        }
+    }
 }

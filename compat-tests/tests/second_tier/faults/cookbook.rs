@@ -304,7 +304,7 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| text.contains("[[route]]"))
         // `compat-tests/tests/second_tier/kafka/routes.rs` runs these.
         .filter(|text| !text.contains("kafka.example"))
-        // These need JSON payloads. `gateway/tests/config/expressions.rs` runs them.
+        // These need JSON payloads. `gateway/tests/integration/config/expressions.rs` runs them.
         .filter(|text| !text.contains("weida-gateway routes test"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))

@@ -1,6 +1,8 @@
 //! Configuration reloads: an invalid file changes nothing, and a valid one does not disturb
 //! unrelated routes.
 
+mod listeners;
+
 use std::time::Duration;
 
 use tokio::time::Instant;

@@ -1,0 +1,85 @@
+//! Tests of the listener's limits.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use weida_amqp::amqp10::codec::Performative;
+use weida_engine::config::Count;
+use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_testkit::eventually_some;
+
+use crate::listener::access::password_config;
+use crate::listener::client::Client;
+use crate::listener::harness::{Harness, TIMEOUT, config};
+
+pub(crate) fn route_table() -> MemoryRouteTable {
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("in", Outcome::Receipt);
+    route_table
+}
+
+#[tokio::test]
+async fn limits_are_announced() {
+    let harness = Harness::start(route_table(), config(&[("in", Pattern::Push)])).await;
+    let mut client = Client::connect(harness.addr).await;
+    let Some((Performative::Open(open), _)) = client.wait(|_| true).await else {
+        panic!("no open");
+    };
+    assert_eq!(&*open.container_id, "weida-gateway");
+    assert_eq!((open.max_frame_size, open.channel_max), (64 << 10, 31));
+    assert_eq!(
+        open.idle_timeout_millis,
+        Some(15_000),
+        "half of the idle timeout"
+    );
+    let link = client.sender(63, "in").await.unwrap();
+    assert_eq!(link.max_message_size, Some((1 << 20) + (64 << 10)));
+    let flow =
+        client.wait(|frame| matches!(frame, Performative::Flow(frame) if frame.handle.is_some()));
+    let Some((Performative::Flow(flow), _)) = flow.await else {
+        panic!("no credit");
+    };
+    assert_eq!(flow.link_credit, Some(128));
+    assert!((1..=1024).contains(&flow.incoming_window));
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn max_sessions_delays_the_next_client() {
+    let mut config = config(&[("in", Pattern::Push)]);
+    config.listener.common.max_sessions = Some(Count::new(2));
+    let harness = Harness::start(route_table(), config).await;
+    let first = Client::connect(harness.addr).await;
+    let _second = Client::connect(harness.addr).await;
+    let mut third = pin!(Client::connect(harness.addr));
+    assert!(
+        timeout(Duration::from_millis(200), &mut third)
+            .await
+            .is_err()
+    );
+    drop(first);
+    third.await.sender(0, "in").await.unwrap();
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn connections_are_limited_per_principal() {
+    let mut config = password_config();
+    config.listener.options.amqp.max_connections_per_principal = Count::new(2);
+    let harness = Harness::start(route_table(), config).await;
+    let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
+    let first = ann().await.unwrap();
+    let _second = ann().await.unwrap();
+    assert_eq!(
+        ann().await.err().as_deref(),
+        Some("amqp:resource-limit-exceeded")
+    );
+    drop(first);
+    assert!(
+        eventually_some(|| async { ann().await.ok() }, TIMEOUT)
+            .await
+            .is_some()
+    );
+    harness.stop().await;
+}

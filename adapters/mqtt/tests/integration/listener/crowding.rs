@@ -1,0 +1,232 @@
+//! Strangers and other tenants must not use up what a client needs.
+
+use std::time::Duration;
+
+use weida_engine::config::{Count, Size};
+use weida_mqtt::codec::{QoS, ReasonCode, Version};
+use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
+use weida_mqtt::metrics::CloseCause;
+use weida_testkit::wait_for;
+
+use crate::listener::common::{
+    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, config, listener,
+    password_config, persistent_options,
+};
+
+/// Returns a configuration in which `ann` and anonymous clients may do everything, and `bob`
+/// nothing.
+fn mixed_config() -> Config {
+    let mut config = password_config();
+    let listener = &mut config.listeners[0];
+    listener.common.auth.push(AuthMethod::Anonymous);
+    listener.options.anonymous_sessions = true;
+    listener.options.session_expiry_max = Some(SessionExpiry::Never);
+    config.acl = vec![
+        allow("user:ann", &["#"], &["#"]),
+        allow("anonymous", &["#"], &["#"]),
+        allow("user:bob", &[], &[]),
+    ];
+    config
+}
+
+/// Returns a configuration with one anonymous listener for each of two tenants.
+fn tenant_config() -> Config {
+    let mut config = config();
+    config.listeners.push(listener("other", "127.0.0.1:0"));
+    config.listeners[0].common.tenant = Some("a".into());
+    config.listeners[1].common.tenant = Some("b".into());
+    config
+}
+
+async fn log_in(server: &TestServer, id: &str, user: &str) -> Client {
+    Client::try_connect(server.addr, persistent_options(id).login(user, user)).await
+}
+
+/// Returns an MQTT 5 PUBLISH to `t` at QoS 1, with identifier 1 and a payload of 400 KiB.
+fn large_packet() -> Vec<u8> {
+    let mut packet = vec![0x32, 0x86, 0x80, 0x19, 0, 1, b't', 0, 1, 0];
+    packet.resize(packet.len() + (400 << 10), b'x');
+    packet
+}
+
+#[tokio::test]
+async fn anonymous_session_does_not_reserve_a_client_id() {
+    for is_online in [true, false] {
+        let server = TestServer::with_config(mixed_config()).await;
+        let mut guest = Client::connect(server.addr, persistent_options("press")).await;
+        guest.subscribe("planted", QoS::AtMostOnce).await;
+        if !is_online {
+            guest.disconnect(ReasonCode::Success).await;
+            server.wait_offline(1).await;
+        }
+        let mut device = log_in(&server, "press", "ann").await;
+        assert_eq!(device.connack_reason(), Some(ReasonCode::Success));
+        assert!(!device.session_present());
+        let again = Client::try_connect(server.addr, persistent_options("press")).await;
+        let refused = Some(ReasonCode::ClientIdentifierNotValid);
+        assert_eq!(again.connack_reason(), refused);
+        let code = device.publish_acked("planted", b"").await;
+        assert_eq!(code, ReasonCode::NoMatchingSubscribers);
+    }
+}
+
+#[tokio::test]
+async fn full_listener_evicts_clients_without_permission_and_then_anonymous_ones() {
+    let mut config = mixed_config();
+    config.listeners[0].common.max_sessions = Some(Count::new(2));
+    config.limits.max_sessions = Count::new(2);
+    let server = TestServer::with_config(config).await;
+    let success = Some(ReasonCode::Success);
+    let full = Some(ReasonCode::QuotaExceeded);
+    let mut guest = Client::connect(server.addr, persistent_options("guest")).await;
+    let mut idle = log_in(&server, "idle", "bob").await;
+    assert_eq!(log_in(&server, "x", "bob").await.connack_reason(), full);
+
+    let mut first = log_in(&server, "first", "ann").await;
+    assert_eq!(first.connack_reason(), success);
+    assert_eq!(idle.wait_closed().await, full);
+    let other_guest = Client::try_connect(server.addr, ConnectOptions::v5("x")).await;
+    assert_eq!(other_guest.connack_reason(), full);
+
+    let second = log_in(&server, "second", "ann").await;
+    assert_eq!(second.connack_reason(), success);
+    assert_eq!(guest.wait_closed().await, full);
+    assert_eq!(log_in(&server, "x", "ann").await.connack_reason(), full);
+    first.ping().await;
+}
+
+#[tokio::test]
+async fn connections_without_a_proxy_header_are_evicted() {
+    let mut config = config();
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
+    config.listeners[0].common.max_sessions = Some(Count::new(1));
+    config.limits.max_handshakes = Count::new(4);
+    let server = TestServer::with_config(config).await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        silent.push(Client::open(server.addr, Version::V5).await);
+    }
+    let mut client = Client::via_proxy(server.addr, ConnectOptions::v5("c")).await;
+    client.ping().await;
+    assert_eq!(silent[0].next().await, None, "closed");
+}
+
+#[tokio::test]
+async fn large_packet_that_the_acl_denies_is_not_buffered() {
+    let mut config = mixed_config();
+    config.acl[0] = allow("user:ann", &["own"], &[]);
+    config.limits.max_held_bytes = Size::new(200 << 10);
+    let server = TestServer::with_config(config).await;
+    let mut ann = log_in(&server, "ann", "ann").await;
+    ann.send_raw(&large_packet()).await;
+    assert_eq!(ann.puback().await.1, ReasonCode::NotAuthorized);
+    ann.ping().await;
+    let mut bob = log_in(&server, "bob", "bob").await;
+    bob.send_raw(&large_packet()[..100 << 10]).await;
+    assert_eq!(bob.wait_closed().await, Some(ReasonCode::NotAuthorized));
+}
+
+#[tokio::test]
+async fn stalled_packets_do_not_displace_the_messages_of_others() {
+    let mut config = config();
+    config.limits.max_held_bytes = Size::new(4 << 20);
+    let server = TestServer::with_config(config).await;
+    let mut stalled = Vec::new();
+    for number in 0..9 {
+        let mut client = server.client(&format!("stalled-{number}")).await;
+        client.send_raw(&large_packet()[..400 << 10]).await;
+        stalled.push(client);
+    }
+    let mut reader = server.client("reader").await;
+    let mut writer = server.client("writer").await;
+    reader.subscribe("t", QoS::AtLeastOnce).await;
+    writer.publish_acked("t", &vec![0; 300 << 10]).await;
+    assert_eq!(reader.next_message().await.payload.len(), 300 << 10);
+    advance_clock(Duration::from_secs(3)).await;
+    let closed = || server.metrics.closed(CloseCause::Limit).get();
+    wait_for("about a quarter of the budget is left", || closed() == 6).await;
+    writer.ping().await;
+}
+
+#[tokio::test]
+async fn tenant_keeps_its_share_of_retained_messages() {
+    let mut few = tenant_config();
+    let mut small = tenant_config();
+    few.limits.max_retained = Count::new(8);
+    small.limits.max_retained_bytes = Size::new(8 * 1100);
+    for config in [few, small] {
+        let server = TestServer::with_config(config).await;
+        for (addr, share) in [(server.addrs[0], 6), (server.addrs[1], 2)] {
+            let mut client = Client::connect(addr, ConnectOptions::v5("c")).await;
+            let mut count = 0;
+            while client.retain(&format!("t/{count}"), &[0; 1000]).await == ReasonCode::Success {
+                count += 1;
+            }
+            assert_eq!(count, share);
+        }
+    }
+}
+
+#[tokio::test]
+async fn tenant_keeps_its_share_of_sessions() {
+    let mut config = tenant_config();
+    config.limits.max_sessions = Count::new(8);
+    config.listeners[0].common.auth = vec![AuthMethod::Password];
+    config.acl.push(allow("user:ann", &["#"], &[]));
+    let server = TestServer::with_config(config).await;
+    let mut clients = Vec::new();
+    for (addr, share) in [(server.addrs[1], 6), (server.addrs[0], 2)] {
+        for number in 0..=share {
+            let options = ConnectOptions::v5(&format!("c{number}")).login("ann", "ann");
+            let client = Client::try_connect(addr, options).await;
+            let is_accepted = client.connack_reason() == Some(ReasonCode::Success);
+            assert_eq!(is_accepted, number < share, "{number} of {share}");
+            clients.push(client);
+        }
+    }
+}
+
+#[tokio::test]
+async fn tenant_keeps_its_share_of_queue_memory() {
+    let mut config = tenant_config();
+    config.limits.max_held_bytes = Size::new(4 << 20);
+    let server = TestServer::with_config(config).await;
+    let mut writer = server.client("writer").await;
+    let mut slow = Vec::new();
+    for number in 0..30 {
+        let topic = format!("t/{number}");
+        let mut client = server.client(&topic).await;
+        client.subscribe(&topic, QoS::AtLeastOnce).await;
+        writer.publish_acked(&topic, &vec![0; 200 << 10]).await;
+        slow.push(client);
+    }
+    assert!(server.metrics.queue_messages.get() < 15);
+    let mut other = Client::connect(server.addrs[1], ConnectOptions::v5("other")).await;
+    let mut reader = Client::connect(server.addrs[1], ConnectOptions::v5("reader")).await;
+    reader.subscribe("t", QoS::AtLeastOnce).await;
+    other.publish_acked("t", &vec![0; 400 << 10]).await;
+    assert_eq!(reader.next_message().await.payload.len(), 400 << 10);
+}
+
+#[tokio::test]
+async fn store_quota_of_a_tenant_limits_its_queues_and_retained_messages() {
+    let mut config = tenant_config();
+    config.listeners[0].options.anonymous_sessions = true;
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
+    config.tenant_store_bytes = vec![("a".into(), 3500)];
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let mut writer = server.client("writer").await;
+    // The second round shows that a session frees its part when it ends.
+    for _ in 0..2 {
+        let mut away = Client::connect(server.addr, ConnectOptions::v5("away").expiry(60)).await;
+        away.subscribe("t", QoS::AtLeastOnce).await;
+        drop(away);
+        server.wait_offline(1).await;
+        for _ in 0..5 {
+            writer.publish_acked("t", &[0; 1000]).await;
+        }
+        assert_eq!(server.metrics.queue_messages.get(), 3);
+    }
+    let code = writer.retain("large", &[0; 4000]).await;
+    assert_eq!(code, ReasonCode::QuotaExceeded);
+}

@@ -1,0 +1,266 @@
+//! The HTTP client against a hyper server on loopback.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::{HeaderMap, Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::task::JoinSet;
+use weida_engine::config::{ClientTlsConfig, Diagnostics, testing};
+use weida_net::http::{
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, full_body,
+    read_body,
+};
+use weida_net::{Disconnect, ServerTls};
+use weida_testkit::{TestCa, eventually, free_port};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+struct Counts {
+    requests: AtomicUsize,
+    opened: AtomicUsize,
+    closed: AtomicUsize,
+}
+
+/// Responds with the request's head, except to `/close` and `/hang`.
+async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    is_http2: bool,
+    counts: Arc<Counts>,
+) {
+    counts.opened.fetch_add(1, SeqCst);
+    let service = service_fn(|request: Request<Incoming>| {
+        counts.requests.fetch_add(1, SeqCst);
+        async move {
+            match request.uri().path() {
+                "/close" => return Err("closed on request"),
+                "/hang" => pending().await,
+                _ => {}
+            }
+            let head = format!("{} {:?}", request.uri(), request.headers());
+            let trailers = HeaderMap::from_iter([("end".parse().unwrap(), 1.into())]);
+            let trailers = std::future::ready(is_http2.then_some(Ok(trailers)));
+            let body = Full::<Bytes>::from(head).with_trailers(trailers);
+            Ok(Response::new(body))
+        }
+    });
+    let stream = TokioIo::new(stream);
+    let http1 = http1::Builder::new();
+    let http2 = http2::Builder::new(TokioExecutor::new());
+    drop(if is_http2 {
+        http2.serve_connection(stream, service).await
+    } else {
+        http1.serve_connection(stream, service).await
+    });
+    counts.closed.fetch_add(1, SeqCst);
+}
+
+fn client(url: &str, options: HttpOptions) -> HttpClient {
+    HttpClient::new(HttpEndpoint::Url(URLS.parse(url).unwrap()), options)
+}
+
+async fn start(options: HttpOptions) -> (HttpClient, Arc<Counts>, JoinSet<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let counts = Arc::<Counts>::default();
+    let mut task = JoinSet::new();
+    let shared = Arc::clone(&counts);
+    task.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((stream, _)) = listener.accept().await {
+            connections.spawn(serve(stream, false, Arc::clone(&shared)));
+        }
+    });
+    (client(&url, options), counts, task)
+}
+
+fn request(path: &str) -> Request<Bytes> {
+    Request::post(path).body(Bytes::new()).unwrap()
+}
+
+async fn post(client: &HttpClient, path: &str) -> Result<String, HttpError> {
+    let response = client.send(request(path).map(full_body)).await?;
+    let mut body = Vec::new();
+    (read_body(response.into_body(), 1024, &mut body).await).unwrap();
+    Ok(String::from_utf8(body).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_has_no_more_connections_than_concurrent_requests_and_closes_them() {
+    for concurrency in [1, 4] {
+        let (client, counts, _server) = start(HttpOptions::default()).await;
+        let worker = async |_| {
+            for _ in 0..200 {
+                post(&client, "/").await.unwrap();
+            }
+        };
+        join_all((0..concurrency).map(worker)).await;
+        let opened = counts.opened.load(SeqCst);
+        assert!(opened <= concurrency, "{opened} connections");
+        assert_eq!(counts.requests.load(SeqCst), 200 * concurrency);
+        drop(client);
+        let are_closed = || counts.closed.load(SeqCst) == counts.opened.load(SeqCst);
+        assert!(eventually(are_closed, TIMEOUT).await);
+    }
+}
+
+#[tokio::test]
+async fn failure_closes_idle_connections_while_another_request_is_slow() {
+    let (client, counts, _server) = start(HttpOptions::default()).await;
+    join_all((0..4).map(|_| post(&client, "/"))).await;
+    let open = || counts.opened.load(SeqCst) - counts.closed.load(SeqCst);
+    let fail_and_continue = async {
+        assert!(eventually(|| counts.requests.load(SeqCst) == 5, TIMEOUT).await);
+        post(&client, "/close").await.unwrap_err();
+        post(&client, "/").await.unwrap();
+        assert!(eventually(|| open() == 2, TIMEOUT).await, "{}", open());
+    };
+    tokio::select! {
+        _ = post(&client, "/hang") => panic!("the slow request was interrupted"),
+        () = fail_and_continue => {}
+    }
+}
+
+#[tokio::test]
+async fn busy_connection_is_replaced_after_a_minute() {
+    let (client, counts, _server) = start(HttpOptions::default()).await;
+    for opened in [1, 1, 1, 2] {
+        post(&client, "/").await.unwrap();
+        assert_eq!(counts.opened.load(SeqCst), opened);
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(31)).await;
+        tokio::time::resume();
+    }
+}
+
+#[tokio::test]
+async fn only_a_repeatable_request_on_a_reused_connection_is_sent_twice() {
+    let (client, counts, _server) = start(HttpOptions::default()).await;
+    for (is_reused, is_repeatable, sent) in [(true, false, 1), (false, true, 1), (true, true, 2)] {
+        if is_reused {
+            post(&client, "/").await.unwrap();
+        }
+        counts.requests.store(0, SeqCst);
+        let error = if is_repeatable {
+            client.send_repeatable(request("/close")).await.unwrap_err()
+        } else {
+            post(&client, "/close").await.unwrap_err()
+        };
+        let expected = is_reused && !is_repeatable;
+        assert!(matches!(error, HttpError::Lost { was_reused, .. } if was_reused == expected));
+        assert_eq!(counts.requests.load(SeqCst), sent);
+    }
+}
+
+#[tokio::test]
+async fn error_says_whether_the_request_may_have_arrived() {
+    let options = || HttpOptions {
+        connect_timeout: Duration::from_secs(1),
+        response_timeout: Duration::from_millis(50),
+        ..HttpOptions::default()
+    };
+    let (hanging, counts, _server) = start(options()).await;
+    let error = post(&hanging, "/hang").await.unwrap_err();
+    assert!(matches!(error, HttpError::TimedOut(_)), "{error}");
+    assert!(eventually(|| counts.closed.load(SeqCst) == 1, TIMEOUT).await);
+
+    let closed = client(&format!("http://127.0.0.1:{}", free_port()), options());
+    assert_eq!(
+        post(&closed, "/").await.unwrap_err().to_string(),
+        "cannot connect: the server cannot be reached: connection refused"
+    );
+
+    // The handshake outlasts the response timeout.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", silent.local_addr().unwrap());
+    let error = post(&client(&url, options()), "/").await.unwrap_err();
+    assert!(matches!(error, HttpError::Connect(cause) if cause == Disconnect::TIMED_OUT));
+}
+
+#[tokio::test]
+async fn http2_over_tls_returns_trailers_once_the_ca_file_is_renewed() {
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
+    let certificate = ca.server(&["127.0.0.1"]).unwrap();
+    let (chain, key) = certificate.write_to(folder.path(), "server").unwrap();
+    let section = testing::section(&format!("cert_file = {chain:?}\nkey_file = {key:?}"));
+    let config = section.parse(&mut Diagnostics::default()).unwrap();
+    let tls = ServerTls::load(&config, &[b"h2"]).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    let mut server = JoinSet::new();
+    server.spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            if let Ok((stream, _)) = tls.accept(stream).await {
+                assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+                serve(stream, true, Arc::default()).await;
+            }
+        }
+    });
+    let other_ca = TestCa::new().unwrap().write_to(folder.path()).unwrap();
+    let options = HttpOptions {
+        tls: HttpTls::Standard(ClientTlsConfig {
+            ca_file: Some(other_ca.into()),
+            ..ClientTlsConfig::default()
+        }),
+        http2: true,
+        ..HttpOptions::default()
+    };
+    let client = client(&url, options);
+    client.check_reachable().await.unwrap_err();
+
+    ca.write_to(folder.path()).unwrap();
+    let response = client.send_repeatable(request("/a")).await;
+    let mut body = Vec::new();
+    let trailers = read_body(response.unwrap().into_body(), 1024, &mut body).await;
+    assert_eq!(trailers.unwrap().unwrap()["end"], "1");
+    assert!(body.starts_with(format!("{url}/a ").as_bytes()));
+}
+
+#[tokio::test]
+async fn request_over_a_unix_socket_has_a_host_and_a_user_agent() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("socket");
+    let listener = UnixListener::bind(&path).unwrap();
+    let server = async { serve(listener.accept().await.unwrap().0, false, Arc::default()).await };
+    let client = HttpClient::new(HttpEndpoint::Unix(path), HttpOptions::default());
+    let (head, ()) = tokio::join!(async move { post(&client, "/a?b").await.unwrap() }, server);
+    for part in ["/a?b {", r#""host": "localhost""#, r#"t": "weida-gateway/"#] {
+        assert!(head.contains(part), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn streamed_body_outlives_the_client_and_is_limited() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("socket");
+    let listener = UnixListener::bind(&path).unwrap();
+    let client = HttpClient::new(HttpEndpoint::Unix(path), HttpOptions::default());
+    let respond = async {
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.read_u8().await.unwrap();
+        server.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        server
+    };
+    let (response, mut server) = tokio::join!(client.send(request("/").map(full_body)), respond);
+    drop(client);
+    let mut body = response.unwrap().into_body();
+    server.write_all(b"first").await.unwrap();
+    let frame = body.frame().await.unwrap().unwrap();
+    assert_eq!(frame.into_data().unwrap(), "first");
+    server.write_all(b"too long").await.unwrap();
+    let result = read_body(body, 7, &mut Vec::new()).await;
+    assert!(matches!(result, Err(BodyError::TooLarge(7))));
+}

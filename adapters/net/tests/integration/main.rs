@@ -1,0 +1,9 @@
+//! The tests of `weida-net` over loopback sockets.
+
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+mod dial;
+mod http;
+mod oauth;
+mod proxy;
+mod reconnect;

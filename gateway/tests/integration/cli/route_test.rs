@@ -1,0 +1,97 @@
+//! Tests of `routes test` without a running gateway, with the examples of the guide.
+
+use std::path::Path;
+
+use serde_json::Value;
+use weida_testkit::free_address;
+
+use crate::cli::{run_gateway, text};
+
+/// Returns the guide's routes that need no other file, and its tests.
+fn guide() -> (String, String) {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/expressions.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let blocks = page.split("```toml\n").skip(1);
+    let blocks = blocks.map(|rest| rest.split_once("```").unwrap().0);
+    let blocks = blocks.filter(|block| !block.contains("descriptor_file"));
+    let (tests, routes): (Vec<_>, Vec<_>) = blocks.partition(|block| block.contains("[[test]]"));
+    let admin = format!("[admin]\nbind = '{}'\n", free_address());
+    (routes.concat() + &admin, tests.concat())
+}
+
+fn routes_test(tests: &str, arguments: &[&str]) -> (Option<i32>, String) {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("gateway.toml"), guide().0).unwrap();
+    std::fs::write(folder.path().join("tests.toml"), tests).unwrap();
+    let output = run_gateway(
+        folder.path(),
+        &[&["routes", "test"], arguments].concat(),
+        "",
+    );
+    let printed = if output.stdout.is_empty() {
+        &output.stderr
+    } else {
+        &output.stdout
+    };
+    (output.status.code(), text(printed).to_owned())
+}
+
+const FILE: [&str; 2] = ["--file", "tests.toml"];
+
+#[test]
+fn message_is_tested_against_the_file_if_no_gateway_runs() {
+    let (code, printed) = routes_test("", &["by-site", "-t", "sensors/8", "-m", "{}"]);
+    assert_eq!(code, Some(0), "{printed}");
+    let result: Value = serde_json::from_str(&printed).unwrap();
+    assert_eq!(result["payload"], r#"{"site":"linz"}"#);
+    let (code, printed) = routes_test("", &["missing", "-t", "a"]);
+    assert!(
+        code == Some(1) && printed.contains("unknown route"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn tests_of_the_guide_pass() {
+    let (code, printed) = routes_test(&guide().1, &FILE);
+    assert!(
+        code == Some(0) && printed.ends_with("3 passed, 0 failed\n"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn failing_tests_show_their_differences() {
+    let tests = guide()
+        .1
+        .replace("95.0", "96.0")
+        .replace(r#""temp": 20"#, r#""t": 20"#);
+    let tests = tests.replace(r#"{ topic = "readings.7.rpm" }"#, "");
+    let expected = r#"FAILED alerts: hot reading
+  output 1: payload
+  - {"device":"press-7","fahrenheit":96.0}
+  + {"device":"press-7","fahrenheit":95.0}
+FAILED alerts: test 2
+  result
+  - "filtered"
+  + "dead-lettered"
+    cannot evaluate `json.temp > 30` in `when`: the message has no field "temp"
+FAILED readings: test 3
+  number of outputs
+  - 1
+  + 2
+0 passed, 3 failed
+"#;
+    assert_eq!(routes_test(&tests, &FILE), (Some(1), expected.to_owned()));
+}
+
+#[test]
+fn test_that_checks_nothing_does_not_pass() {
+    let input = "[[test]]\nroute = 'alerts'\ninput.topic = 'sensors/7'\n";
+    assert_eq!(routes_test(input, &FILE).0, Some(1));
+    assert_eq!(
+        routes_test(&format!("{input}outputs = []"), &FILE).0,
+        Some(2)
+    );
+    assert_eq!(routes_test("test = []", &FILE).0, Some(2));
+}

@@ -1,0 +1,470 @@
+//! Tests of loop detection, conditions and header changes on routes between real adapters.
+//!
+//! An echo is a message that a route wrote to a broker and that another route would carry back to
+//! where it came from. `Via` holds the loop markers that routes add to a message.
+
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
+use tokio::time::Instant;
+use weida_engine::{
+    DropCause, Envelope, GatewayId, Outcome, Refusal, ReservedNames, Route, Topic, Via,
+};
+use weida_gateway::route::rules::RouteRules;
+
+use crate::config::load_with;
+
+/// Two brokers of each protocol, and a third for MQTT.
+const BROKERS: [(&str, &str); 9] = [
+    ("a", "mqtt"),
+    ("b", "mqtt"),
+    ("c", "mqtt"),
+    ("nats", "nats"),
+    ("nats2", "nats"),
+    ("rabbit", "amqp091"),
+    ("rabbit2", "amqp091"),
+    ("bus", "amqp10"),
+    ("bus2", "amqp10"),
+];
+
+/// The rules of a gateway's routes.
+struct RouteSet(Vec<(Route, RouteRules)>);
+
+impl RouteSet {
+    /// Loads routes, each given as its name, `from`, `to` and further keys.
+    fn new(routes: &[[&str; 4]]) -> Self {
+        Self::with_id(1, routes)
+    }
+
+    fn with_id(id: u8, routes: &[[&str; 4]]) -> Self {
+        let mut text = "[gateway]\ndata_dir = 'data'\n".to_owned();
+        for (port, (name, protocol)) in (1000..).zip(BROKERS) {
+            let url = format!("{}://localhost:{port}", &protocol[..4]);
+            writeln!(text, "[[broker]]\nname = '{name}'\nprotocol = '{protocol}'").unwrap();
+            writeln!(text, "url = '{url}'").unwrap();
+            if protocol == "mqtt" {
+                text.push_str("mqtt = { version = '5' }\n");
+            }
+        }
+        for [name, from, to, keys] in routes {
+            writeln!(text, "[[route]]\nname = '{name}'\nallow_cycle = true").unwrap();
+            writeln!(text, "from = {{ {from} }}\nto = {{ {to} }}\n{keys}").unwrap();
+        }
+        let loaded = load_with(&text, &[]);
+        let (config, _) = loaded.unwrap_or_else(|report| panic!("{}", report.to_text(false)));
+        let rules =
+            |route| RouteRules::new(route, &config.routes, GatewayId([id; 8]), Arc::default());
+        let routes = config.routes.iter();
+        Self(
+            routes
+                .map(|config| (config.route.clone(), rules(config)))
+                .collect(),
+        )
+    }
+
+    fn route(&self, name: &str) -> &(Route, RouteRules) {
+        self.0
+            .iter()
+            .find(|(route, _)| route.id.as_str() == name)
+            .unwrap()
+    }
+
+    /// Returns a message as the source of `route` receives it.
+    fn receive(&self, route: &str, topic: &str, via: &Via) -> Envelope {
+        let topic = Topic::new(self.route(route).0.source_syntax, topic);
+        let mut envelope = Envelope::new(topic, Bytes::from_static(b"21.5"), Instant::now());
+        envelope.via = via.clone();
+        envelope
+    }
+
+    fn apply(&self, route: &str, envelope: &mut Envelope) -> Result<(), Outcome> {
+        let applied = self.route(route).1.apply(envelope, Instant::now());
+        applied.map_err(|(outcome, _)| outcome)
+    }
+
+    /// Passes a message through a route and returns its loop markers.
+    fn pass(&self, route: &str, topic: &str, via: &Via) -> Result<Via, Outcome> {
+        let mut envelope = self.receive(route, topic, via);
+        self.apply(route, &mut envelope).map(|()| envelope.via)
+    }
+
+    fn publish(&self, route: &str, topic: &str) -> Via {
+        self.pass(route, topic, &Via::new()).unwrap()
+    }
+
+    fn publish_to_exchange(&self, route: &str, exchange: &str, key: &str) -> Via {
+        let mut envelope = self.receive(route, key, &Via::new());
+        envelope.headers.push("amqp.exchange", exchange).unwrap();
+        self.apply(route, &mut envelope).unwrap();
+        envelope.via
+    }
+
+    fn is_filtered(&self, route: &str, topic: &str, via: &Via) -> bool {
+        match self.pass(route, topic, via) {
+            Ok(_) => false,
+            Err(Outcome::Filtered) => true,
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+}
+
+const A_TO_B: [&str; 4] = ["ab", "broker = 'a', topic = '#'", "broker = 'b'", ""];
+const B_TO_A: [&str; 4] = ["ba", "broker = 'b', topic = '#'", "broker = 'a'", ""];
+const B_TO_C: [&str; 4] = ["bc", "broker = 'b', topic = '#'", "broker = 'c'", ""];
+
+const fn with_keys(mut route: [&'static str; 4], keys: &'static str) -> [&'static str; 4] {
+    route[3] = keys;
+    route
+}
+
+#[test]
+fn two_routes_of_one_gateway_are_a_pipeline() {
+    let gateway = RouteSet::new(&[A_TO_B, B_TO_C]);
+    let via = gateway.publish("ab", "plant/7");
+    assert_eq!(gateway.pass("bc", "plant/7", &via).unwrap().len(), 2);
+}
+
+#[test]
+fn entering_a_route_twice_is_filtered_under_any_topic() {
+    let gateway = RouteSet::new(&[A_TO_B]);
+    let via = gateway.publish("ab", "plant/7");
+    assert!(gateway.is_filtered("ab", "plant/7", &via));
+    assert!(gateway.is_filtered("ab", "copy/plant/7", &via));
+    assert!(!RouteSet::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
+}
+
+#[test]
+fn exceeding_the_hop_limit_is_rejected() {
+    let gateway = RouteSet::new(&[A_TO_B]);
+    let hops = |count| Via::from_received((0..count).map(|hop| GatewayId([hop; 8])));
+    assert!(gateway.pass("ab", "x", &hops(8)).is_ok());
+    let rejected = gateway.pass("ab", "x", &hops(9));
+    assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)));
+}
+
+#[test]
+fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
+    let gateway = RouteSet::new(&[A_TO_B, B_TO_A]);
+    let via = gateway.publish("ab", "jobs/1");
+    assert!(gateway.is_filtered("ba", "jobs/1", &via));
+    let reply = gateway.pass("ba", "results/1", &via).unwrap();
+    assert!(gateway.is_filtered("ab", "results/1", &reply));
+}
+
+#[test]
+fn bridge_with_prefixes_filters_its_echo() {
+    let local = "broker = 'a', topic = 'local/#'";
+    let site = "broker = 'b', topic = 'site/#'";
+    let gateway = RouteSet::new(&[
+        ["out", local, "broker = 'b', topic = 'site/{rest}'", ""],
+        ["in", site, "broker = 'a', topic = 'local/{rest}'", ""],
+    ]);
+    let via = gateway.publish("out", "local/v1.0/temp");
+    assert!(gateway.is_filtered("in", "site/v1.0/temp", &via));
+    assert!(!gateway.is_filtered("in", "site/answer", &via));
+}
+
+#[test]
+fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
+    let gateway = RouteSet::new(&[
+        ["ab", A_TO_B[1], "broker = 'b', topic = 'a/{topic}'", ""],
+        ["ba", B_TO_A[1], "broker = 'a', topic = 'b/{topic}'", ""],
+    ]);
+    assert!(gateway.is_filtered("ba", "a/x", &gateway.publish("ab", "x")));
+    assert!(!gateway.is_filtered("ba", "results/1", &gateway.publish("ab", "x")));
+}
+
+#[test]
+fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
+    let gateway = RouteSet::new(&[
+        ["ab", "broker = 'a', topic = 'raw/#'", "broker = 'b'", ""],
+        ["ba", B_TO_A[1], "broker = 'a', topic = 'done/{topic}'", ""],
+    ]);
+    assert!(!gateway.is_filtered("ba", "raw/1", &gateway.publish("ab", "raw/1")));
+}
+
+#[test]
+fn echo_through_another_gateway_is_filtered() {
+    let c_to_a = ["ca", "broker = 'c', topic = '#'", "broker = 'a'", ""];
+    let site = RouteSet::new(&[A_TO_B, c_to_a]);
+    let hub = RouteSet::with_id(2, &[B_TO_C]);
+    let via = hub.pass("bc", "x", &site.publish("ab", "x")).unwrap();
+    assert!(site.is_filtered("ca", "x", &via));
+}
+
+#[test]
+fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
+    let nats = "broker = 'nats', subject = '>', allow_system = true";
+    let to_nats = "broker = 'nats'";
+    let mut routes = vec![
+        A_TO_B,
+        B_TO_A,
+        ["bn", B_TO_A[1], to_nats, ""],
+        ["nb", nats, "broker = 'b'", ""],
+    ];
+    let chain = RouteSet::new(&routes);
+    assert!(!chain.is_filtered("bn", "v1.0/x", &chain.publish("ab", "v1.0/x")));
+
+    routes.extend([
+        ["an", A_TO_B[1], to_nats, ""],
+        ["na", nats, "broker = 'a'", ""],
+    ]);
+    let mesh = RouteSet::new(&routes);
+    let at_b = mesh.publish("ab", "v1.0/x");
+    let at_nats = mesh.publish("an", "v1.0/x");
+    assert!(mesh.is_filtered("bn", "v1.0/x", &at_b));
+    assert!(mesh.is_filtered("nb", "v1%2E0.x", &at_nats));
+    assert!(mesh.is_filtered("na", "v1%2E0.x", &at_nats));
+    assert!(!mesh.is_filtered("bn", "answer", &at_b));
+}
+
+#[test]
+fn mesh_of_bridges_ignores_the_order_of_filters() {
+    let gateway = RouteSet::new(&[
+        [
+            "ab",
+            "broker = 'a', topic = ['x/#', 'y/#']",
+            "broker = 'b'",
+            "",
+        ],
+        [
+            "ac",
+            "broker = 'a', topic = ['y/#', 'x/#']",
+            "broker = 'c'",
+            "",
+        ],
+        B_TO_C,
+        ["cb", "broker = 'c', topic = '#'", "broker = 'b'", ""],
+    ]);
+    assert!(gateway.is_filtered("bc", "y/1", &gateway.publish("ab", "y/1")));
+}
+
+#[test]
+fn reply_with_copied_headers_may_use_another_filter_of_the_bridge() {
+    let gateway = RouteSet::new(&[
+        [
+            "ab",
+            "broker = 'a', topic = ['jobs/#', 'results/#']",
+            "broker = 'b'",
+            "",
+        ],
+        B_TO_A,
+    ]);
+    assert!(!gateway.is_filtered("ba", "results/1", &gateway.publish("ab", "jobs/1")));
+}
+
+/// Returns the `from` and `to` tables of a route with random filters and a random template.
+fn random_direction(from: &str, to: &str, random: &mut StdRng) -> [String; 2] {
+    let table = |broker: &str, value: String| {
+        if broker.starts_with("nats") {
+            let value = value.replace('/', ".").replace('#', ">");
+            format!("broker = '{broker}', subject = {value}")
+        } else {
+            format!("broker = '{broker}', topic = {value}")
+        }
+    };
+    let mut filters = ["up/#", "down/#", "both/#", "site/up/#", "site/both/#"];
+    filters.shuffle(random);
+    let filters = &filters[..random.random_range(1..=4)];
+    let templates = [
+        "{topic}",
+        "{topic}",
+        "site/{topic}",
+        "both/{rest}",
+        "site/up/{rest}",
+    ];
+    let template = templates.choose(random).unwrap();
+    [
+        table(from, format!("{filters:?}")),
+        table(to, format!("{template:?}")),
+    ]
+}
+
+/// A route forwards every new message that it reads, and the opposite route never writes that
+/// message to a topic that the first one reads.
+#[test]
+fn random_two_way_bridges_have_no_echo() {
+    let mut echoes = 0;
+    for seed in 0..300 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let pairs = [("a", "b", ""), ("nats", "nats2", ""), ("a", "nats", "")];
+        let mapped = ("a", "nats", "topic_mapping = 'nats-server'");
+        let (near, far, keys) = *[&pairs[..], &[mapped]].concat().choose(random).unwrap();
+        let out = random_direction(near, far, random);
+        let back = random_direction(far, near, random);
+        let routes = [
+            ["out", &out[0], &out[1], keys],
+            ["back", &back[0], &back[1], keys],
+        ];
+        let gateway = RouteSet::new(&routes);
+        let reads = |route: &str, topic: &str| {
+            let route = &gateway.route(route).0;
+            let mut filters = route.filters.iter();
+            filters.any(|filter| route.source_syntax.matches(filter, topic))
+        };
+        let written = |route: &str, topic: &str| {
+            let envelope = gateway.receive(route, topic, &Via::new());
+            let route = gateway.route(route);
+            route
+                .0
+                .destination_name(&envelope, &ReservedNames::NONE)
+                .unwrap()
+        };
+        for (first, second) in [("out", "back"), ("back", "out")] {
+            for filter in &gateway.route(first).0.filters {
+                let topic = filter.replace(['#', '>'], "lamp");
+                let via = gateway.publish(first, &topic);
+                let copy = written(first, &topic);
+                if reads(second, &copy) {
+                    let is_echo = reads(first, &written(second, &copy));
+                    if is_echo {
+                        echoes += 1;
+                    }
+                    let is_filtered = gateway.is_filtered(second, &copy, &via);
+                    assert_eq!(
+                        is_filtered, is_echo,
+                        "{topic} through {first} of {routes:?}"
+                    );
+                }
+            }
+        }
+    }
+    assert!(echoes > 100, "only {echoes} echoes were tested");
+}
+
+#[test]
+fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
+    let near = "broker = 'rabbit', queue = 'q'";
+    let far = "broker = 'rabbit2', queue = 'q'";
+    let to_results = "broker = 'rabbit', exchange = '', topic = 'results'";
+    let gateway = RouteSet::new(&[
+        ["out", near, "broker = 'rabbit2', exchange = 'events'", ""],
+        ["back", far, "broker = 'rabbit', exchange = 'events'", ""],
+        [
+            "archive",
+            far,
+            "broker = 'rabbit', exchange = 'archive'",
+            "",
+        ],
+        ["results", far, to_results, ""],
+    ]);
+    let via = gateway.publish_to_exchange("out", "events", "job.1");
+    assert!(gateway.is_filtered("back", "job.1", &via));
+    assert!(!gateway.is_filtered("back", "result.1", &via));
+    assert!(!gateway.is_filtered("archive", "job.1", &via));
+    assert!(!gateway.is_filtered("results", "job.1", &via));
+}
+
+#[test]
+fn amqp10_echo_needs_the_same_address() {
+    let jobs = "broker = 'bus', address = '/jobs'";
+    let far = "broker = 'bus2', address = '/far'";
+    let gateway = RouteSet::new(&[
+        ["out", jobs, far, ""],
+        ["back", far, jobs, ""],
+        ["results", far, "broker = 'bus', address = '/results'", ""],
+    ]);
+    let via = gateway.publish("out", "");
+    assert!(gateway.is_filtered("back", "", &via));
+    assert!(!gateway.is_filtered("results", "", &via));
+}
+
+#[test]
+fn stream_echo_needs_the_same_stream_or_subject() {
+    let stream = "broker = 'nats', stream = 'IN', consumer = 'gateway'";
+    let far = "broker = 'nats2', subject = '>', allow_system = true";
+    let gateway = RouteSet::new(&[
+        ["out", stream, "broker = 'nats2'", ""],
+        ["same", far, "broker = 'nats', expect_stream = 'IN'", ""],
+        ["other", far, "broker = 'nats', expect_stream = 'OUT'", ""],
+        ["subject", far, "broker = 'nats'", ""],
+        [
+            "renamed",
+            far,
+            "broker = 'nats', subject = 'done.{topic}'",
+            "",
+        ],
+    ]);
+    let via = gateway.publish("out", "orders.1");
+    let routes = ["same", "other", "subject", "renamed"];
+    let filtered = routes.map(|route| gateway.is_filtered(route, "orders.1", &via));
+    assert_eq!(filtered, [true, false, true, false]);
+}
+
+#[test]
+fn dead_letter_that_is_moved_back_is_a_new_attempt() {
+    let keys = "dead_letter = { to = { broker = 'c', topic = 'dead/{topic}' } }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    let dead_letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
+    assert!(!gateway.is_filtered("ab", "x", &dead_letter.unwrap()));
+}
+
+#[test]
+fn route_does_not_read_its_own_dead_letters() {
+    let keys = "dead_letter = { to = { broker = 'a', topic = 'dead/{topic}' } }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    for via in [gateway.publish("ab", "x"), Via::new()] {
+        let dead_letter = gateway.pass("ab.dead", "x", &via).unwrap();
+        assert!(gateway.is_filtered("ab", "dead/x", &dead_letter));
+    }
+}
+
+#[test]
+fn rejected_message_keeps_its_original() {
+    let keys = "ordering_key = '{meta.id}'\nmax_message_bytes = '1B'
+        headers = { content_type = 'new', remove = ['id'], set = { site = '7' } }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    envelope.headers.push("id", "42").unwrap();
+    assert!(gateway.apply("ab", &mut envelope).is_err());
+    assert_eq!(envelope.content_type.as_deref(), Some("new"));
+    assert_eq!(envelope.ordering_key.as_deref(), Some(&b"42"[..]));
+    assert_eq!(envelope.headers.iter().collect::<Vec<_>>(), [("site", "7")]);
+    let original = envelope.into_original();
+    assert_eq!(original.headers.iter().collect::<Vec<_>>(), [("id", "42")]);
+    assert_eq!(original.ordering_key, None);
+}
+
+#[test]
+fn where_filters_before_the_size_limit_rejects() {
+    let keys = "when = 'size(payload) <= 8'\nmax_message_bytes = '4B'";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    let outcomes = [4, 5, 9].map(|size| {
+        let mut envelope = gateway.receive("ab", "x", &Via::new());
+        envelope.payload = vec![0; size].into();
+        gateway.apply("ab", &mut envelope)
+    });
+    let too_large = Outcome::Refused(Refusal::TooLarge);
+    assert_eq!(outcomes, [Ok(()), Err(too_large), Err(Outcome::Filtered)]);
+}
+
+#[test]
+fn expired_message_is_not_queued() {
+    let gateway = RouteSet::new(&[A_TO_B]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    envelope.expires_at = Some(envelope.received_at + Duration::from_secs(1));
+    let later = envelope.received_at + Duration::from_secs(2);
+    let rejected = gateway
+        .route("ab")
+        .1
+        .apply(&mut envelope, later)
+        .unwrap_err();
+    assert_eq!(rejected.0, Outcome::Expired);
+}
+
+#[test]
+fn ordering_key_is_read_from_the_source_topic() {
+    let from = "broker = 'a', topic = 'plant/+/#'";
+    let to = "broker = 'b', topic = 'all'";
+    let gateway = RouteSet::new(&[["ab", from, to, "ordering_key = '{1}'"]]);
+    let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
+    gateway.apply("ab", &mut envelope).unwrap();
+    assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));
+}

@@ -1,0 +1,20 @@
+//! The tests of the gateway that need no other program.
+
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+mod admin_commands;
+mod check;
+mod cli;
+mod config;
+mod contract;
+mod example_adapter;
+mod files;
+mod kills;
+mod lifecycle;
+mod log_codes;
+mod metrics;
+mod quickstart;
+mod reload;
+mod routes;
+mod running;
+mod service;

@@ -1,0 +1,15 @@
+//! Tests of routes whose source or destination is weida, over real QUIC connections. The test
+//! itself plays the adapter at the route's other end.
+
+mod acl;
+mod acl_query;
+mod chain;
+mod connection_loss;
+mod direct_routes;
+mod draining;
+mod fidelity;
+pub(crate) mod harness;
+mod inbound;
+mod outbound;
+mod reports;
+mod subscribed;

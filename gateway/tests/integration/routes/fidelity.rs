@@ -1,0 +1,217 @@
+//! Tests that topics and headers cross two gateways unchanged, and of what happens when they do not
+//! fit in a weida frame header.
+//!
+//! Between gateways, oversized metadata is wrapped into the payload. A plain peer, which is a weida
+//! peer that is not a gateway, does not receive such a message.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use weida::{Acknowledgement, ExtensionValue, TransferMeta};
+use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
+use weida_testkit::wait_for;
+
+use crate::routes::chain::{assert_received_in_order, hub_route, numbered, site_route};
+use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
+use crate::routes::reports::read_and_report;
+
+fn headers(count: usize, value_bytes: usize) -> Headers {
+    let mut headers = Headers::new();
+    for number in 0..count {
+        let kind = [HeaderType::TEXT, HeaderType::from_code(b'I')][number % 2];
+        let value = "7".repeat(value_bytes);
+        headers
+            .push_typed(format!("h{number}"), value, kind)
+            .unwrap();
+    }
+    headers
+}
+
+/// Messages with their weida topics. Only the first fits a frame header.
+fn samples() -> [(String, Envelope); 4] {
+    let long = format!("plant.{}.temp", "x".repeat(1000));
+    let short = || "plant.7.temp".to_owned();
+    [
+        (short(), headers(2, 1)),
+        (long, headers(2, 1)),
+        (short(), headers(100, 1)),
+        (short(), headers(2, 50_000)),
+    ]
+    .map(|(topic, headers)| {
+        let mut envelope = message(&topic, "21.5");
+        envelope.headers = headers;
+        envelope.backdate_arrival(Duration::from_secs(3600));
+        envelope.content_type = Some("text/plain".into());
+        (topic, envelope)
+    })
+}
+
+fn assert_unchanged(received: &Envelope, (topic, sent): &(String, Envelope)) {
+    assert_eq!(received.topic.as_str(), topic);
+    assert_eq!(received.payload, sent.payload);
+    assert_eq!(received.content_type, sent.content_type);
+    assert_eq!(received.arrival_nanos(), sent.arrival_nanos());
+    // The route has renamed the topic. Only a weida destination passes this header on.
+    let mut headers = received.headers.clone();
+    headers.retain(|name, _| name != "gateway.original-topic");
+    assert!(headers == sent.headers, "the headers differ");
+}
+
+/// Starts a gateway that publishes with route "up", and one that subscribes with route "down".
+async fn publisher_and_subscriber() -> (TestTopology, TestTopology) {
+    let publisher = TestTopology::start(&format!(
+        r##"
+[[route]]
+name = "up"
+from = {{ listener = "mqtt", topic = "plant/#" }}
+to = {{ weida = "/feed", pattern = "publish" }}
+delivery = "at-most-once"
+{ANY_PEER}"##
+    ))
+    .await;
+    let subscriber = TestTopology::start(&format!(
+        r#"
+[[route]]
+name = "down"
+from = {{ weida = "{}", pattern = "subscribe", topic = "plant.*.#" }}
+to = {{ listener = "mqtt" }}
+delivery = "at-most-once"
+"#,
+        publisher.url("/feed")
+    ))
+    .await;
+    publisher.wait_for_subscriptions(1).await;
+    (publisher, subscriber)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pushed_message_crosses_two_gateways_unchanged() {
+    let hub = TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let site = TestTopology::start(&site_route(&hub, "r", "")).await;
+    for sample in samples() {
+        let sent = site.offer("r", [sample.1.clone()]);
+        assert_unchanged(&*sink.accept().await, &sample);
+        assert_eq!(sent.await, [Outcome::Accepted]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_it_fits() {
+    let (publisher, subscriber) = publisher_and_subscriber().await;
+    let mut sink = subscriber.sink("down");
+    let peer = Peer::new();
+    let plain = peer.runtime.subscriber(peer.client_tls(&publisher));
+    plain.subscribe("#").await.unwrap();
+    with_timeout("connect", plain.connect(&publisher.url("/feed")))
+        .await
+        .unwrap();
+    publisher.wait_for_subscriptions(2).await;
+    for (index, sample) in samples().iter().enumerate().rev() {
+        let (copies, dropped) = if index == 0 { (2, 0) } else { (1, 1) };
+        let outcome = publisher.send("up", sample.1.clone()).await;
+        assert_eq!(outcome, Outcome::Published { copies, dropped });
+        assert_unchanged(&*sink.accept().await, sample);
+    }
+    let copy = with_timeout("the copy", plain.recv()).await.unwrap();
+    assert_eq!(copy.collect(1 << 20).await.unwrap(), b"21.5");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn published_messages_keep_their_order_between_gateways() {
+    let (publisher, subscriber) = publisher_and_subscriber().await;
+    publisher.offer("up", numbered(200)).await;
+    assert_received_in_order(&mut subscriber.sink("down"), 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_and_reply_cross_two_gateways_unchanged() {
+    let hub = TestTopology::start(&format!(
+        r#"
+[[route]]
+name = "r"
+from = {{ weida = "/r", pattern = "reply" }}
+to = {{ listener = "mqtt", reply = "response-topic" }}
+delivery = "at-most-once"
+{ANY_PEER}"#
+    ))
+    .await;
+    let mut sink = hub.sink("r");
+    let route = site_route(&hub, "r", "delivery = \"at-most-once\"");
+    let site = TestTopology::start(&route.replace("push", "request")).await;
+    site.wait_connected("r").await;
+    for sample in samples() {
+        let respond = async {
+            let request = with_timeout("the request", sink.next()).await;
+            assert_unchanged(&request.envelope, &sample);
+            request.settle(Outcome::Reply(Box::new(Reply {
+                payload: "22".into(),
+                headers: sample.1.headers.clone(),
+                ..Reply::default()
+            })));
+        };
+        let (outcome, ()) = tokio::join!(site.send("r", sample.1.clone()), respond);
+        let Outcome::Reply(reply) = outcome else {
+            panic!("{outcome:?}");
+        };
+        assert_eq!(reply.payload, "22");
+        assert!(reply.headers == sample.1.headers, "the headers differ");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
+    let peer = Peer::new();
+    let puller = peer.listener.puller("/in").unwrap();
+    let binding = peer.bind(0).await;
+    let gateway = TestTopology::start(&format!(
+        r##"
+[[route]]
+name = "up"
+from = {{ listener = "mqtt", topic = "plant/#" }}
+to = {{ weida = "{}", pattern = "push" }}
+"##,
+        peer.url(&binding, "/in")
+    ))
+    .await;
+    let sent = gateway.offer("up", samples().map(|sample| sample.1));
+    let transfer = with_timeout("the push", puller.recv()).await.unwrap();
+    read_and_report(transfer, Acknowledgement::Accepted, None).await;
+    let causes = [
+        DropCause::NameTooLong,
+        DropCause::HeadersTooLarge,
+        DropCause::HeadersTooLarge,
+    ];
+    let outcomes = sent.await;
+    assert_eq!(outcomes[0], Outcome::Accepted);
+    assert_eq!(outcomes[1..], causes.map(Outcome::Dropped));
+    assert!(gateway.state("up").1.contains("only a current gateway"));
+    assert!(puller.recv().now_or_never().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_wrapped_message_is_not_delivered() {
+    let hub = TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await;
+    let mut sink = hub.sink("r");
+    let peer = Peer::new();
+    let pusher = peer.runtime.pusher(peer.client_tls(&hub));
+    with_timeout("connect", pusher.connect(&hub.url("/r")))
+        .await
+        .unwrap();
+    let valid = b"\0\0\0\x01t\0\0\0\0\0\0\0\0\0payload";
+    let huge_declared_length = b"\0\0\0\x01t\0\0\0\0\0\xff\xff\xff\xff";
+    for (version, bytes) in [
+        (2, &valid[..]),
+        (1, &valid[..12]),
+        (1, huge_declared_length),
+        (1, valid),
+    ] {
+        let meta = TransferMeta::default().with_extension(72, &ExtensionValue::from(version));
+        pusher.send_with(meta.unwrap(), bytes).await.unwrap();
+    }
+    assert_eq!(sink.accept().await.payload, "payload");
+    wait_for("the count", || {
+        hub.counters("r").dropped.of(DropCause::BadPayload) == 3
+    })
+    .await;
+}

@@ -1,0 +1,18 @@
+//! Tests that run the gateway as a process and observe it as an operator does.
+
+mod brokers;
+mod clients;
+mod fill;
+mod harness;
+mod http;
+mod logs;
+mod operators;
+mod queues;
+mod renames;
+mod reserved;
+mod secrets;
+#[cfg(not(feature = "cluster"))]
+mod standalone;
+mod storage;
+mod store_commands;
+mod unmatched;

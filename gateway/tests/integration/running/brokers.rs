@@ -1,0 +1,411 @@
+//! Tests with brokers that start late, disconnect, reject messages or do not respond. The test
+//! itself plays the broker.
+
+use std::net::TcpListener;
+
+use weida_testkit::free_address;
+use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
+
+use crate::running::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
+
+/// Starts a gateway that forwards client messages to a broker. The arguments are extra keys for
+/// `[gateway]` and for the broker.
+fn start_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
+    let (mut gateway, socket) = configure_with_broker(gateway, broker);
+    gateway.start();
+    (gateway, socket)
+}
+
+/// Like [`start_with_broker`], but adds `keys` to the route and appends `more` to the broker's
+/// table.
+pub(crate) fn with_route_keys(keys: &str, more: &str) -> (BlockingGateway, TcpListener) {
+    let (mut gateway, socket) = configure_with_broker("drain_timeout = '1s'", more);
+    gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
+    gateway.start();
+    (gateway, socket)
+}
+
+fn configure_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
+    // Some tests close this socket and expect connections to be refused.
+    let socket = TcpListener::bind(free_address()).unwrap();
+    let address = socket.local_addr().unwrap();
+    let text = format!(
+        "{gateway}{MQTT}
+        [[route]]
+        name = 'out'
+        from = {{ listener = 'mqtt', topic = 't' }}
+        to = {{ broker = 'b', qos = 1 }}
+        [[broker]]
+        name = 'b'
+        protocol = 'mqtt'
+        url = 'mqtt://{address}'
+        reconnect = {{ min = '10ms', max = '100ms' }}
+        mqtt = {{ version = '5' }}
+        {broker}"
+    );
+    (BlockingGateway::new(&text), socket)
+}
+
+pub(crate) fn accept_mqtt(socket: &TcpListener) -> MqttStream {
+    let mut broker = MqttStream::new(socket.accept().unwrap().0);
+    broker.receive(0x10);
+    broker.send(0x20, &[0, 0, 0]);
+    broker
+}
+
+/// Accepts the connection that replaces `old` after a reload has changed a route.
+pub(crate) fn accept_replacement(mut old: MqttStream, socket: &TcpListener) -> MqttStream {
+    old.receive(0xE0);
+    drop(old);
+    accept_mqtt(socket)
+}
+
+/// Closes the connections that a stopped gateway left in the backlog.
+pub(crate) fn discard_backlog(socket: &TcpListener) {
+    socket.set_nonblocking(true).unwrap();
+    while socket.accept().is_ok() {}
+    socket.set_nonblocking(false).unwrap();
+}
+
+/// Reads a QoS 1 PUBLISH to `topic`, acknowledges it with `reason` and returns its body.
+#[track_caller]
+pub(crate) fn ack_publish(broker: &mut MqttStream, topic: &str, reason: u8) -> Vec<u8> {
+    let publish = broker.receive(0x32);
+    let (name, rest) = publish[2..].split_at(publish[1].into());
+    assert_eq!(name, topic.as_bytes());
+    broker.send(0x40, &[rest[0], rest[1], reason]);
+    publish
+}
+
+#[test]
+fn readiness_depends_on_brokers_as_configured() {
+    for (gateway_keys, broker, before, after) in [
+        ("", "", "ready", "ready"),
+        ("", "required = true", "unready", "ready"),
+        ("strict_start = true", "", "unready", "ready"),
+        ("readiness = 'strict'", "", "unready", "unready"),
+    ] {
+        let (gateway, socket) = start_with_broker(gateway_keys, broker);
+        assert_eq!(
+            gateway.get("status")["state"],
+            before,
+            "{gateway_keys}{broker}"
+        );
+        let connection = accept_mqtt(&socket);
+        wait_until(|| gateway.get("brokers/b")["state"] == "running");
+        assert_eq!(gateway.get("status")["state"], "ready");
+        drop((connection, socket));
+        wait_until(|| gateway.get("brokers/b")["state"] != "running");
+        assert_eq!(
+            gateway.get("status")["state"],
+            after,
+            "{gateway_keys}{broker}"
+        );
+    }
+}
+
+#[test]
+fn strict_start_fails_if_a_broker_is_unreachable() {
+    let (mut gateway, socket) = start_with_broker("strict_start = true", "");
+    drop(socket);
+    assert_eq!(gateway.exit_code(), Some(1));
+    assert_eq!(gateway.wait_for_log("LIF013")["broker"], "b");
+}
+
+#[test]
+fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
+    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    client.publish();
+    broker.receive(0x32);
+    gateway.terminate();
+    broker.receive(0xE0);
+    drop((broker, client));
+    assert_eq!(gateway.exit_code(), Some(0));
+    assert_eq!(gateway.wait_for_log("LIF004")["requeued"], 1);
+}
+
+#[test]
+fn shutdown_that_loses_a_message_exits_with_status_4() {
+    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
+    drop(socket);
+    let mut client = gateway.client("a");
+    client.send(0x30, b"\0\x01t\0x");
+    wait_until(|| gateway.get("routes/out")["received"] == 1);
+    drop(client);
+    gateway.terminate();
+    assert_eq!(gateway.exit_code(), Some(4));
+    assert_eq!(gateway.wait_for_log("LIF004")["dropped"], 1);
+}
+
+#[test]
+fn route_is_failing_when_its_broker_rejects_a_message() {
+    let (gateway, socket) = start_with_broker("", "");
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    let mut state_after = |reason: u8| {
+        client.publish();
+        ack_publish(&mut broker, "t", reason);
+        client.receive(0x40);
+        gateway.get("routes/out")["state"].clone()
+    };
+    assert_eq!(state_after(0), "flowing");
+    wait_until(|| gateway.get("routes/out")["last_error"].is_null());
+    assert_eq!(gateway.get("status")["state"], "ready");
+    assert_eq!(state_after(0x99), "failing");
+    assert_eq!(gateway.get("status")["state"], "degraded");
+    let error = || gateway.get("routes/out")["last_error"]["message"].to_string();
+    wait_until(|| error().contains("PayloadFormatInvalid (0x99)"));
+    wait_until(|| {
+        gateway
+            .log()
+            .iter()
+            .any(|line| line["code"] == "RTE014" && line["state"] == "failing")
+    });
+}
+
+#[test]
+fn renamed_route_keeps_its_message_in_flight() {
+    let (gateway, socket) = start_with_broker("drain_timeout = '1m'", "");
+    // The reload replaces this connection.
+    let _unanswered = socket.accept().unwrap();
+    let mut client = gateway.client("a");
+    client.publish();
+    wait_until(|| gateway.get("routes/out")["received"] == 1);
+    gateway.reload_with("name = 'out'", "name = 'renamed'\nid = 'out'");
+    assert_eq!(gateway.get("routes/renamed")["received"], 1);
+    let mut broker = accept_mqtt(&socket);
+    ack_publish(&mut broker, "t", 0);
+    client.receive(0x40);
+    wait_until(|| gateway.get("routes/renamed")["delivered"] == 1);
+}
+
+#[test]
+fn default_client_id_differs_between_installations_and_survives_a_key_rotation() {
+    let client_id = |socket: &TcpListener| {
+        let connect = MqttStream::new(socket.accept().unwrap().0).receive(0x10);
+        // The client ID follows the properties, whose length is in byte 10.
+        connect[11 + usize::from(connect[10])..].to_vec()
+    };
+    let (mut first, socket) = start_with_broker("", "");
+    let (_second, other) = start_with_broker("", "");
+    let before = client_id(&socket);
+    assert_ne!(client_id(&other), before);
+    let key = first.get("status")["fingerprint"].clone();
+    first.stop();
+    discard_backlog(&socket);
+    first.stdout_of("identity rotate --overlap 0s");
+    first.start();
+    assert_eq!(client_id(&socket), before);
+    assert_ne!(first.get("status")["fingerprint"], key);
+}
+
+/// AMQP brokers reconnect in the same way, by replacing the component.
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_broker_reconnects_on_request() {
+    let pull = PullSocket::new(&Context::new()).unwrap();
+    let address = pull.bind("tcp://127.0.0.1:*").unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}
+        [[route]]
+        name = 'out'
+        from = {{ listener = 'mqtt', topic = 't' }}
+        to = {{ socket = 'b' }}
+        delivery = 'at-most-once'
+        [[broker]]
+        name = 'b'
+        protocol = 'zmq'
+        pattern = 'push'
+        url = '{address}'"
+    ));
+    let mut client = gateway.client("a");
+    wait_until(|| gateway.get("brokers/b")["connects"] == 1);
+    assert_eq!(gateway.request("POST", "brokers/b:reconnect")["name"], "b");
+    wait_until(|| gateway.get("brokers/b")["connects"] == 2);
+    client.publish();
+    tokio::time::timeout(TIMEOUT, pull.recv())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(gateway.get("status")["generation"], 1);
+}
+
+#[test]
+fn reconnected_broker_shows_its_last_error() {
+    let (gateway, socket) = start_with_broker("", "");
+    drop(accept_mqtt(&socket));
+    wait_until(|| {
+        let broker = gateway.get("brokers/b");
+        broker["connects"] == 1
+            && broker["reason"].is_string()
+            && broker["last_error"]["message"] == broker["reason"]
+    });
+    let _again = accept_mqtt(&socket);
+    wait_until(|| gateway.get("brokers/b")["state"] == "running");
+    assert!(gateway.get("brokers/b")["last_error"]["at"].is_string());
+}
+
+/// The broker never responds, and the store can hold only one of two messages.
+#[test]
+fn full_store_raises_an_alarm_for_the_spilling_route() {
+    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = socket.local_addr().unwrap();
+    let mut gateway = BlockingGateway::new(&format!(
+        "{MQTT}
+        [[route]]
+        name = 'out'
+        from = {{ listener = 'mqtt', topic = 't' }}
+        to = {{ broker = 'b', qos = 1 }}
+        overflow = 'spill'
+        [[broker]]
+        name = 'b'
+        protocol = 'mqtt'
+        url = 'mqtt://{address}'"
+    ));
+    let text = std::fs::read_to_string(gateway.path("gateway.toml")).unwrap();
+    gateway.write("gateway.toml", &format!("store.max_bytes = '1MiB'\n{text}"));
+    gateway.start();
+    let mut client = gateway.client("a");
+    let large = [&b"\0\x01t\0\x01\0"[..], &vec![b'x'; 600 << 10]].concat();
+    client.send(0x32, &large);
+    client.receive(0x40);
+    assert!(!gateway.has_alarm("store_full", "out"));
+    client.send(0x32, &large);
+    wait_until(|| gateway.has_alarm("store_full", "out"));
+}
+
+/// ZeroMQ peers do not resend, so closing either socket would lose messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
+    const COUNT: usize = 900;
+    const ROUTE: &str = "[[route]]
+        name = 'work'
+        from = { socket = 'jobs' }
+        to = { socket = 'workers' }
+        buffer = { messages = 10 }
+        max_hops = 4";
+    let producer = PushSocket::new(&Context::new()).unwrap();
+    let jobs = producer.bind("tcp://127.0.0.1:*").unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "[[listener]]
+        name = 'workers'
+        protocol = 'zmq'
+        pattern = 'push'
+        bind = 'tcp://127.0.0.1:0'
+        auth = ['anonymous']
+        zmq = {{ rcvhwm = 100 }}
+        [[acl]]
+        principals = ['anonymous']
+        listener = 'workers'
+        subscribe = ['']
+        [[broker]]
+        name = 'jobs'
+        protocol = 'zmq'
+        pattern = 'pull'
+        url = '{jobs}'
+        {ROUTE}"
+    ));
+    let send = async |batch: usize| {
+        for number in batch * COUNT..(batch + 1) * COUNT {
+            producer.send(number.to_string()).await.unwrap();
+        }
+    };
+    // Replace the listener's socket first, to check that a replacement is kept across later reloads
+    // too.
+    gateway.reload_with("rcvhwm = 100", "rcvhwm = 50");
+    send(0).await;
+    wait_until(|| gateway.metric("route_received_total") >= 10.0);
+    gateway.reload_with("max_hops = 4", "max_hops = 5");
+    wait_until(|| gateway.get("routes/work")["state"] == "retrying");
+    gateway.reload_with("name = 'work'", "name = 'renamed'\nid = 'work'");
+
+    let worker = PullSocket::new(&Context::new()).unwrap();
+    let address = gateway.address();
+    let address = address.trim_start_matches("tcp://");
+    worker.connect(format!("tcp://{address}")).unwrap();
+    let receive = async |batch: usize| {
+        for number in batch * COUNT..(batch + 1) * COUNT {
+            let received = tokio::time::timeout(TIMEOUT, worker.recv()).await.unwrap();
+            assert_eq!(received.unwrap().first(), &number.to_string());
+        }
+    };
+    receive(0).await;
+    send(1).await;
+    receive(1).await;
+    for (batch, from, to) in [
+        (2, "max_hops = 5", "max_hops = 4"),
+        (3, "name = 'renamed'\nid = 'work'", "name = 'work'"),
+    ] {
+        send(batch).await;
+        gateway.reload_with(from, to);
+        receive(batch).await;
+    }
+    gateway.reload_with(ROUTE, "# no route");
+    send(4).await;
+    gateway.reload_with("# no route", ROUTE);
+    receive(4).await;
+    assert_eq!(gateway.get("brokers/jobs")["connects"], 1);
+    assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
+}
+
+/// The edit replaces the NATS adapter, which is the source or destination of each ZeroMQ route.
+#[tokio::test(flavor = "multi_thread")]
+async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    let feed = publisher.bind("tcp://127.0.0.1:*").unwrap();
+    let nats = free_address();
+    let gateway = BlockingGateway::run(&format!(
+        "[[listener]]
+        name = 'screens'
+        protocol = 'zmq'
+        pattern = 'pub'
+        bind = 'tcp://127.0.0.1:0'
+        auth = ['anonymous']
+        [[acl]]
+        principals = ['anonymous']
+        listener = 'screens'
+        subscribe = ['']
+        [[broker]]
+        name = 'feed'
+        protocol = 'zmq'
+        pattern = 'sub'
+        url = '{feed}'
+        [[broker]]
+        name = 'nats'
+        protocol = 'nats'
+        url = 'nats://{nats}'
+        [[route]]
+        name = 'in'
+        from = {{ socket = 'feed', topic = ['topic'] }}
+        to = {{ broker = 'nats', subject = 'in' }}
+        [[route]]
+        name = 'out'
+        from = {{ broker = 'nats', subject = 'out.>' }}
+        to = {{ socket = 'screens' }}
+        [[route]]
+        name = 'other'
+        from = {{ broker = 'nats', subject = 'a' }}
+        to = {{ broker = 'nats', subject = 'b' }}"
+    ));
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    let address = gateway.address();
+    let address = address.trim_start_matches("tcp://");
+    subscriber.connect(format!("tcp://{address}")).unwrap();
+    let subscribe_and_wait_for_traffic = |prefix: &'static str, subscriptions: f64| {
+        subscriber.subscribe(prefix).unwrap();
+        wait_until(|| gateway.metric(r#"subscriptions{listener="screens"}"#) >= subscriptions);
+        let before = gateway.metric("route_received_total");
+        wait_until(|| {
+            publisher
+                .try_send(Message::multipart(["topic", "x"]))
+                .unwrap();
+            gateway.metric("route_received_total") > before
+        });
+    };
+    subscribe_and_wait_for_traffic("out.a", 1.0);
+    gateway.reload_with("subject = 'b'", "subject = 'c'");
+    subscribe_and_wait_for_traffic("out.b", 2.0);
+    assert_eq!(gateway.get("brokers/feed")["connects"], 1);
+    assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
+}

@@ -1,0 +1,239 @@
+//! Tests of client admission: bans, rate limits, session management and key revocation.
+
+use std::io::{Read as _, Write as _};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85};
+
+use crate::running::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
+
+const TRUSTED_PROXY: &str = "proxy_protocol = ['127.0.0.1']";
+const BANNED: u8 = 0x8A;
+const AMQP: &str = "[[listener]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
+const ZMQ: &str =
+    "[[listener]]\nname = 'in'\nprotocol = 'zmq'\nbind = 'tcp://127.0.0.1:0'\npattern = 'pull'";
+const AMQP_OPEN: &[u8] = b"AMQP\0\x01\0\0\0\0\0\x11\x02\0\0\0\0\x53\x10\xc0\x04\x01\xa1\x01a";
+
+/// Returns the handshake of an anonymous PUSH socket.
+fn zmq_hello() -> Vec<u8> {
+    let mut hello = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL".to_vec();
+    hello.resize(64, 0);
+    hello.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
+    hello
+}
+
+/// Opens a connection with a PROXY protocol header for this client address.
+fn dial_from(gateway: &BlockingGateway, address: [u8; 4]) -> MqttStream {
+    let mut stream = gateway.dial();
+    let proxy_header = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
+    stream
+        .0
+        .write_all(&[&proxy_header[..], &address, &[127, 0, 0, 1, 4, 0, 7, 91]].concat())
+        .unwrap();
+    stream
+}
+
+#[test]
+fn every_listener_takes_the_client_address_from_the_proxy_header() {
+    let sasl_plain = b"AMQP\x03\x01\0\0\0\0\0\x1b\x02\x01\0\0\0\x53\x41\xc0\x0e\x02\
+                       \xa3\x05PLAIN\xa0\x04\0a\0b";
+    let basic = b"POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic YTpi\r\n\r\n";
+    let connect = b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01b";
+    for (protocol, wrong_login) in [
+        ("amqp10", &sasl_plain[..]),
+        ("http", basic),
+        ("mqtt", connect),
+    ] {
+        let mut gateway = BlockingGateway::new(&format!(
+            "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
+             auth = ['password']\nproxy_protocol = ['127.0.0.0/8']\n[[credential]]\nfile = 'users'"
+        ));
+        gateway.write("users", "");
+        gateway.start();
+        let mut client = dial_from(&gateway, [192, 0, 2, 7]);
+        client.0.write_all(wrong_login).unwrap();
+        wait_until(|| gateway.get("refusals").to_string().contains("192.0.2.7"));
+    }
+}
+
+#[test]
+fn protocol_violations_do_not_lock_an_address_out() {
+    let gateway = BlockingGateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
+    for _ in 0..30 {
+        let mut violator = dial_from(&gateway, [192, 0, 2, 7]);
+        violator.send(0, b"");
+        violator.0.read_to_end(&mut Vec::new()).unwrap();
+    }
+    assert_eq!(dial_from(&gateway, [192, 0, 2, 7]).connect("bystander"), 0);
+}
+
+#[test]
+fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
+    let listener = MQTT
+        .replace("auth = [", "auth = ['password', ")
+        .replace("principals = [", "principals = ['user:*', ");
+    let mut gateway = BlockingGateway::new(&format!(
+        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
+    ));
+    gateway.write("word", "sesame sesame");
+    let password = std::fs::File::open(gateway.path("word")).unwrap();
+    assert!(
+        gateway
+            .command("passwd --file users set ann")
+            .stdin(password)
+            .status()
+            .unwrap()
+            .success()
+    );
+    gateway.start();
+    let mut ann = dial_from(&gateway, [192, 0, 2, 1]);
+    assert_eq!(ann.log_in(0xC2, &["hers", "ann", "sesame sesame"]), 0);
+    assert!(dial_from(&gateway, [192, 0, 2, 2]).connect("hers") >= 0x80);
+    ann.ping();
+
+    let guess = |word| dial_from(&gateway, [192, 0, 2, 3]).log_in(0xC2, &["x", "ann", word]);
+    let codes = ["a", "b", "c", "d", "e", "f"].map(guess);
+    assert_eq!(codes, [0x86, 0x86, 0x86, 0x86, 0x86, BANNED]);
+    assert_eq!(gateway.get("refusals")["items"][0]["claimed_user"], "ann");
+    wait_until(|| gateway.has_alarm("clients_banned", "mqtt"));
+    assert_eq!(gateway.wait_for_log("ALM001")["alarm"], "clients_banned");
+}
+
+#[test]
+fn a_session_is_shown_and_ended_by_its_number() {
+    let gateway = BlockingGateway::run(MQTT);
+    let [mut kept_client, mut ended_client] = ["stays", "goes"].map(|id| gateway.client(id));
+    let page = format!(
+        "sessions/{}",
+        gateway.get("sessions?unproved_id=goes")["items"][0]["number"]
+    );
+    assert_eq!(gateway.get(&page)["unproved_id"], "goes");
+    assert_eq!(
+        gateway.request("DELETE", "sessions/stays")["code"],
+        "not_found"
+    );
+    assert_eq!(gateway.request("DELETE", &page)["ended"], 1);
+    assert_eq!(ended_client.receive(0xE0)[0], 0x98);
+    kept_client.ping();
+}
+
+#[test]
+fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
+    let open = AMQP_OPEN.to_vec();
+    let greeting = zmq_hello();
+    for (listener, protocol, allowed, hello, reason) in [
+        (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
+        (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
+    ] {
+        let gateway = BlockingGateway::run(&format!(
+            "{listener}\nauth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\n\
+             publish = ['{allowed}']"
+        ));
+        let mut stream = gateway.dial();
+        stream.0.write_all(&hello).unwrap();
+        let session = || gateway.get("sessions")["items"][0].clone();
+        wait_until(|| session()["protocol"] == protocol);
+        assert_eq!(
+            session()["address"],
+            stream.0.local_addr().unwrap().to_string()
+        );
+        let page = format!("sessions/{}", session()["number"]);
+        assert_eq!(gateway.request("DELETE", &page)["ended"], 1);
+        let mut received = Vec::new();
+        stream.0.read_to_end(&mut received).unwrap();
+        assert!(
+            String::from_utf8_lossy(&received).contains(reason),
+            "{received:?}"
+        );
+        drop(stream);
+        wait_until(|| session().is_null());
+    }
+}
+
+#[test]
+fn session_shows_its_tenant_and_messages_in_flight() {
+    let listener = MQTT.replacen(
+        "[[listener]]",
+        "[[tenant]]\nname = 't'\n[[listener]]\ntenant = 't'",
+        1,
+    );
+    let gateway = BlockingGateway::run(&listener);
+    let mut client = gateway.client("a");
+    let session = || gateway.get("sessions")["items"][0].clone();
+    wait_until(|| session()["silent_seconds"].as_u64() >= Some(1));
+    client.send(0x82, b"\0\x01\0\0\x01#\x01");
+    client.receive(0x90);
+    client.publish();
+    wait_until(|| session()["in_flight"] == 1);
+    let now = session();
+    assert!(now["silent_seconds"].as_u64() < now["for_seconds"].as_u64());
+    assert_eq!(now["tenant"], "t");
+}
+
+#[test]
+fn connection_storm_waits_in_the_listen_backlog() {
+    for (listener, allowed, hello) in [(AMQP, "a", AMQP_OPEN.to_vec()), (ZMQ, "", zmq_hello())] {
+        let gateway = BlockingGateway::run(&format!(
+            "{listener}\nauth = ['anonymous']\n[limits]\nnew_connections_per_second = 5\n\
+             [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['{allowed}']"
+        ));
+        let start = Instant::now();
+        // Only connections that get a permission count. The limit allows a burst of two seconds'
+        // worth plus one, and the listener may already be waiting for another.
+        let mut streams = Vec::new();
+        for count in 1..=12 + 3 {
+            let mut stream = gateway.dial();
+            stream.0.write_all(&hello).unwrap();
+            streams.push(stream);
+            let sessions = || gateway.get("sessions")["items"].as_array().map(Vec::len);
+            wait_until(|| sessions() == Some(count));
+        }
+        assert!(start.elapsed() >= Duration::from_millis(600), "{listener}");
+    }
+}
+
+#[test]
+fn amqp_client_is_rejected_under_memory_pressure() {
+    let gateway = BlockingGateway::run(&format!(
+        "{AMQP}\nauth = ['anonymous']\n[limits]\nmemory_high = '1MiB'"
+    ));
+    wait_until(|| gateway.has_alarm("memory_high", "process"));
+    let status = gateway.get("status");
+    assert!(status["memory_pressure"] == 1 && status["memory_bytes"].as_u64() > Some(1 << 20));
+    let mut stream = gateway.dial();
+    stream.0.write_all(AMQP_OPEN).unwrap();
+    let mut received = Vec::new();
+    while !received.ends_with(b"amqp:resource-limit-exceeded") {
+        let mut byte = [0];
+        stream.0.read_exact(&mut byte).unwrap();
+        received.extend(byte);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_curve_key_is_rejected_after_a_reload() {
+    let mut gateway = BlockingGateway::new(&format!(
+        "{ZMQ}
+        curve = {{ secret_key_file = 'secret', allowed_keys_file = 'allowed' }}
+        [[acl]]
+        principals = ['curve-key:*']
+        publish = ['']"
+    ));
+    let [(server_secret, server), (secret, client), (_, other)] = [(); 3].map(|()| curve_keypair());
+    gateway.write("secret", &z85::encode(server_secret.as_bytes()).unwrap());
+    gateway.write("allowed", &z85::encode(&client.0).unwrap());
+    gateway.start();
+    let mut options = SocketOptions::default();
+    options.security = Security::CurveClient { secret, server };
+    let push = PushSocket::with_options(&Context::new(), options).unwrap();
+    push.connect(format!("tcp://{}", gateway.address()))
+        .unwrap();
+    wait_until(|| gateway.metric("zmq_peers{") == 1.0);
+    assert_eq!(gateway.request("POST", "reload")["result"], "unchanged");
+
+    gateway.write("allowed", &z85::encode(&other.0).unwrap());
+    assert_eq!(gateway.request("POST", "reload")["result"], "applied");
+    wait_until(|| gateway.metric("not_authenticated") > 0.0);
+    assert_eq!(gateway.metric("zmq_peers{"), 0.0);
+}

@@ -1,0 +1,157 @@
+//! HTTP as a source and a destination of a running gateway.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+
+use weida_testkit::{TestCa, free_address};
+
+use crate::running::harness::{BlockingGateway, MQTT, TIMEOUT, wait_until};
+
+/// Answers the next request with `status`, and returns its head.
+fn respond(server: &TcpListener, status: u16) -> Vec<String> {
+    server.set_nonblocking(true).unwrap();
+    let mut head = Vec::new();
+    wait_until(|| {
+        let Ok((mut stream, _)) = server.accept() else {
+            return false;
+        };
+        head = read_head(&stream);
+        // The gateway closes its first connection without a request.
+        if !head.is_empty() {
+            write!(
+                stream,
+                "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+            )
+            .unwrap();
+        }
+        !head.is_empty()
+    });
+    head
+}
+
+pub(crate) fn read_head(stream: &TcpStream) -> Vec<String> {
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let lines = BufReader::new(stream).lines().map_while(Result::ok);
+    lines.take_while(|line| !line.is_empty()).collect()
+}
+
+#[test]
+fn spooled_message_keeps_its_idempotency_key_across_a_restart() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut gateway = BlockingGateway::run(&format!(
+        "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
+         auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\
+         [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'web' }}\noverflow = 'spill'\n\
+         to = {{ broker = 'hook', path = '/to/{{topic}}/{{json.id}}' }}",
+        server.local_addr().unwrap()
+    ));
+    let mut client = TcpStream::connect(gateway.address()).unwrap();
+    let request = "POST /a%20b HTTP/1.1\r\ncontent-length: 12\r\n\r\n{\"id\":\"x/y\"}";
+    client.write_all(request.as_bytes()).unwrap();
+    let first = respond(&server, 503);
+    assert_eq!(first[0], "POST /to/a%20b/x%2Fy HTTP/1.1");
+    assert!(
+        first
+            .iter()
+            .any(|line| line.starts_with("Idempotency-Key: "))
+    );
+    let address = server.local_addr().unwrap();
+    drop(server);
+    assert_eq!(read_head(&client)[0], "HTTP/1.1 202 Accepted");
+    gateway.stop();
+
+    let server = TcpListener::bind(address).unwrap();
+    gateway.start();
+    assert_eq!(respond(&server, 200), first);
+}
+
+#[test]
+fn header_rules_and_deny_lists_hold_in_any_spelling() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['admin/#']\n\
+         [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in/#' }}\n\
+         to = {{ broker = 'hook', path = '/{{rest}}' }}\nheaders.compute.X-User = 'principal'\n\
+         headers.set.X-Tenant = 'shop'\nheaders.remove = ['X-Admin', 'X-Internal-*']",
+        server.local_addr().unwrap()
+    ));
+    let mut client = gateway.client("a");
+    let text = |text: &str| [&[0, text.len() as u8], text.as_bytes()].concat();
+    for topic in ["in/admin/x", "in/Admin/x"] {
+        client.send(0x32, &[text(topic), vec![0, 1, 0]].concat());
+        assert_eq!(client.receive(0x40)[2], 0x87, "{topic}");
+    }
+    let names = [
+        "x-user",
+        "X_USER",
+        "x.tenant",
+        "x_admin",
+        "x_internal.id",
+        "x-other",
+    ];
+    let properties = names.map(|name| [vec![0x26], text(name), text("sent")].concat());
+    let properties = properties.concat();
+    let head = [text("in//admin"), vec![0, 1, properties.len() as u8]].concat();
+    client.send(0x32, &[head, properties].concat());
+    let mut head = respond(&server, 200);
+    assert_eq!(head[0], "POST /%25%25/admin HTTP/1.1");
+    head.retain(|line| line.starts_with('X'));
+    head.sort();
+    assert_eq!(
+        head,
+        ["X-Other: sent", "X-Tenant: shop", "X-User: anonymous"]
+    );
+}
+
+#[test]
+fn check_says_that_a_route_is_not_ordered() {
+    let gateway = BlockingGateway::new(&format!(
+        "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://localhost'\n[[route]]\nname = 'r'\n\
+         from = {{ listener = 'mqtt', topic = '#' }}\nto = {{ broker = 'hook', ordered = false }}"
+    ));
+    assert!(gateway.stdout_of("check").contains("; not ordered"));
+}
+
+/// The gateway posts the event to its own listener, which publishes it to the MQTT client.
+#[test]
+fn client_event_reaches_a_webhook_over_mutual_tls() {
+    let address = free_address();
+    let mut gateway = BlockingGateway::new(&format!(
+        "{MQTT}\
+         [[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '{address}'\n\
+         auth = ['client-cert']\n\
+         tls = {{ cert_file = 'web.crt', key_file = 'web.key', client_ca_file = 'ca.crt' }}\n\
+         [[acl]]\nprincipals = ['cert-subject:CN=ann']\nlistener = 'web'\npublish = ['{{user}}/#']\n\
+         [[broker]]\nname = 'hook'\nurl = 'https://{address}'\n\
+         tls = {{ ca_file = 'ca.crt', cert_file = 'ann.crt', key_file = 'ann.key', \
+         server_name = 'localhost' }}\n\
+         [[route]]\nname = 'presence'\n\
+         from = {{ listener = 'mqtt', topic = '$SYS/gateway/clients/+/disconnected' }}\n\
+         to = {{ broker = 'hook', path = '/ann/{{1}}' }}\n\
+         [[route]]\nname = 'back'\nfrom = {{ listener = 'web' }}\nto = {{ listener = 'mqtt' }}"
+    ));
+    let ca = TestCa::new().unwrap();
+    gateway.write("ca.crt", ca.pem());
+    for (name, pair) in [
+        ("web", ca.server(&["localhost"])),
+        ("ann", ca.client("ann")),
+    ] {
+        let pair = pair.unwrap();
+        gateway.write(&format!("{name}.crt"), &pair.cert_pem);
+        gateway.write(&format!("{name}.key"), &pair.key_pem);
+    }
+    gateway.start();
+    let mut watcher = gateway.client("watcher");
+    watcher.send(0x82, b"\0\x01\0\0\x01#\0");
+    watcher.receive(0x90);
+    drop(gateway.client("press-7"));
+    let publish = watcher.receive(0x30);
+    let text = String::from_utf8_lossy(&publish);
+    assert!(
+        text.contains("ann/press-7") && text.contains(r#""reason":"lost""#),
+        "{text}"
+    );
+    gateway.stop();
+}

@@ -1,0 +1,173 @@
+//! Tests of how a running gateway handles certificates, keys, files and machine limits.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::process::Stdio;
+use std::time::{Duration, SystemTime};
+
+use serde_json::json;
+use weida_testkit::gateway::GatewayBuilder;
+use weida_testkit::{TIMEOUT, block_on};
+
+use crate::running::harness::{BlockingGateway, MQTT, wait_until};
+use crate::running::store_commands::flip_bit;
+
+const BROKER: &str = "[[broker]]\nname = 'b'\nprotocol = 'mqtt'\nurl = 'mqtts://127.0.0.1:1'\n";
+
+/// Writes `cert` and `key`.
+fn write_certificate(gateway: &BlockingGateway, days: u32) {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = (SystemTime::now() + Duration::from_hours(24) * days).into();
+    gateway.write("cert", &params.self_signed(&key).unwrap().pem());
+    gateway.write("key", &key.serialize_pem());
+}
+
+#[test]
+fn expiring_certificates_raise_alarms() {
+    let files = "cert_file = 'cert'\nkey_file = 'key'";
+    let mut gateway = BlockingGateway::new(&format!(
+        "{MQTT}{BROKER}[broker.tls]\n{files}\n[identity]\n{files}"
+    ));
+    write_certificate(&gateway, 3);
+    gateway.start();
+    wait_until(|| gateway.has_alarm("certificate_ends", "broker.b"));
+    write_certificate(&gateway, 90);
+    assert_eq!(gateway.request("POST", "reload")["result"], "applied");
+    assert_eq!(gateway.wait_for_log("ALM002")["subject"], "broker.b");
+    assert!(
+        gateway.has_alarm("certificate_ends", "identity"),
+        "the identity's alarm stays until a restart"
+    );
+}
+
+#[test]
+fn reload_rereads_the_otlp_ca_file() {
+    let mut gateway = BlockingGateway::new(&format!(
+        "{MQTT}[telemetry.otlp]\nendpoint = 'https://127.0.0.1:1'\nca_file = 'cert'"
+    ));
+    write_certificate(&gateway, 90);
+    gateway.start();
+    assert_eq!(gateway.request("POST", "reload")["result"], "unchanged");
+    write_certificate(&gateway, 90);
+    assert_eq!(gateway.request("POST", "reload")["result"], "applied");
+}
+
+#[test]
+fn damaged_store_is_counted_and_raises_an_alarm() {
+    let mut gateway = BlockingGateway::run(MQTT);
+    let corrupt = "store_errors_total{kind=\"corrupt\"}";
+    let mut client = gateway.client("a");
+    client.send(0x33, b"\0\x01t\0\x01\0retained for long");
+    client.receive(0x40);
+    drop(client);
+    assert_eq!(gateway.metric(corrupt), 0.0);
+    gateway.stop();
+    flip_bit(&gateway, b"retained for long");
+    gateway.start();
+    wait_until(|| gateway.metric(corrupt) == 1.0);
+    wait_until(|| gateway.has_alarm("store_repaired", "store"));
+}
+
+#[test]
+fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
+    let limited = |builder: GatewayBuilder| {
+        builder.wrapper(["sh", "-c", "ulimit -n 100 && exec \"$@\"", "sh"])
+    };
+    let greedy = BlockingGateway::new(&format!("{MQTT}[limits]\nmax_sessions = 100"));
+    let mut process = block_on(limited(GatewayBuilder::clone(&greedy)).process().spawn()).unwrap();
+    let status = block_on(process.wait(TIMEOUT)).unwrap().unwrap();
+    assert_eq!(status.code(), Some(3));
+
+    let mut gateway = BlockingGateway::new(MQTT);
+    gateway.start_as(limited);
+    let open = gateway.metric("process_open_fds") as usize;
+    let address = gateway.address();
+    let connections: Vec<_> = (open..95)
+        .map(|_| TcpStream::connect(&address).unwrap())
+        .collect();
+    wait_until(|| gateway.has_alarm("open_files", "process"));
+    drop(connections);
+    wait_until(|| !gateway.has_alarm("open_files", "process"));
+    assert!(gateway.get("status")["recent_alarms"][0]["until"].is_string());
+}
+
+#[test]
+fn key_rotation_is_shown_and_audited() {
+    let mut gateway = BlockingGateway::run(MQTT);
+    let public = gateway.stdout_of("identity export --public");
+    assert!(public.starts_with("-----BEGIN CERTIFICATE") && !public.contains("PRIVATE"));
+    let old = gateway.get("status")["fingerprint"].clone();
+    let keys = json!([
+        old,
+        gateway.stdout_of("identity rotate --overlap 0s").trim()
+    ]);
+    let identity = gateway.get("identity");
+    assert_eq!(identity["fingerprints"], keys);
+    assert!(identity["expires"].is_string() && identity["next_from"].is_string());
+    for _ in 0..2 {
+        gateway.stop();
+        gateway.start();
+    }
+    gateway.stop();
+    let lines = gateway.json_lines("data/audit.jsonl");
+    let changes = lines.iter().filter(|line| line["event"] == "identity");
+    assert_eq!(
+        changes
+            .map(|change| json!([change["from"], change["to"]]))
+            .collect::<Vec<_>>(),
+        [keys]
+    );
+}
+
+#[test]
+fn status_watch_runs_until_the_gateway_stops() {
+    let mut gateway = BlockingGateway::run(MQTT);
+    let mut watch = gateway
+        .command("status --watch")
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap)
+        .take(300);
+    assert!(lines.any(|line| line == "state     ready"));
+    gateway.write("gateway.toml", "nonsense");
+    assert_eq!(gateway.request("POST", "reload")["code"], "rejected");
+    assert!(lines.any(|line| line.starts_with("alarm     configuration")));
+    gateway.stop();
+    assert_eq!(watch.wait().unwrap().code(), Some(7));
+}
+
+#[test]
+fn secret_can_be_a_systemd_credential() {
+    let login = "username = 'u'\npassword_file = '${CREDENTIALS_DIRECTORY}/word'";
+    let gateway = BlockingGateway::new(&format!("{MQTT}{BROKER}{login}"));
+    std::fs::create_dir(gateway.path("given")).unwrap();
+    gateway.write("given/word", "sesame");
+    for (folder, code) in [("given", 0), ("other", 3)] {
+        let checked = gateway
+            .command("check")
+            .env("CREDENTIALS_DIRECTORY", gateway.path(folder))
+            .output()
+            .unwrap();
+        assert_eq!(checked.status.code(), Some(code), "{checked:?}");
+    }
+}
+
+#[test]
+fn route_buffers_count_toward_memory_without_listeners() {
+    let route = |number| {
+        format!(
+            "[[route]]
+            name = 'r{number}'
+            from = {{ broker = 'b', topic = 'in/{number}' }}
+            to = {{ broker = 'b', topic = 'out' }}
+            buffer = {{ bytes = '64GiB' }}\n"
+        )
+    };
+    let routes: String = (0..64).map(route).collect();
+    let gateway = BlockingGateway::new(&format!("{BROKER}{routes}"));
+    assert!(gateway.stdout_of("check --format json").contains("W014"));
+}

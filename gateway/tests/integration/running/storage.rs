@@ -1,0 +1,346 @@
+//! Tests of spools and dead letters, observed through the admin API and the CLI. The test itself
+//! plays the brokers.
+
+use std::net::TcpListener;
+
+use crate::running::brokers::{
+    accept_mqtt, accept_replacement, ack_publish, discard_backlog, with_route_keys,
+};
+use crate::running::harness::{BlockingGateway, wait_until};
+
+const SUCCESS: u8 = 0;
+const NOT_AUTHORIZED: u8 = 0x87;
+
+#[test]
+fn mqtt_session_without_a_reader_is_an_alarm_and_blocks_a_retirement() {
+    let reader = "[[route]]\nname = 'in'\nfrom = { broker = 'b', topic = 'u' }\n\
+                  to = { listener = 'mqtt' }";
+    let (gateway, socket) = with_route_keys("", reader);
+    let _broker = accept_mqtt(&socket);
+
+    // The new route takes over the session, so the old ID leaves nothing behind.
+    gateway.reload_with("name = 'in'", "name = 'next'");
+    assert_eq!(gateway.stdout_of("spool list"), "");
+
+    gateway.reload_with(&reader.replace("'in'", "'next'"), "");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "next"));
+    gateway.request("POST", "retire");
+    assert!(gateway.get("retire").to_string().contains("route next"));
+    wait_until(|| {
+        gateway
+            .command("spool discard next")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    });
+    assert!(!gateway.get("retire").to_string().contains("route next"));
+}
+
+#[test]
+fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
+    let (mut gateway, socket) = with_route_keys("overflow = 'spill'", "");
+    let mut client = gateway.client("a");
+    client.publish();
+    client.receive(0x40);
+    drop(client);
+    assert!(!gateway.has_alarm("spool_orphaned", "out"));
+
+    gateway.reload_with("name = 'out'", "name = 'renamed'");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
+    gateway.stop();
+    discard_backlog(&socket);
+    gateway.start();
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
+
+    let broker = accept_mqtt(&socket);
+    gateway.reload_with("name = 'renamed'", "name = 'renamed'\nid = 'out'");
+    let mut broker = accept_replacement(broker, &socket);
+    wait_until(|| !gateway.has_alarm("spool_orphaned", "out"));
+    assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
+}
+
+/// Leaves a dead letter and three spooled messages in the route `out`.
+fn with_stored_messages() -> (BlockingGateway, TcpListener) {
+    let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    client.publish();
+    ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+    client.receive(0x40);
+    drop(broker);
+    for _ in 0..3 {
+        client.publish();
+        client.receive(0x40);
+    }
+    (gateway, socket)
+}
+
+#[test]
+fn renamed_route_keeps_its_stored_messages() {
+    for restarts in [false, true] {
+        let (mut gateway, socket) = with_stored_messages();
+        if restarts {
+            gateway.stop();
+            gateway.edit("name = 'out'", "name = 'new'\nid = 'out'");
+            gateway.start();
+        } else {
+            gateway.reload_with("name = 'out'", "name = 'new'\nid = 'out'");
+        }
+        let mut client = gateway.client("a");
+        client.send(0x32, b"\0\x01t\0\x01\0newest");
+        client.receive(0x40);
+        wait_until(|| gateway.get("routes/new")["dead_letters"] == 1);
+        assert_eq!(gateway.stdout_of("spool list"), "");
+        drop(client);
+
+        gateway.stop();
+        discard_backlog(&socket);
+        gateway.start();
+        let mut broker = accept_mqtt(&socket);
+        for payload in ["x", "x", "x", "newest"] {
+            assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(payload.as_bytes()));
+        }
+    }
+}
+
+#[test]
+fn stored_messages_follow_their_route_when_its_name_is_reused() {
+    for restarts in [false, true] {
+        let (mut gateway, socket) = with_stored_messages();
+        let old = "name = 'out'";
+        let new = "name = 'out'\nid = 'other'\nfrom = { listener = 'mqtt', topic = 'other' }\n\
+                   to = { broker = 'b', topic = 'wrong' }\n[[route]]\nname = 'new'\nid = 'out'";
+        if restarts {
+            gateway.stop();
+            gateway.edit(old, new);
+            gateway.start();
+        } else {
+            gateway.reload_with(old, new);
+        }
+        wait_until(|| gateway.get("routes/new")["dead_letters"] == 1);
+        assert_eq!(gateway.get("routes/out")["dead_letters"], 0);
+
+        gateway.stop();
+        discard_backlog(&socket);
+        gateway.start();
+        let mut broker = accept_mqtt(&socket);
+        for _ in 0..3 {
+            assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
+        }
+        assert_eq!(gateway.stdout_of("spool list"), "");
+    }
+}
+
+#[test]
+fn check_and_the_alarm_print_the_id_line_that_keeps_the_state() {
+    let (gateway, _socket) = with_stored_messages();
+    assert!(!gateway.stdout_of("check").contains("id = "));
+    gateway.edit("name = 'out'", "name = 'new'");
+    wait_until(|| gateway.stdout_of("check").contains("4 stored messages"));
+    let output = gateway.stdout_of("check");
+    assert!(output.contains("id = \"out\""), "{output}");
+    gateway.edit("name = 'new'", "name = 'new'\nid = 'out'");
+    assert!(!gateway.stdout_of("check").contains("id = "));
+
+    gateway.reload_with("id = 'out'", "");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
+    let alarms = gateway.get("status")["alarms"].to_string();
+    for way in [r#"id = \"out\""#, "spool move out", "spool discard out"] {
+        assert!(alarms.contains(way), "{alarms}");
+    }
+    let route = gateway.get("routes/new");
+    assert_eq!(route["queued"], 0);
+    assert_eq!(route["dead_letters"], 0);
+}
+
+/// Replaces the route `out` and its stored messages by the route `new`.
+fn with_orphaned_spool() -> (BlockingGateway, TcpListener) {
+    let (gateway, socket) = with_stored_messages();
+    gateway.reload_with("name = 'out'", "name = 'new'");
+    wait_until(|| {
+        gateway
+            .command("spool export out")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    });
+    assert_eq!(gateway.stdout_of("spool list"), "out: 4 messages\n");
+    (gateway, socket)
+}
+
+#[test]
+fn orphaned_spool_is_exported_and_moved_after_a_restart() {
+    let (mut gateway, socket) = with_orphaned_spool();
+    gateway.stop();
+    discard_backlog(&socket);
+    gateway.start();
+
+    let export = gateway.stdout_of("spool export out");
+    let parse = |line| serde_json::from_str::<serde_json::Value>(line).unwrap();
+    let messages: Vec<_> = export.lines().map(parse).collect();
+    let is_dead_letter = messages.iter().map(|message| message["error"].is_string());
+    assert!(is_dead_letter.eq([false, false, false, true]), "{export}");
+    assert!(messages.iter().all(|message| message["payload"] == "x"));
+
+    let mut broker = accept_mqtt(&socket);
+    gateway.stdout_of("spool move out --to new");
+    for _ in 0..3 {
+        assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
+    }
+    wait_until(|| gateway.stdout_of("spool list").is_empty());
+    assert_eq!(gateway.get("routes/new")["dead_letters"], 1);
+
+    drop((broker, socket));
+    gateway.stop();
+    gateway.start();
+    assert_eq!(gateway.stdout_of("spool list"), "");
+    assert_eq!(gateway.get("routes/new")["dead_letters"], 1);
+}
+
+#[test]
+fn discarded_spool_stays_empty_when_its_route_returns() {
+    let (gateway, _socket) = with_orphaned_spool();
+    let running = gateway.command("spool discard new").output().unwrap();
+    assert!(!running.status.success());
+    let output = gateway.stdout_of("spool discard out");
+    assert_eq!(output, "4 messages discarded\n");
+
+    gateway.reload_with("name = 'new'", "name = 'out'");
+    let route = gateway.get("routes/out");
+    let counts = ["queued", "dead_letters", "spooled_bytes"].map(|key| &route[key]);
+    assert_eq!(counts, [0, 0, 0]);
+}
+
+#[test]
+fn evicting_a_dead_letter_is_an_alarm() {
+    let keys = "dead_letter = { max_messages = 2, on_full = 'drop-oldest' }";
+    let (gateway, socket) = with_route_keys(keys, "");
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    for _ in 0..3 {
+        assert!(!gateway.has_alarm("dead_letters_evicted", "out"));
+        client.publish();
+        ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+        client.receive(0x40);
+    }
+    wait_until(|| gateway.has_alarm("dead_letters_evicted", "out"));
+    assert_eq!(gateway.get("routes/out")["dead_letters"], 2);
+}
+
+#[test]
+fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() {
+    let (gateway, socket) = with_route_keys("", "");
+    let broker = accept_mqtt(&socket);
+    gateway.reload_with("qos = 1", "qos = 1, topic = '{meta.missing}'");
+    let broker = accept_replacement(broker, &socket);
+    let mut client = gateway.client("a");
+    for _ in 0..10 {
+        client.publish();
+        client.receive(0x40);
+    }
+    for command in ["status", "routes list"] {
+        let output = gateway.command(command).output().unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
+        for part in [
+            "out failing",
+            "received 10, delivered 0",
+            "dead lettered 10",
+        ] {
+            assert!(output.contains(part), "{output}");
+        }
+    }
+
+    gateway.reload_with("{meta.missing}", "fixed");
+    let mut broker = accept_replacement(broker, &socket);
+    gateway.stdout_of("routes dead replay out");
+    for _ in 0..10 {
+        ack_publish(&mut broker, "fixed", SUCCESS);
+    }
+    wait_until(|| gateway.get("routes/out")["delivered"] == 10);
+    let route = gateway.get("routes/out");
+    assert_eq!(
+        [
+            &route["dead_letters"],
+            &route["in_flight"],
+            &route["queued"]
+        ],
+        [0, 0, 0]
+    );
+}
+
+#[test]
+fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
+    let (gateway, socket) = with_route_keys("", "");
+    let broker = accept_mqtt(&socket);
+    gateway.edit("\npublish = ", "\ndeny_publish = ['cmd/#']\npublish = ");
+    gateway.reload_with("qos = 1", "qos = 1, topic = '{json.typo}/open'");
+    let broker = accept_replacement(broker, &socket);
+    let mut client = gateway.client("a");
+    for payload in [r#"{"to":"cmd"}"#, r#"{"to":"door"}"#] {
+        client.send(0x32, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
+        client.receive(0x40);
+    }
+    gateway.reload_with("json.typo", "json.to");
+    let mut broker = accept_replacement(broker, &socket);
+    gateway.stdout_of("routes dead replay out");
+    ack_publish(&mut broker, "door/open", SUCCESS);
+    wait_until(|| gateway.get("routes/out")["dead_lettered"] == 3);
+    let dead_letters = gateway.get("deadletters")["items"].to_string();
+    assert!(dead_letters.contains("not_authorized"), "{dead_letters}");
+}
+
+/// Starts a route whose dead letters go to a second broker. Returns the sockets of both brokers.
+fn start_with_dead_letter_broker() -> (BlockingGateway, TcpListener, TcpListener) {
+    let dead = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = dead.local_addr().unwrap();
+    let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");
+    let keys = "transform = '\"changed\"'\n\
+                dead_letter.to = { broker = 'dead', topic = 'd/{topic}' }";
+    let (gateway, socket) = with_route_keys(keys, &table);
+    (gateway, socket, dead)
+}
+
+#[test]
+fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
+    let (gateway, socket, dead) = start_with_dead_letter_broker();
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    client.publish();
+    ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+    wait_until(|| gateway.get("routes/out.dead")["received"] == 1);
+    // A PUBACK would arrive before the PINGRESP.
+    client.ping();
+
+    // The first connection ends with the dead letter in flight.
+    accept_mqtt(&dead).receive(0x32);
+    client.ping();
+    let mut dead = accept_mqtt(&dead);
+    let dead_letter = ack_publish(&mut dead, "d/t", SUCCESS)
+        .escape_ascii()
+        .to_string();
+    assert!(
+        dead_letter.contains("weida-reason") && dead_letter.ends_with('x'),
+        "{dead_letter}"
+    );
+    client.receive(0x40);
+    assert_eq!(gateway.get("routes/out")["dead_lettered"], 1);
+    assert_eq!(gateway.get("deadletters")["items"], serde_json::json!([]));
+}
+
+#[test]
+fn dead_letter_that_its_destination_rejects_is_stored_once() {
+    let (gateway, socket, dead) = start_with_dead_letter_broker();
+    let mut broker = accept_mqtt(&socket);
+    let mut dead = accept_mqtt(&dead);
+    let mut client = gateway.client("a");
+    client.publish();
+    ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+    ack_publish(&mut dead, "d/t", NOT_AUTHORIZED);
+    client.receive(0x40);
+    let dead_letters = gateway.get("deadletters?payload=1");
+    let dead_letters = dead_letters["items"].as_array().unwrap();
+    assert_eq!(dead_letters.len(), 1);
+    assert_eq!(dead_letters[0]["payload"], "x");
+}

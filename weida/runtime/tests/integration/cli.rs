@@ -1,0 +1,8 @@
+//! End-to-end tests of the `weida` command.
+
+mod commands;
+mod measure;
+mod output;
+mod patterns;
+mod process;
+mod resources;

@@ -1,0 +1,11 @@
+//! Tests on a simulated network with virtual time: packet loss, partitions, timeouts and restarts.
+
+mod backpressure;
+mod capability;
+mod faults;
+mod fixture;
+mod network;
+mod outcomes;
+mod reports;
+mod restart;
+mod timeouts;
