@@ -62,7 +62,7 @@ impl Adapter for KafkaAdapter {
     const TITLE: &'static str = "Kafka";
     const SCHEMES: &'static [&'static str] = &["kafka", "kafkas"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
-    const QUIET_CRATES: &'static [&'static str] = &["krafka"];
+    const QUIET_CRATES: &'static [&'static str] = &[crate::client::LIBRARY];
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

@@ -1,10 +1,17 @@
 //! The connection to a Kafka cluster.
 //!
-//! This is the only module that uses the library's unstable interface, which it needs to refresh
-//! and read the cluster's metadata, and to close connections.
+//! Only this module and its children call the library. Others see its records and errors as plain
+//! data. The library's unstable interface serves to refresh and read the cluster's metadata, and to
+//! close connections.
 
 mod connect;
 mod error;
+pub(crate) mod fetcher;
+pub(crate) mod group;
+pub(crate) mod inspect;
+pub(crate) mod member;
+pub(crate) mod producer;
+pub(crate) mod start;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +19,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
-use krafka::{Kafka, KrafkaError, TopicInfo};
+pub(crate) use krafka::{
+    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TopicInfo,
+};
+use krafka::{Kafka, KrafkaError};
 use tokio::time::{sleep, timeout};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 pub(crate) use self::connect::Broker;
-pub(crate) use self::error::{explain, needs_new_client};
+pub(crate) use self::error::{explain, needs_new_client, precedes_rebalance};
+
+/// The name of the library in logs.
+pub(crate) const LIBRARY: &str = "krafka";
 
 /// How often a client refreshes the metadata of its topics. That is how it notices new topics,
 /// partitions and leaders, and that the cluster cannot be reached.
@@ -26,7 +39,7 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// Connections to the brokers of one cluster, which the library opens as it needs them.
 #[derive(Debug)]
 pub(crate) struct Client {
-    pub(crate) kafka: Kafka,
+    kafka: Kafka,
 }
 
 impl Drop for Client {

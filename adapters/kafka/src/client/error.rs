@@ -55,3 +55,17 @@ pub(crate) fn explain(error: &KrafkaError) -> Disconnect {
 pub(crate) const fn needs_new_client(problem: &Disconnect) -> bool {
     matches!(problem.kind, DisconnectKind::Refused | DisconnectKind::Tls)
 }
+
+/// Returns whether a commit has failed only because the group is about to rebalance.
+pub(crate) const fn precedes_rebalance(error: &KrafkaError) -> bool {
+    matches!(
+        error,
+        KrafkaError::IllegalState { .. }
+            | KrafkaError::Broker {
+                code: ErrorCode::RebalanceInProgress
+                    | ErrorCode::IllegalGeneration
+                    | ErrorCode::UnknownMemberId,
+                ..
+            }
+    )
+}

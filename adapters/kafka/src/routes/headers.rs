@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
-use krafka::{ConsumerRecord, Record};
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -13,6 +12,7 @@ use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Envelope, HeaderType, HeadersError, Topic, Trace, Via, WEIDA};
 
+use crate::client::{ConsumerRecord, Record};
 use crate::topic::KAFKA;
 
 const CONTENT_TYPE: &str = "content-type";

@@ -4,7 +4,6 @@
 //! batch up, it continues with the next one of the partition, which would break the order. So the
 //! [`Outbox`] passes it one batch per partition at a time.
 
-mod inspect;
 mod linger;
 mod outbox;
 
@@ -14,8 +13,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use krafka::CloseOptions;
-use krafka::producer::Producer;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
@@ -23,17 +20,18 @@ use weida_engine::engine::Ordering;
 use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
 use weida_net::{Disconnect, OpenConnection};
 
-use self::inspect::{Inspection, inspect};
 use self::linger::Linger;
 use self::outbox::{BatchResult, Outbox};
 use super::ReportedState;
 use super::headers::SOURCE_TOPIC;
-use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
-use crate::config::{Compression, SinkConfig};
+use crate::client::inspect::{Inspection, inspect};
+use crate::client::producer::Producer;
+use crate::client::{
+    Broker, Client, ClientResult, REFRESH_INTERVAL, explain, interrupted, needs_new_client,
+};
+use crate::config::SinkConfig;
 use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 
-/// How long the library retries a batch.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a producer with unconfirmed batches waits for a cluster that cannot be reached. Kafka
 /// cannot tell that the next producer's batches are copies of them.
 const KEEP_PRODUCER: Duration = Duration::from_secs(60);
@@ -80,7 +78,7 @@ impl Sink {
     /// Writes messages until the client fails or must stop.
     pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
         let producer = tokio::select! {
-            producer = self.open(client) => producer,
+            producer = Producer::open(client, &self.broker) => producer,
             disconnect = interrupted(link) => return disconnect,
         };
         let producer = match producer {
@@ -91,33 +89,9 @@ impl Sink {
         let completer = self.handle.completer();
         let mut outbox = Outbox::new(completer, &self.route, self.has_total_order, in_flight);
         let disconnect = self.write(client, &producer, &mut outbox, link).await;
-        // A producer that is only dropped keeps sending.
-        let at_once = CloseOptions::new().timeout(Duration::ZERO);
-        drop(producer.close_with(at_once).await);
+        producer.close().await;
         outbox.abandon(&disconnect);
         disconnect
-    }
-
-    async fn open(&self, client: &Client) -> Result<Producer, Disconnect> {
-        let compression = match self.broker.options.kafka.compression {
-            Compression::None => krafka::Compression::None,
-            Compression::Gzip => krafka::Compression::Gzip,
-            Compression::Snappy => krafka::Compression::Snappy,
-            Compression::Lz4 => krafka::Compression::Lz4,
-        };
-        // The outbox decides where a batch ends and when it is sent, and the route bounds memory.
-        let builder = (client.kafka.producer())
-            .compression(compression)
-            .batch_size(16 << 20)
-            .linger(Duration::from_secs(1))
-            .buffer_memory(usize::MAX >> 4)
-            .max_block(Duration::from_secs(1))
-            .delivery_timeout(DELIVERY_TIMEOUT.max(self.broker.request_timeout() * 2))
-            .metrics_push(false);
-        tokio::select! {
-            producer = builder.build() => producer.map_err(|error| explain(&error)),
-            disconnect = client.watch(&[], || {}) => Err(disconnect),
-        }
     }
 
     async fn write(
@@ -256,18 +230,12 @@ impl Sink {
 async fn send(
     producer: &Producer,
     outbox: &mut Outbox,
-) -> krafka::Result<Vec<BoxFuture<'static, BatchResult>>> {
+) -> ClientResult<Vec<BoxFuture<'static, BatchResult>>> {
     let mut batches: Vec<BoxFuture<'_, _>> = Vec::new();
     while let Some((topic, partition, records)) = outbox.next_batch() {
-        let mut confirmations = Vec::with_capacity(records.len());
-        for record in records {
-            confirmations.push(producer.enqueue(record).await?);
-        }
+        let confirmed = producer.enqueue(records).await?;
         batches.push(Box::pin(async move {
-            let mut errors = Vec::new();
-            for (index, confirmation) in confirmations.into_iter().enumerate() {
-                errors.extend(confirmation.await.err().map(|error| (index, error)));
-            }
+            let errors = confirmed.await;
             BatchResult {
                 topic,
                 partition,
@@ -276,8 +244,7 @@ async fn send(
         }));
     }
     if !batches.is_empty() {
-        // The first poll closes the batches. The rest would only wait for them.
-        drop(producer.flush().now_or_never());
+        producer.flush();
     }
     Ok(batches)
 }

@@ -10,17 +10,11 @@
 //! so it is polled no matter how slow the route is. Other consumers, without a group, fetch.
 
 mod assignment;
-mod fetcher;
-mod group;
-mod member;
-mod start;
 
-use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use krafka::TopicInfo;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -32,9 +26,12 @@ use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;
-use self::member::{Member, Rebalance};
 use super::ReportedState;
-use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted};
+use crate::client::group::Ends;
+use crate::client::member::{Member, Rebalance};
+use crate::client::{
+    Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
+};
 use crate::config::{SourceConfig, Start};
 use crate::metrics::{ASSIGNMENTS, RECORDS_LOST};
 
@@ -56,13 +53,6 @@ pub(crate) struct Source {
     records_lost: Counter,
     /// Owns the route's series, so that they end with it.
     _metrics: MetricsScope,
-}
-
-/// What the latest look at the partitions' ends has shown.
-#[derive(Debug, Default)]
-struct Ends {
-    offsets: HashMap<i32, i64>,
-    problem: Option<Disconnect>,
 }
 
 /// What a source works with for as long as its client lasts.

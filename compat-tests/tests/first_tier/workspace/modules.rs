@@ -237,3 +237,14 @@ fn modules_are_named_files_of_their_own_crate() {
         }
     }
 }
+
+#[test]
+fn only_the_client_of_the_kafka_adapter_names_its_library() {
+    for path in files("adapters/kafka/src") {
+        let is_client = path.starts_with("adapters/kafka/src/client");
+        assert!(
+            is_client || !product_code(&path).contains("krafka"),
+            "{path}"
+        );
+    }
+}

@@ -4,18 +4,14 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use krafka::error::ErrorCode;
-use krafka::producer::murmur2;
-use krafka::{KrafkaError, Record};
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
-use weida_engine::{
-    Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Route,
-};
+use weida_engine::{Completer, Delivery, DeliveryClass, Outcome, Reason, Refusal, Route};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::inspect::{Layout, Request};
-use crate::client::explain;
+use crate::client::inspect::{Layout, Request};
+use crate::client::producer::{check, classify, describe, java_partition, may_have_arrived};
+use crate::client::{ClientError, Record};
 use crate::routes::headers::{RecordEncoder, ordering_key};
 
 /// The size of a batch before compression, unless the topic's limit is lower.
@@ -25,8 +21,6 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The library splits a batch that is too large only twice, and sends the later parts even if an
 /// earlier one fails. So batches must not exceed the limit in the first place.
 const CAUTIOUS_BATCH_BYTES: usize = 16 << 10;
-/// The largest record that the library sends, with room for the request around it.
-const MAX_RECORD_BYTES: usize = 99 << 20;
 /// How long a topic's size limit is used, and how long an idle topic is remembered.
 const TOPIC_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a batch may be unconfirmed before the sink looks for the reason.
@@ -38,7 +32,7 @@ pub(super) struct BatchResult {
     pub(super) topic: Arc<str>,
     pub(super) partition: usize,
     /// The records that failed, by ascending index in the batch.
-    pub(super) errors: Vec<(usize, KrafkaError)>,
+    pub(super) errors: Vec<(usize, ClientError)>,
 }
 
 #[derive(Debug)]
@@ -330,64 +324,6 @@ impl Outbox {
     }
 }
 
-/// Returns the partition that the Java client chooses for a key.
-fn java_partition(key: &[u8], partitions: usize) -> usize {
-    (murmur2(key) & 0x7fff_ffff) as usize % partitions
-}
-
 fn gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
-}
-
-/// Rejects a record that the library would not accept.
-fn check(record: &Record, size: usize) -> Result<(), (Outcome, String)> {
-    if size > MAX_RECORD_BYTES {
-        let reason = format!("the record has {size} bytes; the limit is {MAX_RECORD_BYTES}");
-        return Err((Outcome::Refused(Refusal::TooLarge), reason));
-    }
-    let outcome = Outcome::Dropped(DropCause::HeadersTooLarge);
-    (record.validate()).map_err(|error| (outcome, error.to_string()))
-}
-
-/// Returns the outcome of a record that fails with this error when it is sent alone.
-const fn classify(error: &KrafkaError) -> Outcome {
-    let KrafkaError::Broker { code, .. } = error else {
-        return Outcome::Unavailable;
-    };
-    match code {
-        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => {
-            Outcome::Refused(Refusal::TooLarge)
-        }
-        ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => {
-            Outcome::Refused(Refusal::Rejected)
-        }
-        ErrorCode::TopicAuthorizationFailed
-        | ErrorCode::ClusterAuthorizationFailed
-        | ErrorCode::InvalidTopic
-        | ErrorCode::UnsupportedCompressionType => Outcome::Unavailable,
-        _ => Outcome::Uncertain,
-    }
-}
-
-fn describe(error: &KrafkaError, outcome: &Outcome) -> String {
-    match (outcome, error) {
-        (Outcome::Refused(Refusal::TooLarge), _) => {
-            format!("the record exceeds the topic's `max.message.bytes`: {error}")
-        }
-        (Outcome::Refused(_), _) => format!("Kafka rejected the record: {error}"),
-        (_, KrafkaError::DeliveryTimeout { message, .. }) => {
-            format!("Kafka did not confirm the record: {message}")
-        }
-        _ => explain(error).to_string(),
-    }
-}
-
-const fn may_have_arrived(error: &KrafkaError) -> bool {
-    match error {
-        KrafkaError::DeliveryTimeout {
-            possibly_written, ..
-        } => *possibly_written,
-        KrafkaError::Broker { .. } => false,
-        _ => true,
-    }
 }

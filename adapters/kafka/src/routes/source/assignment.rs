@@ -6,18 +6,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use krafka::error::ErrorCode;
-use krafka::{KrafkaError, TopicInfo};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::warn;
 use weida_engine::{Ack, AckAction, DropCause};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::fetcher::{Fetched, Fetcher};
-use super::member::{Member, Rebalance};
-use super::{Session, Source, group};
-use crate::client::{explain, needs_new_client};
+use super::{Session, Source};
+use crate::client::fetcher::{Fetched, Fetcher};
+use crate::client::member::{Member, Rebalance};
+use crate::client::{
+    ClientError, ClientResult, TopicInfo, explain, group, needs_new_client, precedes_rebalance,
+};
 use crate::routes::headers::to_envelope;
 use crate::state::group::CommitNote;
 use crate::state::offsets::{Advance, Offsets, Position};
@@ -28,8 +28,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the status shows a failed fetch.
 const SHOW_ERROR: Duration = Duration::from_secs(5);
 
-type Poll<'a> = BoxFuture<'a, (Fetcher, krafka::Result<Fetched>)>;
-type Commit<'a> = BoxFuture<'a, krafka::Result<Vec<(i32, i64)>>>;
+type Poll<'a> = BoxFuture<'a, (Fetcher, ClientResult<Fetched>)>;
+type Commit<'a> = BoxFuture<'a, ClientResult<Vec<(i32, i64)>>>;
 
 /// Why an assignment ends.
 enum End {
@@ -181,10 +181,10 @@ impl<'a, 's> Assignment<'a, 's> {
         }
     }
 
-    fn receive(&mut self, fetcher: &mut Fetcher, result: krafka::Result<Fetched>) {
+    fn receive(&mut self, fetcher: &mut Fetcher, result: ClientResult<Fetched>) {
         let Fetched { records, positions } = match result {
             Ok(fetched) => fetched,
-            Err(KrafkaError::NoOffset { partitions }) => {
+            Err(ClientError::NoOffset { partitions }) => {
                 for (_, index) in partitions {
                     self.offsets.invalidate(index);
                 }
@@ -313,23 +313,13 @@ impl<'a, 's> Assignment<'a, 's> {
         })
     }
 
-    fn committed(&mut self, result: krafka::Result<Vec<(i32, i64)>>) -> Result<(), Disconnect> {
+    fn committed(&mut self, result: ClientResult<Vec<(i32, i64)>>) -> Result<(), Disconnect> {
         self.commit_problem = match result {
             Ok(offsets) => {
                 self.offsets.set_committed(&offsets);
                 None
             }
-            // A rebalance follows.
-            Err(
-                KrafkaError::IllegalState { .. }
-                | KrafkaError::Broker {
-                    code:
-                        ErrorCode::RebalanceInProgress
-                        | ErrorCode::IllegalGeneration
-                        | ErrorCode::UnknownMemberId,
-                    ..
-                },
-            ) => None,
+            Err(error) if precedes_rebalance(&error) => None,
             Err(error) => Some(explain(&error)),
         };
         let refusal = self

@@ -11,20 +11,19 @@ use tokio::time::sleep;
 use weida_engine::SourceHandle;
 use weida_net::Disconnect;
 
-use super::Ends;
-use crate::client::{Client, REFRESH_INTERVAL, explain, needs_new_client};
+use super::{Client, REFRESH_INTERVAL, explain, needs_new_client};
 use crate::state::group::CommitNote;
 
 /// How long the group's coordinator may take, which includes its election.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timestamps that select the ends of a partition.
 const OLDEST: i64 = -2;
-pub(super) const NEWEST: i64 = -1;
+pub(crate) const NEWEST: i64 = -1;
 
 /// A committed offset, and the note that came with it.
 type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
 
-pub(super) async fn committed(
+pub(crate) async fn committed(
     client: &Client,
     group: &str,
     topic: &str,
@@ -51,7 +50,7 @@ pub(super) async fn committed(
 }
 
 /// Returns the offset at which the group continues each of `partitions`, if it has a valid one.
-pub(super) async fn positions(
+pub(crate) async fn positions(
     client: &Client,
     group: &str,
     topic: &TopicInfo,
@@ -67,7 +66,7 @@ pub(super) async fn positions(
 
 /// Reports the group's lag to the route, whether or not this gateway is a member. Returns if the
 /// login is refused. Cancel safe.
-pub(super) async fn watch_lag(
+pub(crate) async fn watch_lag(
     client: &Client,
     topic: &str,
     group: &str,
@@ -130,4 +129,11 @@ async fn measure(
         u64::try_from(ends.get(&index)?.saturating_sub(start)).ok()
     };
     Ok(positions.into_iter().filter_map(lag).sum())
+}
+
+/// What the latest look at the partitions' ends has shown.
+#[derive(Debug, Default)]
+pub(crate) struct Ends {
+    pub(crate) offsets: HashMap<i32, i64>,
+    pub(crate) problem: Option<Disconnect>,
 }

@@ -6,40 +6,40 @@ use std::sync::Arc;
 use krafka::admin::{ConfigResource, DescribeConfigsOptions};
 use weida_net::Disconnect;
 
-use crate::client::{Client, REFRESH_INTERVAL};
+use super::{Client, REFRESH_INTERVAL};
 
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// What to find out.
 #[derive(Debug, Default)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// The topics to look up, each with whether to fetch its size limit too.
-    pub(super) topics: Vec<(Arc<str>, bool)>,
+    pub(crate) topics: Vec<(Arc<str>, bool)>,
     /// A partition whose batch is overdue.
-    pub(super) stalled: Option<(Arc<str>, i32)>,
+    pub(crate) stalled: Option<(Arc<str>, i32)>,
 }
 
 /// What a sink needs to know about a topic.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Layout {
-    pub(super) id: [u8; 16],
+pub(crate) struct Layout {
+    pub(crate) id: [u8; 16],
     /// At least 1.
-    pub(super) partitions: usize,
+    pub(crate) partitions: usize,
     /// The topic's `max.message.bytes`, if it was requested and the login may read it.
-    pub(super) max_batch_bytes: Option<usize>,
+    pub(crate) max_batch_bytes: Option<usize>,
 }
 
 #[derive(Debug)]
-pub(super) struct Findings {
-    pub(super) topics: Vec<(Arc<str>, Result<Layout, Disconnect>)>,
+pub(crate) struct Findings {
+    pub(crate) topics: Vec<(Arc<str>, Result<Layout, Disconnect>)>,
     /// Why the overdue batch is not confirmed.
-    pub(super) stall: Option<Disconnect>,
+    pub(crate) stall: Option<Disconnect>,
 }
 
 /// The findings, or why no broker can be asked.
-pub(super) type Inspection = Result<Findings, Disconnect>;
+pub(crate) type Inspection = Result<Findings, Disconnect>;
 
-pub(super) async fn inspect(client: &Client, request: Request) -> Inspection {
+pub(crate) async fn inspect(client: &Client, request: Request) -> Inspection {
     let names = Vec::from_iter(request.topics.iter().map(|(name, _)| &**name));
     client.refresh(&names).await?;
     let wanted = request.topics.iter();

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use weida_net::Disconnect;
 
-use crate::client::{Client, explain};
+use super::{Client, explain};
 
 /// How long the group waits for a gateway that has died.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,10 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The rebalance continues when this is dropped.
-pub(super) type Done = oneshot::Sender<()>;
+pub(crate) type Done = oneshot::Sender<()>;
 
 #[derive(Debug)]
-pub(super) enum Rebalance {
+pub(crate) enum Rebalance {
     Assigned(Vec<i32>, Done),
     /// The member may still commit.
     Revoked(Done),
@@ -59,11 +59,11 @@ impl ConsumerRebalanceListener for Listener {
     }
 }
 
-pub(super) struct Member(Consumer);
+pub(crate) struct Member(Consumer);
 
 impl Member {
     /// Creates a member that has not joined yet.
-    pub(super) async fn new(
+    pub(crate) async fn new(
         client: &Client,
         group: &str,
     ) -> Result<(Self, mpsc::Receiver<Rebalance>), Disconnect> {
@@ -82,7 +82,7 @@ impl Member {
     }
 
     /// Joins the group, and takes part in its rebalances until an error that retries cannot fix.
-    pub(super) async fn keep_alive(&self, topic: &str) -> KrafkaError {
+    pub(crate) async fn keep_alive(&self, topic: &str) -> KrafkaError {
         if let Err(error) = self.0.subscribe([topic]).await {
             return error;
         }
@@ -97,11 +97,11 @@ impl Member {
     }
 
     /// Keeps this consumer from fetching.
-    pub(super) async fn pause(&self, topic: &str, partitions: &[i32]) {
+    pub(crate) async fn pause(&self, topic: &str, partitions: &[i32]) {
         self.0.pause(topic, partitions).await;
     }
 
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         topic: &str,
         offsets: &[(i32, i64)],
@@ -115,7 +115,7 @@ impl Member {
     }
 
     /// Leaves the group. If that fails, the membership ends with its session.
-    pub(super) async fn leave(self) {
+    pub(crate) async fn leave(self) {
         let options = CloseOptions::new().timeout(LEAVE_TIMEOUT);
         drop(Box::pin(self.0.close_with(options)).await);
     }

@@ -8,12 +8,12 @@ use tracing::info;
 use weida_net::Disconnect;
 
 use super::group::{NEWEST, committed};
-use crate::client::{Client, explain};
+use super::{Client, explain};
 
 /// Commits the end of every partition, unless the group has members or an offset in the topic.
 ///
 /// This does not join the group, so it waits neither for a rebalance nor for the route.
-pub(super) async fn skip_old_records(
+pub(crate) async fn skip_old_records(
     client: &Client,
     group: &str,
     topic: &str,

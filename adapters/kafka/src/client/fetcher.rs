@@ -9,7 +9,7 @@ use krafka::ConsumerRecord;
 use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel};
 use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
+use super::Client;
 use crate::state::offsets::{Offsets, Position};
 
 /// The size of a response before decompression. A larger batch is still returned, but alone.
@@ -29,17 +29,17 @@ const ERROR_DELAY: Duration = Duration::from_millis(250);
 
 /// The result of one poll.
 #[derive(Debug)]
-pub(super) struct Fetched {
+pub(crate) struct Fetched {
     /// In order within each partition.
-    pub(super) records: Vec<ConsumerRecord>,
+    pub(crate) records: Vec<ConsumerRecord>,
     /// The offset of each partition's next record. It is past aborted transactions and markers.
-    pub(super) positions: Vec<(i32, i64)>,
+    pub(crate) positions: Vec<(i32, i64)>,
 }
 
-pub(super) struct Fetcher {
-    pub(super) partitions: Vec<i32>,
+pub(crate) struct Fetcher {
+    pub(crate) partitions: Vec<i32>,
     /// The number of polls in a row that returned nothing although the broker has more.
-    pub(super) stalls: u32,
+    pub(crate) stalls: u32,
     consumer: Option<Consumer>,
     max_records: usize,
     may_grow_at: Instant,
@@ -47,7 +47,7 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(partitions: Vec<i32>) -> Self {
+    pub(crate) fn new(partitions: Vec<i32>) -> Self {
         Self {
             partitions,
             stalls: 0,
@@ -59,12 +59,12 @@ impl Fetcher {
     }
 
     /// Discards what was fetched ahead, so that the next poll starts at the tracked positions.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.consumer = None;
     }
 
     /// Waits up to [`POLL_TIMEOUT`] for records.
-    pub(super) fn poll<'a>(
+    pub(crate) fn poll<'a>(
         mut self,
         client: &'a Client,
         topic: &'a str,

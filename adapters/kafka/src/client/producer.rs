@@ -1,0 +1,134 @@
+//! An idempotent producer, and the meaning of its errors.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use krafka::error::ErrorCode;
+use krafka::producer::murmur2;
+use krafka::{CloseOptions, KrafkaError, Record};
+use weida_engine::{DropCause, Outcome, Refusal};
+use weida_net::Disconnect;
+
+use super::{Broker, Client, explain};
+use crate::config::Compression;
+
+/// The largest record that the library sends, with room for the request around it.
+const MAX_RECORD_BYTES: usize = 99 << 20;
+
+/// How long the library retries a batch.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) struct Producer(krafka::producer::Producer);
+
+impl Producer {
+    pub(crate) async fn open(client: &Client, broker: &Broker) -> Result<Self, Disconnect> {
+        let compression = match broker.options.kafka.compression {
+            Compression::None => krafka::Compression::None,
+            Compression::Gzip => krafka::Compression::Gzip,
+            Compression::Snappy => krafka::Compression::Snappy,
+            Compression::Lz4 => krafka::Compression::Lz4,
+        };
+        // The outbox decides where a batch ends and when it is sent, and the route bounds memory.
+        let builder = (client.kafka.producer())
+            .compression(compression)
+            .batch_size(16 << 20)
+            .linger(Duration::from_secs(1))
+            .buffer_memory(usize::MAX >> 4)
+            .max_block(Duration::from_secs(1))
+            .delivery_timeout(DELIVERY_TIMEOUT.max(broker.request_timeout() * 2))
+            .metrics_push(false);
+        tokio::select! {
+            producer = builder.build() => producer.map(Self).map_err(|error| explain(&error)),
+            disconnect = client.watch(&[], || {}) => Err(disconnect),
+        }
+    }
+
+    /// Queues the records of one batch. The returned future has the index and the error of each record
+    /// that has failed.
+    pub(crate) async fn enqueue(
+        &self,
+        records: Vec<Record>,
+    ) -> Result<impl Future<Output = Vec<(usize, KrafkaError)>> + use<>, KrafkaError> {
+        let mut confirmations = Vec::with_capacity(records.len());
+        for record in records {
+            confirmations.push(self.0.enqueue(record).await?);
+        }
+        Ok(async move {
+            let mut errors = Vec::new();
+            for (index, confirmation) in confirmations.into_iter().enumerate() {
+                errors.extend(confirmation.await.err().map(|error| (index, error)));
+            }
+            errors
+        })
+    }
+
+    /// Sends the queued batches.
+    pub(crate) fn flush(&self) {
+        // The first poll closes the batches. The rest would only wait for them.
+        drop(self.0.flush().now_or_never());
+    }
+
+    /// Stops at once. A producer that is only dropped keeps sending.
+    pub(crate) async fn close(self) {
+        let at_once = CloseOptions::new().timeout(Duration::ZERO);
+        drop(self.0.close_with(at_once).await);
+    }
+}
+
+/// Returns the partition that the Java client chooses for a key.
+pub(crate) fn java_partition(key: &[u8], partitions: usize) -> usize {
+    (murmur2(key) & 0x7fff_ffff) as usize % partitions
+}
+
+/// Rejects a record that the library would not accept.
+pub(crate) fn check(record: &Record, size: usize) -> Result<(), (Outcome, String)> {
+    if size > MAX_RECORD_BYTES {
+        let reason = format!("the record has {size} bytes; the limit is {MAX_RECORD_BYTES}");
+        return Err((Outcome::Refused(Refusal::TooLarge), reason));
+    }
+    let outcome = Outcome::Dropped(DropCause::HeadersTooLarge);
+    (record.validate()).map_err(|error| (outcome, error.to_string()))
+}
+
+/// Returns the outcome of a record that fails with this error when it is sent alone.
+pub(crate) const fn classify(error: &KrafkaError) -> Outcome {
+    let KrafkaError::Broker { code, .. } = error else {
+        return Outcome::Unavailable;
+    };
+    match code {
+        ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => {
+            Outcome::Refused(Refusal::TooLarge)
+        }
+        ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => {
+            Outcome::Refused(Refusal::Rejected)
+        }
+        ErrorCode::TopicAuthorizationFailed
+        | ErrorCode::ClusterAuthorizationFailed
+        | ErrorCode::InvalidTopic
+        | ErrorCode::UnsupportedCompressionType => Outcome::Unavailable,
+        _ => Outcome::Uncertain,
+    }
+}
+
+pub(crate) fn describe(error: &KrafkaError, outcome: &Outcome) -> String {
+    match (outcome, error) {
+        (Outcome::Refused(Refusal::TooLarge), _) => {
+            format!("the record exceeds the topic's `max.message.bytes`: {error}")
+        }
+        (Outcome::Refused(_), _) => format!("Kafka rejected the record: {error}"),
+        (_, KrafkaError::DeliveryTimeout { message, .. }) => {
+            format!("Kafka did not confirm the record: {message}")
+        }
+        _ => explain(error).to_string(),
+    }
+}
+
+pub(crate) const fn may_have_arrived(error: &KrafkaError) -> bool {
+    match error {
+        KrafkaError::DeliveryTimeout {
+            possibly_written, ..
+        } => *possibly_written,
+        KrafkaError::Broker { .. } => false,
+        _ => true,
+    }
+}
