@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use async_nats::{HeaderMap, Request};
 use bytes::Bytes;
 use futures_util::future::select_all;
@@ -19,7 +20,7 @@ use weida_net::Disconnect;
 
 use crate::client::{
     ApiError, Broker, ConnectionEvent, JetStreamApi, LibraryConnection, RequestError, ServerNotice,
-    code, parse_response,
+    parse_response,
 };
 use crate::metrics::BrokerMetrics;
 
@@ -41,9 +42,6 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(3);
 
 /// The most servers that are tried before an operation fails.
 const MAX_ATTEMPTS: usize = 5;
-
-/// The JetStream error code for too few servers that can take the stream's replicas.
-const NO_PEERS: u64 = 10005;
 
 /// A stream that holds the records of one cluster.
 pub(crate) struct ClusterLog {
@@ -149,7 +147,7 @@ impl ClusterLog {
 
     async fn ensure_stream(&self, api: &JetStreamApi) -> Result<Value, ApiError> {
         match self.info(api).await {
-            Err(error) if error.is(code::NO_STREAM) => {
+            Err(error) if error.is(ErrorCode::STREAM_NOT_FOUND) => {
                 let mut config = self.required_settings();
                 config["name"] = self.stream.as_str().into();
                 config["deny_delete"] = true.into();
@@ -266,7 +264,7 @@ async fn drive<T>(
                 "JetStream does not respond; check that it is enabled, has a quorum and is not full"
                     .to_owned()
             }
-            Ok(Err(error)) if error.is(NO_PEERS) => format!(
+            Ok(Err(error)) if error.is(ErrorCode::CLUSTER_NO_PEERS) => format!(
                 "JetStream failed: {error}; start as many servers as `cluster.replicas`, or lower it"
             ),
             Ok(Err(error)) => format!("JetStream failed: {error}"),
@@ -284,8 +282,8 @@ impl ReplicatedLog for ClusterLog {
             let ack = api.client.send_request(&self.subject, request).await?;
             match parse_response(&ack.payload) {
                 Ok(ack) => Ok(ack["seq"] == sequence && ack["stream"] == *self.stream),
-                Err(error) if error.is(code::WRONG_REVISION) => Ok(false),
-                Err(error) if error.is(code::REVISION_IN_FLIGHT) => Ok(false),
+                Err(error) if error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE) => Ok(false),
+                Err(error) if error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT) => Ok(false),
                 Err(error) => Err(error),
             }
         }))

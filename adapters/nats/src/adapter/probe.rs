@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::status::BrokerStatus;
@@ -15,7 +16,7 @@ use weida_net::{Disconnect, DisconnectKind};
 
 use crate::client::{
     ApiError, ConnectionContext, ConsumerSpec, JetStreamApi, LibraryConnection, RequestError,
-    ServerDetails, code, reason,
+    ServerDetails, reason,
 };
 use crate::codec::{Subject, overlap};
 use crate::config::{SinkConfig, SourceConfig, Target};
@@ -183,7 +184,7 @@ impl ServerChecker {
     async fn config(
         &self,
         request: String,
-        not_found_code: u64,
+        not_found_code: ErrorCode,
     ) -> Result<Option<Value>, ApiError> {
         if !self.server_info.has_inbox {
             return Err(RequestError::Denied.into());
@@ -196,7 +197,7 @@ impl ServerChecker {
     }
 
     async fn stream_config(&self, name: &str) -> Result<Option<Value>, ApiError> {
-        self.config(format!("STREAM.INFO.{name}"), code::NO_STREAM)
+        self.config(format!("STREAM.INFO.{name}"), ErrorCode::STREAM_NOT_FOUND)
             .await
     }
 
@@ -293,7 +294,7 @@ impl ServerChecker {
             )));
         };
         let request = format!("CONSUMER.INFO.{name}.{consumer}");
-        let found = self.config(request, code::NO_CONSUMER).await?;
+        let found = self.config(request, ErrorCode::CONSUMER_NOT_FOUND).await?;
         let object = format!("consumer `{consumer}` of stream `{name}`");
         let is_managed = config.manages_consumer();
         let ensure = "set `provision = \"ensure\"` in `from`";

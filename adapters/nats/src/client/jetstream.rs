@@ -10,7 +10,7 @@ mod api;
 mod consumer;
 mod stored;
 
-pub(crate) use api::{ApiError, JetStreamApi, code, parse_pub_ack, parse_response};
+pub(crate) use api::{ApiError, JetStreamApi, parse_pub_ack, parse_response};
 pub(crate) use consumer::{
     BoundConsumer, ConsumerSpec, bind_consumer, consumer_state, create_watch_consumer,
     filter_changed,

@@ -1,5 +1,9 @@
 //! Requests to the JetStream API, and their errors.
+//!
+//! They do not go through async-nats's `jetstream::Context`, which reports a missing permission as a
+//! timeout.
 
+use async_nats::jetstream::ErrorCode;
 use serde::Deserialize;
 use serde_json::Value;
 use weida_net::Disconnect;
@@ -7,49 +11,6 @@ use weida_net::Disconnect;
 use crate::client::library::{ClientHandle, OutgoingMessage, RequestError};
 use crate::client::reason;
 use crate::codec::Subject;
-
-/// The JetStream error codes that the adapter handles.
-pub(crate) mod code {
-    /// The stream has no such consumer.
-    pub(crate) const NO_CONSUMER: u64 = 10014;
-    /// No such stream.
-    pub(crate) const NO_STREAM: u64 = 10059;
-    /// No such message.
-    pub(crate) const NO_MESSAGE: u64 = 10037;
-    /// The subject's last sequence is not the expected one.
-    pub(crate) const WRONG_REVISION: u64 = 10071;
-    /// Like [`WRONG_REVISION`], while a cluster is still storing the subject's last message.
-    pub(crate) const REVISION_IN_FLIGHT: u64 = 10164;
-    /// The headers are larger than a stream stores.
-    pub(crate) const HEADERS_TOO_LARGE: u64 = 10097;
-    /// The message exceeds the stream's size limit.
-    pub(crate) const MESSAGE_TOO_LARGE: u64 = 10054;
-    /// The errors of a publish that its subject or headers cause.
-    pub(crate) const BAD_MESSAGE: [u64; 6] = [
-        10060, // Another stream has the subject.
-        10070, // The last message ID is not the expected one.
-        WRONG_REVISION,
-        10111, // `Nats-Rollup` is not permitted.
-        10165, // `Nats-TTL` is invalid.
-        10166, // `Nats-TTL` is not permitted.
-    ];
-    /// The errors of a publish that the state of the stream, account or server causes.
-    pub(crate) const OUTAGE: [u64; 13] = [
-        10002, // The account has used up its storage.
-        10008, // JetStream is temporarily unavailable.
-        10023, // The server has insufficient resources.
-        10028, // The server has insufficient memory.
-        10039, // JetStream is not enabled for the account.
-        10047, // The server has insufficient storage.
-        NO_STREAM,
-        10076, // JetStream is not enabled.
-        10077, // The stream is full, or its store has failed.
-        10109, // The stream is sealed.
-        10118, // The stream is offline.
-        10158, // An earlier copy of the message is still being stored.
-        REVISION_IN_FLIGHT,
-    ];
-}
 
 /// A client of the JetStream API on one connection.
 #[derive(Clone)]
@@ -63,12 +24,11 @@ pub(crate) struct JetStreamApi {
 pub(crate) enum ApiError {
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("{description} ({err_code})")]
+    #[error("{description} ({})", err_code.0)]
     Server {
         /// An HTTP-like status code.
         status: u64,
-        /// The JetStream error code. See [`code`].
-        err_code: u64,
+        err_code: ErrorCode,
         description: Box<str>,
     },
     #[error("invalid JetStream API response")]
@@ -76,7 +36,7 @@ pub(crate) enum ApiError {
 }
 
 impl ApiError {
-    pub(crate) fn is(&self, code: u64) -> bool {
+    pub(crate) fn is(&self, code: ErrorCode) -> bool {
         matches!(self, Self::Server { err_code, .. } if *err_code == code)
     }
 }
@@ -93,8 +53,10 @@ impl From<ApiError> for Disconnect {
                 "JetStream is unavailable; check that it is enabled, and the domain or prefix",
             ),
             ApiError::Request(_) => reason::silent("the JetStream API did not respond in time"),
-            _ if error.is(code::NO_STREAM) => reason::unavailable("the stream does not exist"),
-            _ if error.is(code::NO_CONSUMER) => reason::unavailable(
+            _ if error.is(ErrorCode::STREAM_NOT_FOUND) => {
+                reason::unavailable("the stream does not exist")
+            }
+            _ if error.is(ErrorCode::CONSUMER_NOT_FOUND) => reason::unavailable(
                 "the consumer does not exist; create it or set provision = \"ensure\"",
             ),
             ApiError::Server { .. } | ApiError::Malformed => {
@@ -159,7 +121,7 @@ struct ErrorBody {
     #[serde(default)]
     code: u64,
     #[serde(default)]
-    err_code: u64,
+    err_code: ErrorCode,
     description: Option<Box<str>>,
 }
 
@@ -187,7 +149,11 @@ mod tests {
             assert_eq!(read(text), Err(ApiError::Malformed), "{text}");
         }
         let full = r#"{"error":{"code":503,"err_code":10077,"description":"full"},"seq":0}"#;
-        assert!(read(full).unwrap_err().is(10077));
-        assert!(parse_response(full.as_bytes()).unwrap_err().is(10077));
+        assert!(read(full).unwrap_err().is(ErrorCode::STREAM_STORE_FAILED));
+        assert!(
+            parse_response(full.as_bytes())
+                .unwrap_err()
+                .is(ErrorCode::STREAM_STORE_FAILED)
+        );
     }
 }

@@ -2,9 +2,14 @@
 //!
 //! A server silently ignores configuration keys that it does not support. Every requested key is
 //! therefore compared with the server's response, regardless of who created the consumer.
+//!
+//! A durable consumer's configuration stays JSON. An update must repeat all of it, and async-nats's
+//! type would drop the keys of a newer server.
 
 use std::time::Duration;
 
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy};
+use async_nats::jetstream::{ErrorCode, consumer, stream};
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -14,7 +19,7 @@ use weida_engine::adapter::source_state::{SourceState, default_name};
 use weida_engine::engine::Ordering;
 use weida_net::Disconnect;
 
-use super::api::{ApiError, JetStreamApi, code};
+use super::api::{ApiError, JetStreamApi};
 use crate::client::reason;
 use crate::client::server_details::ServerDetails;
 use crate::codec::{Subject, covers, is_literal, overlap};
@@ -219,7 +224,7 @@ pub(crate) async fn bind_consumer(
             (existing, false)
         }
         Ok(existing) => (existing, false),
-        Err(error) if error.is(code::NO_CONSUMER) && spec.config.manages_consumer() => {
+        Err(error) if error.is(ErrorCode::CONSUMER_NOT_FOUND) && spec.config.manages_consumer() => {
             info!(stream, consumer, "creating consumer");
             (
                 create_consumer(api, spec, consumer, required.clone()).await?,
@@ -476,16 +481,15 @@ async fn ensure_stream(api: &JetStreamApi, spec: &ConsumerSpec) -> Result<(), Di
         .await;
     let existing = match found {
         Ok(existing) => existing,
-        Err(error) if error.is(code::NO_STREAM) => {
+        Err(error) if error.is(ErrorCode::STREAM_NOT_FOUND) => {
             info!(stream, ?subjects, "creating stream");
-            let request = json!({
-                "name": stream,
-                "subjects": subjects,
-                "storage": "file",
-                "retention": "limits",
-                "num_replicas": 1,
-            });
-            api.request(&format!("STREAM.CREATE.{stream}"), &request)
+            let settings = stream::Config {
+                name: stream.to_string(),
+                subjects: subjects.iter().map(ToString::to_string).collect(),
+                num_replicas: 1,
+                ..stream::Config::default()
+            };
+            api.request(&format!("STREAM.CREATE.{stream}"), &json!(settings))
                 .await?
         }
         Err(error) => return Err(error.into()),
@@ -566,21 +570,21 @@ pub(crate) async fn create_watch_consumer(
     filter: &Subject,
     after: Option<u64>,
 ) -> Result<BoundConsumer, Disconnect> {
-    let mut config = json!({
-        "ack_policy": "none",
-        "filter_subject": filter.as_str(),
-        "inactive_threshold": nanos(Duration::from_secs(60)),
-        "max_deliver": 1,
-        "mem_storage": true,
-        "num_replicas": 1,
-    });
-    match after {
-        None => config["deliver_policy"] = json!("last_per_subject"),
-        Some(revision) => {
-            config["deliver_policy"] = json!("by_start_sequence");
-            config["opt_start_seq"] = json!(revision + 1);
-        }
-    }
+    let config = consumer::Config {
+        ack_policy: AckPolicy::None,
+        deliver_policy: match after {
+            None => DeliverPolicy::LastPerSubject,
+            Some(revision) => DeliverPolicy::ByStartSequence {
+                start_sequence: revision + 1,
+            },
+        },
+        filter_subject: filter.as_str().to_owned(),
+        inactive_threshold: Duration::from_secs(60),
+        max_deliver: 1,
+        memory_storage: true,
+        num_replicas: 1,
+        ..consumer::Config::default()
+    };
     let request = json!({ "stream_name": stream, "config": config });
     let created = api
         .request(&format!("CONSUMER.CREATE.{stream}"), &request)

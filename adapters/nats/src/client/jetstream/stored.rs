@@ -4,12 +4,13 @@
 
 use std::time::UNIX_EPOCH;
 
+use async_nats::jetstream::ErrorCode;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde_json::{Value as Json, json};
 
-use super::api::{ApiError, JetStreamApi, code};
+use super::api::{ApiError, JetStreamApi};
 use crate::client::library::IncomingMessage;
 use crate::codec::{HeaderBlock, HeaderError, HeaderList};
 
@@ -35,7 +36,7 @@ impl StoredMessage {
     ) -> Result<Option<Self>, ApiError> {
         match response {
             Ok(response) => parse(&response).map(Some).ok_or(ApiError::Malformed),
-            Err(error) if error.is(code::NO_MESSAGE) => Ok(None),
+            Err(error) if error.is(ErrorCode::NO_MESSAGE_FOUND) => Ok(None),
             Err(error) => Err(error),
         }
     }

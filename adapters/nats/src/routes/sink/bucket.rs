@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::client::{ApiError, code};
+use crate::client::ApiError;
 
 /// The interval between requests for the bucket's state.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,7 +42,7 @@ impl BucketMonitor {
         let info = match info {
             Ok(info) => info,
             Err(error) => {
-                self.was_missing |= error.is(code::NO_STREAM);
+                self.was_missing |= error.is(ErrorCode::STREAM_NOT_FOUND);
                 return false;
             }
         };
@@ -82,7 +83,7 @@ mod tests {
         };
         let missing = ApiError::Server {
             status: 404,
-            err_code: code::NO_STREAM,
+            err_code: ErrorCode::STREAM_NOT_FOUND,
             description: "stream not found".into(),
         };
         let mut monitor = BucketMonitor::default();

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use serde_json::Value;
 use tokio::time::Instant;
 use weida_engine::{DropCause, Outcome, Refusal};
@@ -13,14 +14,39 @@ use super::inbox;
 use super::lookup::Lookups;
 use super::outbox::{InFlight, Outbox, stored_size};
 use crate::client::{
-    ApiError, Broker, Connection, ConnectionContext, RequestError, code, parse_pub_ack,
-    parse_response,
+    ApiError, Broker, Connection, ConnectionContext, RequestError, parse_pub_ack, parse_response,
 };
 use crate::codec::{HeaderList, MessageRef, PublishRef, Subject, matches};
 use crate::config::Target;
 use crate::metrics::BrokerMetrics;
 use crate::state::{Capacity, PublishWindow, StallAction};
 
+/// The errors of a publish that its subject or headers cause.
+const BAD_MESSAGE: [ErrorCode; 6] = [
+    ErrorCode::STREAM_NOT_MATCH,
+    ErrorCode::STREAM_WRONG_LAST_MESSAGE_ID,
+    ErrorCode::STREAM_WRONG_LAST_SEQUENCE,
+    ErrorCode::STREAM_ROLLUP_FAILED,
+    ErrorCode::MESSAGE_TTL_INVALID,
+    ErrorCode::MESSAGE_TTL_DISABLED,
+];
+/// The errors of a publish that the state of the stream, account or server causes. The last two mean
+/// that a cluster is still storing an earlier message.
+const OUTAGE: [ErrorCode; 13] = [
+    ErrorCode::ACCOUNT_RESOURCES_EXCEEDED,
+    ErrorCode::CLUSTER_NOT_AVAILABLE,
+    ErrorCode::INSUFFICIENT_RESOURCES,
+    ErrorCode::MEMORY_RESOURCES_EXCEEDED,
+    ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT,
+    ErrorCode::STORAGE_RESOURCES_EXCEEDED,
+    ErrorCode::STREAM_NOT_FOUND,
+    ErrorCode::JETSTREAM_NOT_ENABLED,
+    ErrorCode::STREAM_STORE_FAILED,
+    ErrorCode::STREAM_SEALED,
+    ErrorCode::STREAM_OFFLINE,
+    ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT,
+    ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
+];
 /// The reply token of `STREAM.INFO` requests. Publishes count from 1.
 const INFO_TOKEN: u64 = 0;
 
@@ -267,7 +293,8 @@ impl StreamSession {
             }
             Err(error) => match message.conditional.take() {
                 Some(delivery)
-                    if error.is(code::WRONG_REVISION) || error.is(code::REVISION_IN_FLIGHT) =>
+                    if error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE)
+                        || error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT) =>
                 {
                     outbox.unsent.push_front(*delivery);
                 }
@@ -317,7 +344,9 @@ impl StreamSession {
         if self.is_bucket() && self.monitor.on_info(&info) {
             outbox.sink.request_resync();
         }
-        self.is_missing = info.as_ref().is_err_and(|error| error.is(code::NO_STREAM));
+        self.is_missing = info
+            .as_ref()
+            .is_err_and(|error| error.is(ErrorCode::STREAM_NOT_FOUND));
         let info = info.ok();
         if let Some(info) = &info {
             let is_replicated = info["config"]["num_replicas"].as_u64() > Some(1);
@@ -406,11 +435,13 @@ fn classify(error: &ApiError) -> Outcome {
         return Outcome::Unavailable;
     };
     match *number {
-        code::MESSAGE_TOO_LARGE | code::HEADERS_TOO_LARGE => Outcome::Refused(Refusal::TooLarge),
+        ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => {
+            Outcome::Refused(Refusal::TooLarge)
+        }
         // The store reports this under its general error code, as "message to large" in 2.9.
         _ if description.starts_with("message to") => Outcome::Refused(Refusal::TooLarge),
-        _ if code::BAD_MESSAGE.contains(number) => Outcome::Refused(Refusal::Rejected),
-        _ if code::OUTAGE.contains(number) || *status == 429 => Outcome::Unavailable,
+        _ if BAD_MESSAGE.contains(number) => Outcome::Refused(Refusal::Rejected),
+        _ if OUTAGE.contains(number) || *status == 429 => Outcome::Unavailable,
         _ => Outcome::Uncertain,
     }
 }
@@ -469,7 +500,7 @@ mod tests {
         ] {
             let error = ApiError::Server {
                 status,
-                err_code: number,
+                err_code: ErrorCode(number),
                 description: description.into(),
             };
             let expected = refusal.map_or(Outcome::Unavailable, Outcome::Refused);

@@ -14,6 +14,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info};
@@ -29,7 +30,7 @@ use super::convert::{ConvertedMessage, Converter};
 use super::fetcher::{Fetcher, on_status};
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
-    LibraryConnection, RequestError, code, create_watch_consumer, reason,
+    LibraryConnection, RequestError, create_watch_consumer, reason,
 };
 use crate::codec::{Subject, matches};
 use crate::metrics::BrokerMetrics;
@@ -230,7 +231,7 @@ impl BucketSource {
                         Ok(CHECK_INTERVAL)
                     };
                     let interval = match checked {
-                        Err(error) if error.is(code::NO_STREAM) => return Err(error.into()),
+                        Err(error) if error.is(ErrorCode::STREAM_NOT_FOUND) => return Err(error.into()),
                         checked => checked.unwrap_or(CHECK_INTERVAL),
                     };
                     if self.must_restart {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weida_engine::{
@@ -13,7 +14,7 @@ use weida_engine::{
 };
 
 use super::cbor::cbor_array;
-use crate::client::{ApiError, StoredMessage, code, parse_response};
+use crate::client::{ApiError, StoredMessage, parse_response};
 use crate::codec::{MessageRef, Subject};
 use crate::config::ReplyPolicy;
 use crate::metrics::BrokerMetrics;
@@ -310,7 +311,7 @@ fn parse_value(response: &[u8]) -> Result<Option<Reply>, ApiError> {
 
 fn api_error_outcome(error: &ApiError) -> Outcome {
     match error {
-        _ if error.is(code::NO_STREAM) => Outcome::Refused(Refusal::UnknownEndpoint),
+        _ if error.is(ErrorCode::STREAM_NOT_FOUND) => Outcome::Refused(Refusal::UnknownEndpoint),
         ApiError::Server { description, .. } => {
             Outcome::Refused(Refusal::LimitExceeded(Some(description.to_string())))
         }
