@@ -11,14 +11,37 @@ permissions:
 
 jobs:
   ci:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-latest
-    timeout-minutes: 90
-    # The second test tier installs Debian packages and runs containers of its own.
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: lints
+            steps: format licences lints docs
+          - name: first tier
+            steps: first-tier
+          - name: brokers
+            steps: second-tier mqtt nats amqp rabbitmq4 zmq http faults
+          - name: Java brokers
+            steps: second-tier java kafka workers benchmarks
+          - name: packages
+            steps: second-tier dashboard packaging tools kubernetes
+          # These groups create network namespaces, and run containers of their own.
+          - name: scenarios
+            steps: second-tier scenarios
+            options: --privileged
+          - name: containers
+            steps: second-tier containers
+            options: --privileged
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged --init
+      options: --init ${{ matrix.options }}
       # Podman's overlay storage cannot be placed on the container's own overlay file system.
       volumes: [/tmp]
+    env:
+      CARGO_TARGET_DIR: target
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -26,6 +49,17 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.name }}
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/weida
+          key: peers-${{ matrix.name }}-${{ hashFiles('compat-tests/groups.sh', 'compat-tests/python-requirements.txt', 'compat-tests/clients/package-lock.json') }}
+      # cargo-deny is among the prerequisites of every group.
+      - if: matrix.name == 'lints'
+        run: compat-tests/install --yes zmq
+      - run: .ci/run ${{ matrix.steps }}
       # This needs the advisory database on the internet, which `.ci/run` does not require.
-      - run: compat-tests/tool cargo-deny check advisories
+      - if: matrix.name == 'lints'
+        run: compat-tests/tool cargo-deny check advisories

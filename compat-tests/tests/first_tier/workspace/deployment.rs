@@ -63,3 +63,26 @@ fn compose_never_pulls_the_gateway_image() {
     assert_eq!(compose.matches("image: weida-gateway").count(), 4);
     assert_eq!(local.find_iter(&compose).count(), 4);
 }
+
+#[test]
+fn workflow_runs_every_module_of_the_second_tier() {
+    let has_word = |text: &str, word: &str| {
+        text.split(|c: char| !c.is_alphanumeric())
+            .any(|found| found == word)
+    };
+    let workflow = read(".github/workflows/ci.yml");
+    let jobs: String = workflow
+        .lines()
+        .filter(|line| line.contains("second-tier"))
+        .collect();
+    let groups = read("compat-tests/groups.sh");
+    for line in groups.lines().filter(|line| line.starts_with("group ")) {
+        assert!(has_word(&jobs, line.split(' ').nth(1).unwrap()), "{line}");
+    }
+    let script = read("compat-tests/run");
+    let runs: String = script.lines().filter(|line| line.ends_with(";;")).collect();
+    let modules = read("compat-tests/tests/second_tier/main.rs");
+    for module in modules.lines().filter_map(|line| line.strip_prefix("mod ")) {
+        assert!(has_word(&runs, module.trim_end_matches(';')), "{module}");
+    }
+}
