@@ -29,6 +29,7 @@ mod order;
 mod reject;
 mod report;
 mod retry;
+mod saturation;
 mod sources;
 mod spool;
 mod spool_lock;

@@ -260,8 +260,9 @@ impl RouteCore {
         let key_spools = self
             .spooling_key(message)
             .is_some_and(|key| whole_route || self.may_spool_key(key));
+        let is_behind = self.spool.behind.is_some_and(|behind| now < behind.until);
         let prefers_spool = key_spools
-            || (whole_route && !self.is_connected())
+            || (whole_route && (is_behind || !self.is_connected()))
             || (route_spools && self.settings.store_first);
 
         let size = message.size + ENTRY_OVERHEAD;

@@ -11,13 +11,15 @@ use tokio::time::Instant;
 
 use super::evidence::PROBE_AFTER;
 use super::keys::{KeyState, WaitCause};
-use super::spool::{MAX_SKIPPED, READ_ROWS};
+use super::spool::{Behind, MAX_SKIPPED, READ_ROWS};
 use super::{ENTRY_OVERHEAD, Entry, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Overflow};
 use crate::message::outcome::{DropCause, Outcome};
 
 /// How long a message may be undelivered before it is written to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(1);
+/// The usual time of a synced write. The spool cannot relieve a source of a faster destination.
+const WRITE_TIME: Duration = Duration::from_millis(20);
 /// How long a key may wait before its messages are moved to the spool.
 const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
 /// How long a key may wait before its messages are moved to the spool, if it is unknown whether
@@ -47,6 +49,9 @@ impl RouteCore {
         if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
             return;
         }
+        if spills || any_source_spools {
+            self.check_if_behind(spills, now);
+        }
         let is_down = !self.is_connected();
         let blocks = self.settings.overflow == Overflow::Block;
         let needs_row = |entry: &Entry| {
@@ -69,6 +74,38 @@ impl RouteCore {
         for index in self.select(needs_row) {
             self.request_row(index);
         }
+    }
+
+    /// Starts or extends the period in which messages are spooled as they arrive. Otherwise the
+    /// spool would take only one window of the source per [`SPOOL_AFTER`].
+    fn check_if_behind(&mut self, spills: bool, now: Instant) {
+        let mut undelivered = 0;
+        let mut longest_wait = Duration::ZERO;
+        for (_, entry) in self.entries.iter() {
+            // Such a message is spooled by itself, and says nothing about the other keys.
+            let key = self.keys.states.get(&entry.key);
+            let is_isolated = entry.is_exempt_from_limits || key.is_some_and(|key| key.is_spooling);
+            if !is_isolated && matches!(entry.state, State::Queued | State::InFlight { .. }) {
+                undelivered += 1;
+                longest_wait = longest_wait.max(now - entry.admitted_at);
+            }
+        }
+        let full_windows = if spills {
+            self.sources.sample_windows()
+        } else {
+            0
+        };
+        let is_slow = longest_wait >= WRITE_TIME;
+        let is_late = longest_wait >= SPOOL_AFTER;
+        self.spool.behind.take_if(|behind| behind.until <= now);
+        let window = match self.spool.behind {
+            Some(Behind { window, .. }) if is_late || (is_slow && undelivered > window) => window,
+            None if is_slow && full_windows > 0 => full_windows,
+            None if is_late => usize::MAX,
+            Some(_) | None => return,
+        };
+        let until = now + SPOOL_AFTER;
+        self.spool.behind = Some(Behind { until, window });
     }
 
     /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a

@@ -5,6 +5,7 @@ use std::ops::Index;
 
 use slab::Slab;
 
+use super::saturation::WindowUse;
 use super::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
 use crate::message::outcome::Outcome;
@@ -28,6 +29,7 @@ pub(super) struct Source {
     pub(super) requests: Vec<PendingMessage>,
     /// The number of entries that refer to this source.
     pub(super) entries: usize,
+    window_use: WindowUse,
     acks: Vec<Ack>,
     /// Whether the source has something new to poll.
     is_notified: bool,
@@ -160,7 +162,17 @@ impl Sources {
 
     /// Records that a source waits for the outcome of one more entry.
     pub(super) fn add_entry(&mut self, id: SourceId) {
-        self.slab[id].entries += 1;
+        let source = &mut self.slab[id];
+        source.entries += 1;
+        source.window_use.on_arrival(source.entries);
+    }
+
+    /// Samples the window of each source, and returns the total size of those that stay full.
+    pub(super) fn sample_windows(&mut self) -> usize {
+        self.slab
+            .iter_mut()
+            .filter_map(|(_, source)| source.window_use.sample(source.entries))
+            .sum()
     }
 
     /// Reports the outcome of an entry that `add_entry` has counted.

@@ -56,6 +56,8 @@ pub(super) struct Spool {
     pub(super) spilling_bytes: usize,
     /// Whether a message may have been queued without a row since the route last spilled.
     pub(super) has_unspooled_entries: bool,
+    /// Set if the route has fallen behind its sources.
+    pub(super) behind: Option<Behind>,
 
     /// Entries that need a row.
     unwritten: BTreeSet<(u64, usize)>,
@@ -68,6 +70,14 @@ pub(super) struct Spool {
     /// After a failure, no call that failed is repeated before this time.
     pub(super) retry_at: Option<Instant>,
     io_failed: bool,
+}
+
+/// The period in which a route spools messages as they arrive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Behind {
+    pub(super) until: Instant,
+    /// The most undelivered messages with which the route counts as having caught up.
+    pub(super) window: usize,
 }
 
 #[derive(Debug)]
@@ -96,6 +106,7 @@ impl Spool {
             spilling: Queue::default(),
             spilling_bytes: 0,
             has_unspooled_entries: false,
+            behind: None,
             unwritten: BTreeSet::new(),
             appending: None,
             append_failed: false,
