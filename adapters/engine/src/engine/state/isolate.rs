@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::evidence::PROBE_AFTER;
 use super::keys::{KeyState, WaitCause};
+use super::saturation::MIN_WINDOW;
 use super::spool::{Behind, MAX_SKIPPED, READ_ROWS};
 use super::{ENTRY_OVERHEAD, Entry, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Overflow};
@@ -161,7 +162,22 @@ impl RouteCore {
             (WaitCause::Uncertain, _) => {
                 (is_singled_out && self.settings.acks_in_order) || has_waited(SPOOL_AFTER)
             }
-            (WaitCause::Unavailable, None) => is_singled_out && has_waited(SPOOL_KEY_AFTER),
+            (WaitCause::Unavailable, None) if is_singled_out => has_waited(SPOOL_KEY_AFTER),
+            // If the key has used up the source's window, no message arrives that could show that
+            // the other destinations work.
+            (WaitCause::Unavailable, None) => {
+                let is_overtaken = key
+                    .first_seq()
+                    .is_some_and(|seq| seq < self.newest_delivered);
+                if self.settings.fixed_destination {
+                    false
+                } else if is_overtaken {
+                    has_waited(SPOOL_KEY_AFTER)
+                } else {
+                    let smallest_window = MIN_WINDOW.min(self.settings.max_prefetch.into());
+                    self.entries.len() >= smallest_window && has_waited(LOOK_AHEAD_AFTER)
+                }
+            }
             (
                 WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber,
                 Some(any),
