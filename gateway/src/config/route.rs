@@ -117,6 +117,8 @@ pub struct RouteConfig {
     pub options: RouteOptions,
     /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
+    /// See [`RouteSettings::keeps_received`].
+    pub keeps_received: bool,
     /// The destination of undeliverable messages.
     pub dead_letter_to: DeadLetterTo,
     /// The limits of the dead-letter queue.
@@ -299,7 +301,10 @@ impl RouteConfig {
                 attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
             }),
             at_most_once,
-            keeps_until_sent: !at_most_once || source_keeps_unacked && !self.accepts_loss,
+            keeps_received: self.keeps_received,
+            keeps_until_sent: !at_most_once
+                || self.keeps_received
+                || source_keeps_unacked && !self.accepts_loss,
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
             max_in_flight: if route.is_request {

@@ -202,6 +202,10 @@ impl RouteSpec {
     #[must_use]
     pub fn source_route(&self) -> Route {
         let mut route = self.route.clone();
+        if !self.source.acks.is_yes() {
+            // An at-least-once route keeps what it has received, but that is not the source's task.
+            route.delivery = DeliveryClass::AtMostOnce;
+        }
         let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
         if redelivers && !self.accepts_loss && !route.is_request {
             route.delivery = DeliveryClass::AtLeastOnce;

@@ -19,6 +19,9 @@ pub struct RouteSettings {
     /// at-least-once route. This is set if the route is at-most-once only because its destination
     /// has no confirmations.
     pub keeps_until_sent: bool,
+    /// Whether a message that has arrived without an acknowledgement, as at QoS 0, is retried,
+    /// spooled and dead-lettered like any other.
+    pub keeps_received: bool,
     /// The maximum number of messages in memory, besides those in flight.
     pub buffer_messages: usize,
     /// The maximum number of bytes in memory. One larger message is admitted when the route is
@@ -75,6 +78,7 @@ impl Default for RouteSettings {
             requests: None,
             at_most_once: false,
             keeps_until_sent: false,
+            keeps_received: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
             max_in_flight: 256,
@@ -97,6 +101,14 @@ impl Default for RouteSettings {
             report: None,
             pass_through: false,
         }
+    }
+}
+
+impl RouteSettings {
+    /// Returns whether a message may have arrived without an acknowledgement although it is not
+    /// marked as [at-most-once](crate::Envelope::at_most_once).
+    pub(crate) const fn has_unacknowledged_input(&self) -> bool {
+        self.at_most_once || self.keeps_received
     }
 }
 

@@ -361,6 +361,9 @@ impl SourceHandle {
         mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
+        if envelope.at_most_once && self.settings().keeps_received {
+            Arc::make_mut(&mut envelope).at_most_once = false;
+        }
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let Some(filter) = &active.filter.1 else {

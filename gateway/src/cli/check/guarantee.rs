@@ -14,12 +14,13 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
             "at-most-once ({})",
             config.delivery_limit.unwrap_or("as configured")
         ),
-        DeliveryClass::AtLeastOnce => {
-            format!(
+        DeliveryClass::AtLeastOnce => match spec.source.acks.reason() {
+            Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
+            None => format!(
                 "at-least-once (the source is acknowledged after {})",
                 ack_event(spec)
-            )
-        }
+            ),
+        },
     };
     // `is_temporary` is false for a temporary queue without a binding, but the broker deletes that
     // queue too. So also check the source's declared losses.

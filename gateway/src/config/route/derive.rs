@@ -311,6 +311,7 @@ impl<'a> RouteLoader<'a> {
             sink: sink.clone(),
         };
         Some(RouteConfig {
+            keeps_received: draft.keeps_received(),
             spec: Arc::new(spec),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),
             dead_letter_bounds: DeadLetterBounds::new(

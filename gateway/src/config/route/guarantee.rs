@@ -27,10 +27,38 @@ impl RouteDraft {
     /// `None` if it can.
     pub(super) fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
         let may_execute_twice = self.is_request && !idempotent;
+        if self.keeps_received() && !self.source.acks.is_yes() && !self.has_lossy_option() {
+            // The guarantee starts when the message has arrived.
+            return self.sink.reliable.reason();
+        }
         (self.source.acks.reason())
             .or_else(|| self.sink.reliable.reason())
             .or_else(|| may_execute_twice.then_some("a retried request may be executed twice"))
             .or_else(|| self.source.redelivers.reason())
+    }
+
+    /// Returns whether the file asks to keep messages, which then includes those that have arrived
+    /// without an acknowledgement.
+    pub(super) fn keeps_received(&self) -> bool {
+        let options = &self.options;
+        let dead_letter_to = options.dead_letter.to.map(|configured| configured.0);
+        let wants_dead_letters = match dead_letter_to {
+            Some(DeadLetterTo::Store | DeadLetterTo::Route) => true,
+            Some(DeadLetterTo::Stop | DeadLetterTo::Broker | DeadLetterTo::Discard) => false,
+            None => options.on_unroutable == Some(Unroutable::DeadLetter),
+        };
+        let is_wanted = self.spills()
+            || wants_dead_letters
+            || options.delivery == Some(DeliveryClass::AtLeastOnce);
+        is_wanted && !self.is_request && !self.accepts_loss()
+    }
+
+    /// Returns whether the file has a key that no at-least-once route may have.
+    fn has_lossy_option(&self) -> bool {
+        matches!(
+            self.options.overflow,
+            Some(Overflow::DropNewest | Overflow::DropOldest)
+        ) || self.options.ack_on == Some(AckOn::Sent)
     }
 
     pub(super) fn accepts_loss(&self) -> bool {
@@ -53,7 +81,7 @@ impl RouteDraft {
     }
 
     fn is_fan_out(&self) -> bool {
-        self.source.fan_out || self.sink.fan_out
+        self.sink.fan_out || (self.source.fan_out && !self.is_reliable())
     }
 
     /// Returns whether the source's request is completed only by the destination's reply, not by an
@@ -291,9 +319,10 @@ impl RouteDraft {
                 "this source has no way to reject a message".to_owned(),
                 remove,
             ),
+            (Overflow::Spill, _, None) => return,
             _ if !drops && self.lacks_backpressure() && !self.sink.completes_immediately => (
                 "this source cannot wait while the route is full".to_owned(),
-                "remove `overflow` to drop new messages, or set it to \"drop-oldest\"",
+                "remove `overflow` to drop new messages, or set it to \"spill\" or \"drop-oldest\"",
             ),
             _ => return,
         };

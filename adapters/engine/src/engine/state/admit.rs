@@ -104,14 +104,14 @@ impl RouteCore {
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
     /// limit, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
-        let at_most_once = self.settings.at_most_once;
+        let is_unacknowledged = self.settings.has_unacknowledged_input();
         let is_request = self.settings.requests.is_some();
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
                 Some(_) => is_request && message.envelope.at_most_once,
-                None => at_most_once || message.envelope.at_most_once,
+                None => is_unacknowledged || message.envelope.at_most_once,
             };
             if !may_drop {
                 return false;

@@ -132,7 +132,8 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
-        let is_unacknowledged = self.settings.at_most_once && !entry.envelope.redeliverable;
+        let is_unacknowledged =
+            self.settings.has_unacknowledged_input() && !entry.envelope.redeliverable;
         let can_refuse = entry.row == Row::None && (entry.source.is_some() || is_unacknowledged);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
