@@ -7,19 +7,30 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use slab::Slab;
+use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use super::SourceHandle;
 use crate::engine::Parts;
 use crate::engine::ack::{Ack, AckAction, AckTag};
+use crate::engine::settings::DeadLetterTarget;
 use crate::engine::state::{OutcomeClass, classify};
 use crate::message::envelope::Envelope;
-use crate::message::outcome::{DropCause, Outcome};
+use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// The most parts that are in the second handle's backlog.
 const BATCH: usize = 64;
+/// How long one poll may work on parts before other tasks run.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+/// The most parts of a message that become dead letters. The whole message stands for further ones.
+const MAX_FAILED_PARTS: usize = 100;
+/// The most bytes that the copies of a message's topic and headers in its parts may have.
+const MAX_COPIED_BYTES: usize = 128 << 20;
 
 pub(super) struct Splitter {
     /// The handle for the parts. Their tags are indices of `unreported`.
@@ -37,6 +48,8 @@ struct WaitingMessage {
     envelope: Envelope,
     /// The remaining parts, once the message has been split.
     parts: Option<Parts>,
+    /// The number of parts that the route's filter has rejected.
+    failed_parts: usize,
 }
 
 /// A message whose source waits for the outcomes of all parts.
@@ -45,9 +58,81 @@ struct PendingTag {
     ack: Ack,
     /// The parts without an outcome, plus one while the message is in `waiting`.
     remaining: usize,
+    delivered: usize,
+    dead_lettered: usize,
+}
+
+impl PendingTag {
+    /// Returns whether the remaining parts would probably only add dead letters.
+    const fn is_failing(&self) -> bool {
+        self.dead_lettered > MAX_FAILED_PARTS && self.dead_lettered > self.delivered
+    }
 }
 
 impl WaitingMessage {
+    /// Passes up to [`BATCH`] parts to `handle`.
+    fn feed(&mut self, handle: &mut SourceHandle, is_failing: bool, until: Instant) {
+        let mut parts = self.parts.take().unwrap_or_else(|| self.split(handle));
+        let stores_failures = handle.settings().dead_letter == DeadLetterTarget::Store;
+        if is_failing && stores_failures && self.failed_parts <= MAX_FAILED_PARTS {
+            let reason = format!(
+                "the destination rejected most parts; the last {} were not sent",
+                parts.len()
+            );
+            return self.reject(handle, DropCause::RefusedByDestination, reason.into());
+        }
+        for part in parts.by_ref().take(BATCH) {
+            let part = handle.filter(self.tag, part.into(), true);
+            if stores_failures
+                && !part.envelope.at_most_once
+                && let Some((outcome, reason)) = part.verdict.as_deref()
+                && let OutcomeClass::Rejected(cause) = classify(outcome)
+            {
+                self.failed_parts += 1;
+                if self.failed_parts <= MAX_FAILED_PARTS {
+                    handle.enqueue(part);
+                } else if self.failed_parts == MAX_FAILED_PARTS + 1 {
+                    let reason = format!("more than {MAX_FAILED_PARTS} parts failed: {reason}");
+                    self.reject(handle, cause, reason.into());
+                }
+            } else {
+                handle.enqueue(part);
+            }
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        self.parts = (parts.len() > 0).then_some(parts);
+    }
+
+    fn split(&self, handle: &mut SourceHandle) -> Parts {
+        let is_replay = handle.options.replay;
+        let envelope = &self.envelope;
+        let filter = handle.refresh_filter();
+        let split = catch_unwind(AssertUnwindSafe(|| filter?.split(envelope, is_replay)));
+        let Some(parts) = split.ok().flatten().filter(|parts| parts.len() > 0) else {
+            // The filter decides on a message that it does not split like on any other.
+            return Box::new(std::iter::once(envelope.clone()));
+        };
+        let copied = (self.size() - envelope.payload.len()).saturating_mul(parts.len());
+        if copied > MAX_COPIED_BYTES {
+            let reason = format!(
+                "the topics and headers of the parts would have {copied} bytes; the limit is \
+                 {MAX_COPIED_BYTES}"
+            );
+            self.reject(handle, DropCause::TooLarge, reason.into());
+            return Box::new(std::iter::empty());
+        }
+        parts
+    }
+
+    /// Dead-letters the message as it arrived.
+    fn reject(&self, handle: &mut SourceHandle, cause: DropCause, reason: Reason) {
+        let mut whole = handle.filter(self.tag, self.envelope.clone().into(), false);
+        whole.verdict = Some(Box::new((Outcome::Dropped(cause), reason)));
+        handle.enqueue(whole);
+    }
+
     fn size(&self) -> usize {
         let envelope = &self.envelope;
         envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes()
@@ -73,11 +158,14 @@ impl Splitter {
                 outcome: Outcome::Filtered,
             },
             remaining: 1,
+            delivered: 0,
+            dead_lettered: 0,
         });
         let message = WaitingMessage {
             tag: pending.map(|pending| self.unreported.insert(pending) as AckTag),
             envelope,
             parts: None,
+            failed_parts: 0,
         };
         self.waiting_bytes += message.size();
         self.waiting.push_back(message);
@@ -110,18 +198,29 @@ impl Splitter {
         let acks_before = out.len();
         let backlog_before = self.backlog();
         let mut acks = Vec::new();
+        let until = Instant::now() + TIME_SLICE;
         loop {
-            if may_feed && self.handle.backlog() == 0 {
-                self.feed();
+            if may_feed && self.can_feed() {
+                self.feed(until);
             }
             let _: Poll<()> = self.handle.poll_acks(cx, &mut acks);
-            if !may_feed || self.handle.backlog() > 0 || self.waiting.is_empty() {
+            if !may_feed || !self.can_feed() {
+                break;
+            }
+            if Instant::now() >= until {
+                // Unlike a direct wake-up, this lets the runtime poll its sockets first.
+                let _: Poll<()> = pin!(yield_now()).poll(cx);
                 break;
             }
         }
         for ack in acks.into_iter().chain(self.removed.drain(..)) {
             let index = ack.tag as usize;
             let pending = &mut self.unreported[index];
+            if matches!(ack.outcome, Outcome::DeadLettered(_)) {
+                pending.dead_lettered += 1;
+            } else {
+                pending.delivered += 1;
+            }
             if severity(&ack) > severity(&pending.ack) {
                 pending.ack.action = ack.action;
                 pending.ack.outcome = ack.outcome;
@@ -138,31 +237,29 @@ impl Splitter {
         }
     }
 
+    fn can_feed(&self) -> bool {
+        self.handle.backlog() == 0 && !self.waiting.is_empty()
+    }
+
     /// Passes the next parts of the first waiting message to `handle`.
-    fn feed(&mut self) {
+    fn feed(&mut self, until: Instant) {
         let Some(message) = self.waiting.front_mut() else {
             return;
         };
-        let parts = message.parts.get_or_insert_with(|| {
-            let is_replay = self.handle.options.replay;
-            let envelope = &message.envelope;
-            let filter = self.handle.refresh_filter();
-            let split = catch_unwind(AssertUnwindSafe(|| filter?.split(envelope, is_replay)));
-            let parts = split.ok().flatten().filter(|parts| parts.len() > 0);
-            // The filter decides on a message that it does not split like on any other.
-            parts.unwrap_or_else(|| Box::new(std::iter::once(envelope.clone())))
-        });
-        let mut pushed = 0;
-        for part in parts.take(BATCH) {
-            let part = self.handle.filter(message.tag, part.into(), true);
-            self.handle.enqueue(part);
-            pushed += 1;
+        let pending = message.tag.map(|tag| &mut self.unreported[tag as usize]);
+        let is_failing = pending.as_deref().is_some_and(PendingTag::is_failing);
+        let outstanding = self.handle.outstanding();
+        message.feed(&mut self.handle, is_failing, until);
+        if let Some(pending) = pending {
+            pending.remaining += self.handle.outstanding() - outstanding;
         }
-        let is_done = parts.len() == 0;
-        if let Some(tag) = message.tag {
-            self.unreported[tag as usize].remaining += pushed - usize::from(is_done);
-        }
-        if is_done {
+        if message.parts.is_none() {
+            // This result is the least severe one, so the results of the parts decide.
+            self.removed.extend(message.tag.map(|tag| Ack {
+                tag,
+                action: AckAction::Acknowledge,
+                outcome: Outcome::Filtered,
+            }));
             self.waiting_bytes -= message.size();
             self.waiting.pop_front();
         }
@@ -227,7 +324,13 @@ impl Splitter {
     /// Admits what fits, and counts the rest as lost unless the source sends it again.
     pub(super) fn release(mut self) {
         let mut cx = Context::from_waker(Waker::noop());
-        let _: Poll<()> = self.poll_acks(&mut cx, &mut Vec::new(), true);
+        loop {
+            let _: Poll<()> = self.poll_acks(&mut cx, &mut Vec::new(), true);
+            let would_be_lost = |message: &WaitingMessage| !message.envelope.redeliverable;
+            if !self.can_feed() || !self.waiting.iter().any(would_be_lost) {
+                break;
+            }
+        }
         let lost = Outcome::Dropped(DropCause::QueueFull);
         self.remove(|message| !message.envelope.redeliverable, &lost);
     }
