@@ -9,6 +9,7 @@
 
 mod acl;
 mod admin;
+mod budget;
 #[cfg(feature = "cluster")]
 mod cluster_table;
 mod instances;

@@ -489,7 +489,8 @@ impl RouteHandle {
             (PressureLevel::High, _) | (PressureLevel::Full, Overflow::DropOldest) => {
                 Some(self.capacity().div_ceil(2))
             }
-            (PressureLevel::Full, _) => Some(0),
+            // An empty route frees nothing by waiting, and might wait forever.
+            (PressureLevel::Full, _) => Some(1),
         };
         self.engine().set_memory_limit(limit);
     }

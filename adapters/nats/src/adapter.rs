@@ -11,7 +11,7 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
     Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
-    SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
@@ -95,11 +95,13 @@ impl Adapter for NatsAdapter {
         };
         if source.bucket.is_some() {
             let reason = Support::No("a bucket watch can skip intermediate values");
+            caps.read_ahead = ReadAhead::MaxInFlight;
             caps.acks = reason;
             caps.redelivers = reason;
             caps.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
             caps.is_queue = true;
+            caps.read_ahead = ReadAhead::MaxInFlight;
             caps.readers_compete = source.consumer.is_some();
             caps.native_dead_letters = NativeDeadLetters::Yes;
             caps.dead_letter_overflow = DeadLetterOverflow::Block;

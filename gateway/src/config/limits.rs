@@ -13,7 +13,7 @@ use weida_engine::config::{
 use weida_engine::report;
 
 use super::names::{check_reference, names, unique_name};
-use super::{Config, RouteConfig, machine};
+use super::{Config, budget, machine};
 
 /// The file descriptors that are reserved for listeners, the store and the admin API.
 const RESERVED_FILE_DESCRIPTORS: u64 = 64;
@@ -29,10 +29,12 @@ const INSTANCE_SERIES: usize = 55;
 #[serde(default)]
 pub(super) struct MemoryTable {
     /// The memory use above which new sessions are rejected and route buffers are halved. A size,
-    /// or a percentage of the machine's or control group's memory.
+    /// or a percentage of the machine's or control group's memory. The routes share a budget of
+    /// just under half of it.
     #[default("75%")]
     memory_high: String,
-    /// The memory use above which sources are paused until it falls below `memory_high`.
+    /// The memory use above which listeners stop reading and routes hold one message at a time,
+    /// until it falls below `memory_high`.
     #[default("90%")]
     memory_max: String,
 }
@@ -296,7 +298,7 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
 /// Returns the maximum memory use of sessions and of route buffers, in bytes.
 fn worst_case_memory(config: &Config) -> (u64, u64) {
     let sessions = config.components.iter().map(AnySpec::max_memory);
-    let routes = config.routes.iter().map(RouteConfig::max_buffered_bytes);
+    let routes = config.routes.iter().map(budget::max_bytes);
     let sessions = sessions.fold(0, u64::saturating_add);
     (sessions, routes.fold(0, u64::saturating_add))
 }

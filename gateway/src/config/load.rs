@@ -16,8 +16,8 @@ use weida_engine::report;
 use super::cluster_table;
 use super::settings::Settings;
 use super::{
-    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, process,
-    route, schema, telemetry,
+    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, budget, instances, limits, machine,
+    process, route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -243,7 +243,8 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         instances: &instances,
         settings: &settings,
     };
-    let (routes, disabled_routes) = route::load(scope, out);
+    let (mut routes, disabled_routes) = route::load(scope, out);
+    budget::apply(&mut routes, memory.map(|memory| memory.high));
     let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
     limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
 

@@ -119,6 +119,10 @@ pub struct RouteConfig {
     pub delivery_limit: Option<&'static str>,
     /// See [`RouteSettings::keeps_received`].
     pub keeps_received: bool,
+    /// See [`RouteSettings::window_bytes`].
+    pub window_bytes: usize,
+    /// See [`RouteSettings::max_prefetch`].
+    pub max_prefetch: u16,
     /// The destination of undeliverable messages.
     pub dead_letter_to: DeadLetterTo,
     /// The limits of the dead-letter queue.
@@ -253,21 +257,6 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the maximum number of payload bytes that the route buffers in memory, including
-    /// those being written to disk and those that wait for `report.min_interval`.
-    #[must_use]
-    pub fn max_buffered_bytes(&self) -> u64 {
-        let report = self.options.report.as_ref();
-        let mut copies = 1;
-        if self.overflow == Overflow::Spill {
-            copies += 1;
-        }
-        if report.is_some_and(|report| report.min_interval.is_some()) {
-            copies += 1;
-        }
-        (self.buffer.1 as u64).saturating_mul(copies)
-    }
-
     /// Returns the engine's settings, except those that depend on the store and on other routes.
     #[must_use]
     pub fn settings(&self) -> RouteSettings {
@@ -307,6 +296,8 @@ impl RouteConfig {
                 || source_keeps_unacked && !self.accepts_loss,
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
+            window_bytes: self.window_bytes,
+            max_prefetch: self.max_prefetch,
             max_in_flight: if route.is_request {
                 self.max_in_flight.min(self.max_pending_replies)
             } else {

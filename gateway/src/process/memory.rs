@@ -3,7 +3,7 @@
 //! | Level | Entered at | Left below | Effect |
 //! | --- | --- | --- | --- |
 //! | 1 | `memory_high` | `memory_high` | new sessions are rejected; route buffers are halved |
-//! | 2 | `memory_max` | `memory_high` | routes accept no messages; listeners read only what they do not have to buffer |
+//! | 2 | `memory_max` | `memory_high` | routes hold one message at a time; listeners read only what they do not have to buffer |
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -18,7 +18,7 @@ use weida_engine::adapter::pressure::PressureLevel;
 
 use crate::config::MemoryLimits;
 use crate::monitor::GatewayState;
-use crate::telemetry::process_metrics::resident_bytes;
+use crate::telemetry::process_metrics::anonymous_bytes;
 
 /// The longest and the shortest time between two samples.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,7 +72,7 @@ fn sample(
         }
     };
     while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {
-        let Some(used) = resident_bytes() else {
+        let Some(used) = anonymous_bytes() else {
             until_next = MAX_INTERVAL;
             continue;
         };
@@ -131,7 +131,7 @@ mod tests {
             level = next_level(level, used, limits);
             assert_eq!(level, expected, "{used}");
         }
-        assert!(resident_bytes().is_some_and(|bytes| bytes > 1 << 20));
+        assert!(anonymous_bytes().is_some_and(|bytes| bytes > 1 << 20));
         const GIB: u64 = 1 << 30;
         let large = MemoryLimits {
             high: 12 * GIB,

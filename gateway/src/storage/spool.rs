@@ -15,7 +15,7 @@ use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row, encode_row};
 
 /// Rows per scan. A row can be as large as a message.
-const SCAN_ROWS: usize = 32;
+const SCAN_ROWS: usize = 8;
 
 /// The most rows that are renumbered in one write, and the size above which fewer are.
 const MOVE_ROWS: u64 = 1024;

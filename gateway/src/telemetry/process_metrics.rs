@@ -76,6 +76,14 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     status_field("VmRSS:")?.checked_mul(1024)
 }
 
+/// Returns the resident bytes that the kernel cannot reclaim, which excludes the program's code.
+pub(crate) fn anonymous_bytes() -> Option<u64> {
+    match status_field("RssAnon:") {
+        Some(kibibytes) => kibibytes.checked_mul(1024),
+        None => resident_bytes(),
+    }
+}
+
 /// Returns the open-file limit if the process is close to it.
 pub(crate) fn near_file_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;

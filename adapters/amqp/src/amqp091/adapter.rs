@@ -10,7 +10,7 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::source_state::default_name;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Task,
+    NativeDeadLetters, ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{
     BrokerConfig, Count, Diagnostics, MIB, OneOrMany, SECOND, Time, format_size,
@@ -93,6 +93,7 @@ impl Adapter for Amqp091Broker {
         }
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
+        caps.read_ahead = ReadAhead::Messages(source.prefetch.get());
         caps.namespace = Some(source.exchange.as_deref().unwrap_or_default().into());
         caps.namespace_header = Some(crate::headers::EXCHANGE);
         caps.filters = binding_keys(source.bindings());

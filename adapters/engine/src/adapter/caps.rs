@@ -175,6 +175,8 @@ pub struct SourceCaps {
     pub out_of_order_reason: Option<&'static str>,
     /// The default size of the route's buffer, in messages and bytes.
     pub buffer: (usize, usize),
+    /// How the source bounds what it reads ahead of the route.
+    pub read_ahead: ReadAhead,
     /// The AMQP exchange that the source is bound to. The same topic in another exchange is a
     /// different topic. `None` for protocols without exchanges.
     pub namespace: Option<Box<str>>,
@@ -226,6 +228,7 @@ impl SourceCaps {
             ordering_unit: "topic",
             out_of_order_reason: None,
             buffer: (4096, 16 << 20),
+            read_ahead: ReadAhead::Bytes,
             namespace: None,
             namespace_header: None,
             reply_prefixes: Vec::new(),
@@ -409,4 +412,16 @@ pub struct InstanceCaps {
     pub default_max_sessions: Option<usize>,
     /// The default of a listener's `max_message_bytes` unless the file sets one in `[limits]`.
     pub default_max_message_bytes: Option<usize>,
+}
+
+/// The bound on what a source reads ahead of its route. The memory budget may lower it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadAhead {
+    /// The source stops at [`window_bytes`](crate::engine::RouteSettings::window_bytes).
+    Bytes,
+    /// A library buffers this many messages, whatever their size. The source must apply
+    /// [`max_prefetch`](crate::engine::RouteSettings::max_prefetch).
+    Messages(usize),
+    /// Like `Messages`, with the route's `max_in_flight`.
+    MaxInFlight,
 }

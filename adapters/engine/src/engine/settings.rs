@@ -27,6 +27,11 @@ pub struct RouteSettings {
     /// The maximum number of bytes in memory. One larger message is admitted when the route is
     /// empty.
     pub buffer_bytes: usize,
+    /// The most bytes that a source may read ahead of the route, if it can stop at any message.
+    pub window_bytes: usize,
+    /// The most messages that may be requested before their sizes are known, from a broker or from
+    /// the spool. At least 1.
+    pub max_prefetch: u16,
     /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
     /// The policy for a message that arrives while the buffer is full.
@@ -81,6 +86,8 @@ impl Default for RouteSettings {
             keeps_received: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
+            window_bytes: 16 << 20,
+            max_prefetch: u16::MAX,
             max_in_flight: 256,
             overflow: Overflow::Block,
             store_first: false,
@@ -105,6 +112,9 @@ impl Default for RouteSettings {
 }
 
 impl RouteSettings {
+    /// The most messages that a route reads from its spool at once.
+    pub const SPOOL_READ_ROWS: usize = 128;
+
     /// Returns whether a message may have arrived without an acknowledgement although it is not
     /// marked as [at-most-once](crate::Envelope::at_most_once).
     pub(crate) const fn has_unacknowledged_input(&self) -> bool {

@@ -202,6 +202,12 @@ impl SourceHandle {
             + self.splitter.as_deref().map_or(0, Splitter::backlog_bytes)
     }
 
+    /// Returns whether the backlog has used up the source's share of the memory budget.
+    #[must_use]
+    pub fn is_window_full(&self) -> bool {
+        self.backlog_bytes() >= self.settings().window_bytes
+    }
+
     /// Returns the number of tags that have not been reported.
     #[must_use]
     pub fn outstanding(&self) -> usize {

@@ -311,6 +311,8 @@ impl<'a> RouteLoader<'a> {
             sink: sink.clone(),
         };
         Some(RouteConfig {
+            window_bytes: spec.source.buffer.1,
+            max_prefetch: u16::MAX,
             keeps_received: draft.keeps_received(),
             spec: Arc::new(spec),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),

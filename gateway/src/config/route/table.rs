@@ -149,8 +149,8 @@ pub struct Buffer {
     /// Maximum number of queued messages. The default is 4096, or more for a source without
     /// backpressure.
     pub messages: Option<Count<1, 1_000_000>>,
-    /// Maximum total size of the queued messages. The default is 16 MiB, or more for a source
-    /// without backpressure.
+    /// Maximum total size of the queued messages. The default is 16 MiB, more for a source without
+    /// backpressure, and less if `limits.memory_high` requires it.
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
 }
 

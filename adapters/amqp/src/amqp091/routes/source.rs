@@ -59,15 +59,18 @@ pub(crate) struct QueueConsumer {
 impl QueueConsumer {
     /// Attaches to the route in `cx`.
     pub(crate) fn new(
-        config: QueueSource,
+        mut config: QueueSource,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         snapshot: watch::Receiver<ConnectionSnapshot>,
         reply_publisher: Arc<ReplyPublisher>,
         origin: Arc<SessionRef>,
     ) -> Result<Self, RouteTableError> {
+        let handle = cx.source(&config.route.id)?;
+        // `lapin` reads and buffers every delivery that the prefetch count allows.
+        config.prefetch = config.prefetch.min(handle.settings().max_prefetch);
         Ok(Self {
-            handle: cx.source(&config.route.id)?,
+            handle,
             metrics: Arc::clone(metrics),
             connection: SharedConnection::new(snapshot),
             reply_publisher,

@@ -24,6 +24,7 @@ use super::keys::Queue;
 use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
+use crate::engine::settings::RouteSettings;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
@@ -34,7 +35,7 @@ const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
 const MAX_SPILLING: usize = 1024;
 /// The most rows in one read, and in one write.
-pub(super) const READ_ROWS: usize = 128;
+pub(super) const READ_ROWS: usize = RouteSettings::SPOOL_READ_ROWS;
 const APPEND_ROWS: usize = 1024;
 /// The most rows that the reader skips.
 pub(super) const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
@@ -298,7 +299,9 @@ impl RouteCore {
         }
         let used = self.buffered_bytes();
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
-        let mut limit = self.free_slots().min(fitting).min(READ_ROWS);
+        // The next rows may be far larger than the mean.
+        let max_rows = READ_ROWS.min(self.settings.max_prefetch.into());
+        let mut limit = self.free_slots().min(fitting).min(max_rows);
         // An empty route reads a row even if it is larger than the buffer.
         if used == 0 {
             limit = limit.max(1);

@@ -37,13 +37,11 @@ use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::{TopicCache, VIA};
 
-/// Maximum size of a route's backlog, in bytes. Further messages are left unacknowledged, so that
-/// the broker redelivers them.
-const MAX_BACKLOG_BYTES: usize = 16 << 20;
-/// The backlog, in messages and bytes, at which an at-most-once message suspends reading.
-const BLOCK_THRESHOLD: (usize, usize) = (1024, 4 << 20);
-/// The backlog, in messages and bytes, at which an at-most-once message is dropped.
-const DROP_THRESHOLD: (usize, usize) = (16_384, 8 << 20);
+/// The backlog at which an at-most-once message suspends reading: in messages, and as a divisor of
+/// the route's window.
+const BLOCK_THRESHOLD: (usize, usize) = (1024, 4);
+/// The backlog at which an at-most-once message is dropped, in the same units.
+const DROP_THRESHOLD: (usize, usize) = (16_384, 2);
 /// How long at-most-once messages may suspend reading if their route has the connection to itself.
 const MAX_BLOCK_EXCLUSIVE: Duration = Duration::from_secs(1);
 /// How long at-most-once messages may suspend reading if other routes use the connection.
@@ -244,7 +242,8 @@ impl BrokerRouteSource {
         }
     }
 
-    fn backlog_reaches(&self, (messages, bytes): (usize, usize)) -> bool {
+    fn backlog_reaches(&self, (messages, divisor): (usize, usize)) -> bool {
+        let bytes = self.handle.settings().window_bytes / divisor;
         self.handle.backlog() >= messages || self.handle.backlog_bytes() >= bytes
     }
 
@@ -290,7 +289,7 @@ impl BrokerRouteSource {
         }
         let tag = if self.defers_acks { incoming.tag } else { None };
         if tag.is_some() {
-            self.overflowed |= self.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            self.overflowed |= self.handle.is_window_full();
             if self.overflowed {
                 routed.disposition = Disposition::Requeue;
                 return;
@@ -753,8 +752,7 @@ impl BrokerSources {
             if let Qos0Flow::Blocking { until } = source.flow {
                 self.blocked_until.get_or_insert(until);
             }
-            self.is_full |=
-                source.defers_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            self.is_full |= source.defers_acks && source.handle.is_window_full();
         }
         routed
     }
@@ -804,8 +802,7 @@ impl BrokerSources {
                 Qos0Flow::Blocking { until } => self.blocked_until = Some(until),
                 Qos0Flow::Flowing | Qos0Flow::Lagging => {}
             }
-            self.is_full |=
-                source.defers_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            self.is_full |= source.defers_acks && source.handle.is_window_full();
             source.is_active = !source.is_idle();
             source.is_active
         });

@@ -86,6 +86,13 @@ impl StreamSource {
         }
     }
 
+    /// Returns the most messages that may be requested or unacknowledged.
+    fn max_pending(&self) -> u32 {
+        self.spec
+            .in_flight
+            .min(self.source.settings().max_prefetch.into())
+    }
+
     fn set_id_salt(&mut self, name: &str) {
         let digest = Sha256::digest(name.as_bytes());
         self.id_salt = u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());

@@ -76,7 +76,7 @@ impl SubjectSource {
             subjects: endpoint.config.distinct_subjects(),
             queue: endpoint.config.queue.clone(),
             max_messages: endpoint.spec.buffer.0,
-            max_bytes: endpoint.spec.buffer.1,
+            max_bytes: endpoint.spec.buffer.1.min(source.settings().window_bytes),
             route: endpoint.spec.route.clone(),
             converter,
             source,

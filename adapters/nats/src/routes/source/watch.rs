@@ -198,7 +198,8 @@ impl BucketSource {
         loop {
             self.forwarded.save().await;
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
-            let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
+            let limit = MAX_IN_FLIGHT.min(self.source.settings().max_prefetch.into());
+            let capacity = limit.saturating_sub(waiting);
             while let Some(request) = pull.next_request(capacity, Instant::now()) {
                 let sent = fetcher.send(client, request).await;
                 sent.map_err(|_closed| reason::LOST)?;

@@ -417,7 +417,7 @@ impl<'a> ConsumerSession<'a> {
 
     /// Passes received messages to the route, and pulls as many as it has capacity for.
     async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
-        let mut limit = self.consumer.spec.in_flight;
+        let mut limit = self.consumer.max_pending();
         if self.consumer.source.is_suspended() {
             limit = 0;
         }

@@ -23,8 +23,6 @@ const UNSUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of messages buffered for a full route. Later ones are dropped for that route
 /// only, because the socket keeps reading for its other routes.
 const MAX_BACKLOG: usize = 1024;
-/// Maximum number of payload bytes buffered for a full route.
-const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The task of a SUB socket.
 #[derive(Debug)]
@@ -117,7 +115,7 @@ impl SubSource {
                 .filter(|input| matches_route(input, topic))
             {
                 let source = &input.source;
-                if source.backlog() < MAX_BACKLOG && source.backlog_bytes() < MAX_BACKLOG_BYTES {
+                if source.backlog() < MAX_BACKLOG && !source.is_window_full() {
                     input.push(peer, frames, now);
                 } else {
                     input.discard(frames, &Outcome::Dropped(DropCause::QueueFull));

@@ -34,8 +34,6 @@ use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::metrics::{add, gauge_value};
 use crate::stream::{StreamPosition, Verdict};
 
-/// Bytes of unsettled messages above which the session window is not extended.
-const MAX_UNSETTLED_BYTES: usize = 8 << 20;
 /// The time without a transfer after which withdrawn credit may be restored. A transfer under the
 /// old credit would overtake the released messages. A flow with `echo` cannot replace this wait,
 /// because the answer is optional.
@@ -154,9 +152,7 @@ impl<'a> ReceivingLink<'a> {
                 }
             }
             self.send_replies(connection, now);
-            connection
-                .machine()
-                .set_full(self.unsettled_bytes >= MAX_UNSETTLED_BYTES);
+            connection.machine().set_full(self.is_full());
             let is_idle = self.state == ReceiveState::Suspended
                 && self.source.outstanding() == 0
                 && self.replies.len() == 0;
@@ -196,6 +192,12 @@ impl<'a> ReceivingLink<'a> {
         }
     }
 
+    /// Returns whether the session window must not be extended. What it already allows takes the
+    /// other half of the route's window.
+    fn is_full(&self) -> bool {
+        self.unsettled_bytes >= self.source.settings().window_bytes / 2
+    }
+
     fn apply_window(&self, connection: &mut BrokerConnection) {
         let window = self.prefetch.window();
         connection.machine().set_credit_window(self.link, window);
@@ -221,7 +223,7 @@ impl<'a> ReceivingLink<'a> {
         {
             // The broker may still hold transfers for this link if the session window is closed or a
             // message is incomplete. Releasing reopens the window, and the wait starts again.
-            let is_full = self.unsettled_bytes >= MAX_UNSETTLED_BYTES && !self.recalled.is_empty();
+            let is_full = self.is_full() && !self.recalled.is_empty();
             if is_full || connection.machine().partial_bytes() > 0 {
                 self.release_recalled(connection);
                 self.quiet_at = Some(now + QUIET_TIME);
