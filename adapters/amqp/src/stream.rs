@@ -33,9 +33,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tracing::warn;
 use weida_engine::store::key_hash;
-use weida_engine::{AckTag, RouteId};
+use weida_engine::{AckTag, RouteId, SourceHandle};
 
 pub(crate) use self::store::PositionStore;
 use crate::arguments::StreamOffset;
@@ -154,6 +153,8 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct StreamPosition {
     route: RouteId,
+    /// The handle that gaps are reported to.
+    source: Option<SourceHandle>,
     configured: Option<StreamOffset>,
     /// The position from which each unfinished message is read again. Tags increase with offsets.
     unfinished: BTreeMap<AckTag, Position>,
@@ -170,6 +171,7 @@ impl StreamPosition {
     pub(crate) fn new(route: RouteId, configured: Option<StreamOffset>) -> Self {
         Self {
             route,
+            source: None,
             configured,
             unfinished: BTreeMap::new(),
             latest: None,
@@ -178,6 +180,12 @@ impl StreamPosition {
             deadline: None,
             changes: watch::Sender::new(None),
         }
+    }
+
+    /// Reports gaps and lost positions to the route of `source`.
+    pub(crate) fn reporting_to(mut self, source: &SourceHandle) -> Self {
+        self.source = Some(source.fork());
+        self
     }
 
     /// Returns whether the source has a position, which only a stream gives it.
@@ -349,15 +357,21 @@ impl StreamPosition {
     }
 
     fn start_over(&mut self) {
-        let route = &self.route;
-        warn!(%route, "stream no longer has the stored position; reading from its first message");
+        if let Some(source) = &self.source {
+            let reason =
+                "the stream no longer has the stored position; reading from its first message";
+            source.report_gap(None, reason);
+        }
         self.set(Some(Position::First));
     }
 
     fn report_gap(&self, expected: i64, offset: i64) {
-        if offset > expected {
-            let route = &self.route;
-            warn!(%route, expected, offset, "stream no longer has messages that were not read");
+        if offset > expected
+            && let Some(source) = &self.source
+        {
+            let reason =
+                "the stream no longer has messages that were not read; raise its retention";
+            source.report_gap(Some(offset.abs_diff(expected)), reason);
         }
     }
 

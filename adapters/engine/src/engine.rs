@@ -76,6 +76,17 @@ pub enum ConnectionState {
     Failed(Reason),
 }
 
+/// The losses at a route's source since the process started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gaps {
+    /// The number of lost messages. A gap of unknown size counts as one.
+    pub messages: u64,
+    /// When the latest gap was found.
+    pub found_at: Instant,
+    /// The cause of the latest gap, and what to do about it.
+    pub reason: Reason,
+}
+
 /// Inspects and changes each message before it enters a route.
 pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
     /// Applies the route's conditions and transformations. A stored message that is sent again
@@ -151,8 +162,7 @@ pub(crate) struct Shared {
     source_state: (ConnectionState, Instant),
     /// The configuration whose source misses messages while it is disconnected.
     volatile_epoch: Option<u64>,
-    /// The configuration whose source has reported its lag, and that lag.
-    source_lag: Option<(u64, u64)>,
+    gaps: Option<Gaps>,
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
@@ -229,7 +239,7 @@ impl Engine {
                 requests: None,
                 source_state: (ConnectionState::Connected, now),
                 volatile_epoch: None,
-                source_lag: None,
+                gaps: None,
                 is_paused_for_reload: false,
                 sources: Vec::new(),
                 sink: None,
@@ -500,9 +510,24 @@ impl Engine {
     /// [reported](SourceHandle::set_lag) that.
     #[must_use]
     pub fn source_lag(&self) -> Option<u64> {
+        self.lock().core.lag()
+    }
+
+    /// Returns the losses that the source has [reported](SourceHandle::report_gap), if any.
+    #[must_use]
+    pub fn gaps(&self) -> Option<Gaps> {
+        self.lock().gaps.clone()
+    }
+
+    /// Returns whether any problem of the route needs an operator, even if [`status`](Self::status)
+    /// shows another one.
+    #[must_use]
+    pub fn is_degraded(&self, now: Instant) -> bool {
         let shared = self.lock();
-        let (epoch, lag) = shared.source_lag?;
-        (epoch == shared.core.epoch()).then_some(lag)
+        let problems = shared.core.problems(&shared.source_state, now);
+        let needs_operator =
+            |problem: &Status| matches!(problem.state, RouteState::Failing | RouteState::Broken);
+        !shared.core.is_paused() && problems.iter().any(needs_operator)
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

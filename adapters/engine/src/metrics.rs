@@ -165,7 +165,9 @@ metrics! {
     ROUTE_OLDEST_AGE: Gauge "route_oldest_age_seconds" ["route"]
         "Age of the oldest message in the route.";
     ROUTE_LAG: Gauge "route_lag" ["route"]
-        "Records of a Kafka source that its whole consumer group has not committed.";
+        "Messages of a Kafka or JetStream source that no reader has acknowledged.";
+    ROUTE_MISSED: Counter "route_missed_total" ["route"]
+        "Messages that the source lost before the route read them. An unknown number counts as 1.";
     ROUTE_DIFFERENCE: Gauge "route_conservation_difference" ["route"]
         "Messages received but not accounted for; a persistent value other than 0 is a bug.";
     ROUTE_STATE: Gauge "route_state" ["route", "state"] "1 for the current state of the route.";
@@ -437,7 +439,8 @@ mod tests {
              route_in_flight(route) route_queued(route) route_queued_bytes(route) \
              route_spooled_bytes(route) route_dead_letters(route) \
              route_dead_letters_removed_total(route) route_oldest_age_seconds(route) \
-             route_lag(route) route_conservation_difference(route) route_state(route,state) \
+             route_lag(route) route_missed_total(route) \
+             route_conservation_difference(route) route_state(route,state) \
              route_tenant(route,tenant) \
              route_latency_seconds(route) route_attempt_seconds(route) \
              route_refused_total(route,cause) route_redials_total(route) \

@@ -9,11 +9,10 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
-    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Incident, Instance, InstanceCaps,
+    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
     ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
-use weida_engine::metrics::Counter;
 use weida_engine::{Level, RouteId, TaskScope, report};
 use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_connected};
 
@@ -39,23 +38,9 @@ pub struct KafkaAdapter;
 
 /// The handle to the running clients of one broker.
 #[derive(Debug)]
-pub struct KafkaHandle {
-    /// The records that each source has lost to retention.
-    lost: Vec<(Arc<str>, Counter)>,
-}
+pub struct KafkaHandle;
 
-impl Component<KafkaAdapter> for KafkaHandle {
-    fn incidents(&self) -> Vec<Incident> {
-        let incident = |(route, lost): &(Arc<str>, Counter)| Incident {
-            code: "records_lost",
-            subject: Arc::clone(route),
-            message: "Kafka deleted records before the route had read them; raise the topic's \
-                      retention, or find out why the route fell behind",
-            count: lost.get(),
-        };
-        self.lost.iter().map(incident).collect()
-    }
-}
+impl Component<KafkaAdapter> for KafkaHandle {}
 
 impl Adapter for KafkaAdapter {
     const PROTOCOL: &'static str = "kafka";
@@ -162,11 +147,9 @@ impl Adapter for KafkaAdapter {
     ) -> Result<(KafkaHandle, Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
         let mut ends = Vec::new();
-        let mut lost = Vec::new();
         for endpoint in &spec.sources {
             let route = &endpoint.spec.route.name;
             let source = Source::new(&cx, &broker, endpoint)?;
-            lost.push((route.as_str().into(), source.records_lost().clone()));
             ends.push((Some(route.clone()), End::Source(Box::new(source))));
         }
         for endpoint in &spec.sinks {
@@ -177,7 +160,7 @@ impl Adapter for KafkaAdapter {
             ends.push((None, End::Idle));
         }
         let task = Task::new(move |shutdown| run(broker, ends, cx.status, shutdown));
-        Ok((KafkaHandle { lost }, task))
+        Ok((KafkaHandle, task))
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {

@@ -3,6 +3,4 @@
 weida_engine::metrics! {
     ASSIGNMENTS: Counter "kafka_assignments_total" ["broker", "route"]
         "Times that the route's consumer group assigned partitions to this gateway.";
-    RECORDS_LOST: Counter "kafka_records_lost_total" ["broker", "route"]
-        "Offsets that Kafka deleted before the route had read them.";
 }

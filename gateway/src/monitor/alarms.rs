@@ -253,6 +253,11 @@ fn topology_alarms(
             let message = "the store is full; new messages wait at the source";
             current.push(alarm("store_full", name, message.to_owned()));
         }
+        if let Some(gaps) = route.engine().gaps()
+            && now < gaps.found_at + INCIDENT_ALARM_DURATION
+        {
+            current.push(alarm("source_gap", name, gaps.reason.into_owned()));
+        }
         let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
         if evicted.is_some_and(|at| now < at + EVICTION_ALARM_DURATION) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";

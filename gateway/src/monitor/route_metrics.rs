@@ -165,6 +165,9 @@ impl RouteEncoder<'_> {
                 ConstGauge::new(lag as f64).encode(lags.encode_family(&labels)?)?;
             }
         }
+        self.write_per_route(&metrics::ROUTE_MISSED, |route, _| {
+            ConstCounter::new(route.engine().gaps().map_or(0, |gaps| gaps.messages))
+        })?;
         self.write_per_route(&metrics::ROUTE_DIFFERENCE, |_, counters| {
             ConstGauge::new(counters.difference() as f64)
         })?;

@@ -10,11 +10,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use tokio::time::Instant;
+use tracing::warn;
+
 use self::split::Splitter;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
-use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
+use crate::engine::{ConnectionState, End, Gaps, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::resync::ResyncRequests;
@@ -329,10 +332,33 @@ impl SourceHandle {
     /// Reports how many messages the source has that its consumers have not acknowledged.
     pub fn set_lag(&self, messages: u64) {
         let mut shared = self.ends.engine().lock();
-        let epoch = self.ends.epoch();
-        if epoch >= shared.core.epoch() {
-            shared.source_lag = Some((epoch, messages));
-        }
+        shared
+            .core
+            .set_lag(self.ends.epoch(), messages, Instant::now());
+    }
+
+    /// Reports that a message is still arriving, so that the route is not idle on a slow line.
+    pub fn report_progress(&self) {
+        self.ends
+            .engine()
+            .lock()
+            .core
+            .record_progress(Instant::now());
+    }
+
+    /// Reports that the source has lost messages, or the session or position that kept them.
+    /// `messages` is their number, if it is known. This logs a warning and raises an alarm.
+    pub fn report_gap(&self, messages: Option<u64>, reason: impl Into<Reason>) {
+        let reason = reason.into();
+        let mut shared = self.ends.engine().lock();
+        warn!(code = "RTE023", route = %shared.core.name, messages, %reason,
+            "messages may be missing at the source");
+        let before = shared.gaps.as_ref().map_or(0, |gaps| gaps.messages);
+        shared.gaps = Some(Gaps {
+            messages: before.saturating_add(messages.unwrap_or(1)),
+            found_at: Instant::now(),
+            reason,
+        });
     }
 
     /// Switches to the route's current filter. Call this before [`filter`](Self::filter).

@@ -1,6 +1,6 @@
 //! Starts a new consumer group at the end of its topic.
 
-use krafka::admin::AlterConsumerGroupOffsetsOptions;
+use krafka::admin::{AlterConsumerGroupOffsetsOptions, ListConsumerGroupOffsetsOptions};
 use krafka::consumer::{IsolationLevel, TopicPartition};
 use krafka::error::ErrorCode;
 use krafka::{KrafkaError, TopicInfo};
@@ -12,44 +12,47 @@ use super::{Client, explain};
 
 /// Commits the end of every partition, unless the group has members or an offset in the topic.
 ///
-/// This does not join the group, so it waits neither for a rebalance nor for the route.
+/// This does not join the group, so it waits neither for a rebalance nor for the route. Returns
+/// whether the group had no offset in any topic.
 pub(crate) async fn skip_old_records(
     client: &Client,
     group: &str,
     topic: &str,
-) -> Result<(), Disconnect> {
+) -> Result<bool, Disconnect> {
     client.refresh(&[topic]).await?;
     if client.lacks_topic(topic) {
         // All of its records will be new.
-        return Ok(());
+        return Ok(false);
     }
     let topic = client.topic(topic)?;
     match commit_ends(client, group, &topic).await {
+        Ok(was_empty) => Ok(was_empty),
         // Kafka refuses the commit if the group has members, so this is not its first start.
-        Ok(())
-        | Err(KrafkaError::Broker {
+        Err(KrafkaError::Broker {
             code: ErrorCode::UnknownMemberId | ErrorCode::RebalanceInProgress,
             ..
-        }) => Ok(()),
+        }) => Ok(false),
         Err(error) => Err(explain(&error)),
     }
 }
 
-async fn commit_ends(client: &Client, group: &str, topic: &TopicInfo) -> krafka::Result<()> {
+async fn commit_ends(client: &Client, group: &str, topic: &TopicInfo) -> krafka::Result<bool> {
     let partitions = Vec::from_iter(topic.partitions.keys().copied());
     // The ends are read first. If two gateways start the group at once, the second commit then
     // skips no record that was written after the first.
     let ends = read_ends(client, &topic.name, &partitions).await;
     let offsets = committed(client, group, &topic.name, Some(&partitions)).await?;
     if !offsets.is_empty() {
-        return Ok(());
+        return Ok(false);
     }
     let admin = client.kafka.admin();
+    let all = ListConsumerGroupOffsetsOptions::default();
+    let others = Box::pin(admin.list_consumer_group_offsets(group, all)).await?;
     let options = AlterConsumerGroupOffsetsOptions::default();
     let results = Box::pin(admin.alter_consumer_group_offsets(group, ends?, options)).await?;
     results.into_values().collect::<krafka::Result<()>>()?;
     info!(group, "new consumer group starts at the end of the topic");
-    Ok(())
+    Ok(others.is_empty())
 }
 
 async fn read_ends(

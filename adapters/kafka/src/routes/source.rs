@@ -33,12 +33,15 @@ use crate::client::{
     Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
 };
 use crate::config::{SourceConfig, Start};
-use crate::metrics::{ASSIGNMENTS, RECORDS_LOST};
+use crate::metrics::ASSIGNMENTS;
 
 const JOINING: Disconnect = Disconnect::new(
     DisconnectKind::Stalled,
     "waiting to join the consumer group",
 );
+
+const OFFSETS_LOST: &str = "Kafka has lost the offsets of the consumer group, so the route starts \
+    at the end of the topic again; see `offsets.retention.minutes`";
 
 /// The source of one route.
 pub(crate) struct Source {
@@ -50,7 +53,6 @@ pub(crate) struct Source {
     recorder: StateRecorder,
     state: ReportedState,
     assignments: Counter,
-    records_lost: Counter,
     /// Owns the route's series, so that they end with it.
     _metrics: MetricsScope,
 }
@@ -91,13 +93,8 @@ impl Source {
             recorder: StateRecorder::new(cx, route, &broker.name),
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
-            records_lost: metrics.counter(&RECORDS_LOST),
             _metrics: metrics,
         })
-    }
-
-    pub(crate) const fn records_lost(&self) -> &Counter {
-        &self.records_lost
     }
 
     /// Shows a problem in the route's status, or that there is none.
@@ -120,10 +117,7 @@ impl Source {
             }
         });
         let group = &*self.group.clone();
-        if self.config.group.is_none() {
-            let state = SourceState::AtBroker(format!("consumer group {group:?}"));
-            self.recorder.record(state);
-        }
+
         let (on_ends, ends) = watch::channel(Ends::default());
         let stop = CancellationToken::new();
         let mut session = Session {
@@ -151,15 +145,24 @@ impl Source {
     }
 
     async fn consume(&mut self, session: &mut Session<'_>) -> Disconnect {
+        let state = SourceState::AtBroker(format!("consumer group {:?}", session.group));
         if self.config.start == Start::New {
             self.report(Some(&JOINING));
             let skipping = start::skip_old_records(session.client, session.group, session.topic);
             match session.stop.run_until_cancelled(Box::pin(skipping)).await {
-                // From now on, a partition without an offset has only new records.
-                Some(Ok(())) => self.config.start = Start::First,
+                Some(Ok(was_empty)) => {
+                    if was_empty && self.recorder.contains(&state) {
+                        self.handle.report_gap(None, OFFSETS_LOST);
+                    }
+                    // From now on, a partition without an offset has only new records.
+                    self.config.start = Start::First;
+                }
                 Some(Err(disconnect)) => return disconnect,
                 None => return Disconnect::SHUTDOWN,
             }
+        }
+        if self.config.group.is_none() {
+            self.recorder.record(state);
         }
         while let Some(topic) = self.wait_until_ready(session).await {
             if let Err(disconnect) = Box::pin(self.be_member(session, &topic)).await {

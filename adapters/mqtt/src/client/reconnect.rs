@@ -71,7 +71,7 @@ pub(super) struct ConnectionHistory {
     redirect: Option<(BrokerUrl, bool)>,
     negotiation: Negotiation,
     /// Whether the broker had our session at the last disconnect.
-    has_session: bool,
+    has_session: Option<bool>,
     takeovers: VecDeque<Instant>,
     trial: TrialState,
 }
@@ -286,11 +286,15 @@ impl<D: Dial> BrokerConnection<D> {
             session_present = granted.session_present,
             "broker accepted the connection"
         );
-        if history.has_session && !granted.session_present && !accepted.dialect.is_legacy() {
+        // After a restart, only the stored filters show that there was a session.
+        let has_stored_filters = is_persistent && !self.session.filters.is_empty();
+        let had_session = history.has_session.unwrap_or(has_stored_filters);
+        if had_session && !granted.session_present && !accepted.dialect.is_legacy() {
             self.session.metrics.session_lost.add(1);
             warn!("broker lost the session, messages may be missing");
+            self.session.endpoints.sources.report_lost_session();
         }
-        history.has_session = is_persistent;
+        history.has_session = Some(is_persistent);
         if is_persistent && granted.session_expiry_secs == 0 {
             warn!(
                 "broker does not persist the session, messages published while disconnected will \

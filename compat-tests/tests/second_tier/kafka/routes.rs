@@ -8,9 +8,7 @@ use serde_json::{Value, json};
 use weida_compat_tests::peers::kafka::Kafka;
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{
-    Gateway, Process, Ready, TIMEOUT, bin, free_port, is_long, mosquitto, run_command,
-};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, is_long, mosquitto, run_command};
 
 use crate::kafka::{api, expect_reason, expect_values, numbered, produce, receive, until};
 
@@ -149,12 +147,9 @@ async fn renamed_route_continues_and_reports_deleted_records(kafka: &Kafka) {
     client.call(json!(["delete_records", "old-in", 25])).await;
     let gateway = run("second").await;
     expect_values(client, "old-out", &numbered(25..40)).await;
-    assert_eq!(gateway.sum("kafka_records_lost_total").await, 15.0);
+    assert_eq!(gateway.sum("route_missed_total").await, 15.0);
     let status = async || api(&gateway, "status").await["alarms"].to_string();
-    until("the alarm", status, |alarms| {
-        alarms.contains("records_lost")
-    })
-    .await;
+    until("the alarm", status, |alarms| alarms.contains("source_gap")).await;
 }
 
 async fn oversized_record_is_dead_lettered_alone(kafka: &Kafka) {

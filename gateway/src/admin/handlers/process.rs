@@ -14,7 +14,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::config::Diagnostic;
-use weida_engine::metrics::RouteState;
 
 use super::brokers::{BrokerInfo, broker_infos};
 use super::listeners::BoundView;
@@ -78,9 +77,7 @@ impl Status {
     pub(crate) fn new(state: &GatewayState) -> Self {
         let now = Instant::now();
         let routes = state.routes();
-        let is_degraded = routes
-            .iter()
-            .any(|route| matches!(route.state(now).0, RouteState::Failing | RouteState::Broken));
+        let is_degraded = routes.iter().any(|route| route.engine().is_degraded(now));
         let state_name = if state.is_draining() {
             "draining"
         } else if state.is_retiring() {

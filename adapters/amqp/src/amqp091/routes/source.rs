@@ -69,6 +69,8 @@ impl QueueConsumer {
         let handle = cx.source(&config.route.id)?;
         // `lapin` reads and buffers every delivery that the prefetch count allows.
         config.prefetch = config.prefetch.min(handle.settings().max_prefetch);
+        let position = StreamPosition::new(config.route.name.clone(), config.stream_offset)
+            .reporting_to(&handle);
         Ok(Self {
             handle,
             metrics: Arc::clone(metrics),
@@ -76,7 +78,7 @@ impl QueueConsumer {
             reply_publisher,
             origin,
             last_topic: Topic::new(&AMQP, ""),
-            position: StreamPosition::new(config.route.name.clone(), config.stream_offset),
+            position,
             found_in_generation: 0,
             missing_since: None,
             has_created_queue: false,

@@ -9,12 +9,15 @@ use super::timers::SINK_IDLE;
 use super::{RouteCore, State};
 use crate::engine::ConnectionState;
 use crate::message::outcome::Reason;
-use crate::metrics::RouteState;
+use crate::metrics::RouteState::{self, Blocked, Broken, Failing, Paused, Retrying};
 
 /// How long a route counts as flowing after its last message, and as failing after a failure.
 const RECENT: Duration = Duration::from_secs(10);
 /// How long a route counts as failing if it has delivered nothing since the failure.
 const FAILING: Duration = Duration::from_secs(60);
+
+/// How long the lag of a route without input may stand still.
+const LAG_STALL: Duration = Duration::from_secs(10);
 
 /// The state of a route and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +46,18 @@ pub(super) struct Activity {
     last_input: Option<Instant>,
     last_delivery: Option<Instant>,
     last_failure: Option<(Instant, Reason)>,
+    lag: Option<Lag>,
+}
+
+/// The latest report of the messages that wait at the source.
+#[derive(Debug, Clone, Copy)]
+struct Lag {
+    /// The configuration whose source has reported it.
+    epoch: u64,
+    messages: u64,
+    reported_at: Instant,
+    /// The first report since which the lag was above 0 and has not fallen.
+    since: Instant,
 }
 
 impl Activity {
@@ -68,53 +83,42 @@ impl Activity {
 }
 
 impl RouteCore {
-    /// Returns the status. `source` is the source's connection state and the time at which it
-    /// began.
+    /// Returns the most important problem, or else whether messages flow. `source` is the source's
+    /// connection state and the time at which it began.
     pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {
-        use RouteState::{Blocked, Broken, Failing, Flowing, Idle, Paused, Retrying};
+        if let Some(problem) = self.problems(source, now).into_iter().next() {
+            return problem;
+        }
+        let state = if self.is_busy(now) {
+            RouteState::Flowing
+        } else {
+            RouteState::Idle
+        };
+        Status {
+            state,
+            reason: None,
+            since: None,
+        }
+    }
 
-        if self.controls.paused {
-            return Status::new(Paused, "paused by an operator", None);
-        }
-        if self.halted {
-            let (since, error) = self.activity.last_failure.clone().unzip();
-            let reason = format!(
-                "stopped at an undeliverable message ({}); retry it with `routes dead replay`",
-                error.unwrap_or_default()
-            );
-            return Status::new(Broken, reason, since);
-        }
-        let sink = (&self.sink.connection, self.outage.disconnected_at);
-        match ((&source.0, Some(source.1)), sink) {
-            ((ConnectionState::Failed(reason), since), _)
-            | (_, (ConnectionState::Failed(reason), since)) => {
-                return Status::new(Broken, reason.clone(), since);
-            }
-            ((ConnectionState::Reconnecting(reason), since), _)
-            | (_, (ConnectionState::Reconnecting(reason), since)) => {
-                return Status::new(Retrying, reason.clone(), since);
-            }
-            ((ConnectionState::Connected, _), (ConnectionState::Connected, _)) => {}
-        }
-        let oldest = self.oldest();
-        if let Some(reason) = self.controls.hold {
-            return Status::new(Blocked, reason, oldest);
-        }
-        if self.dead_letters.is_store_full() {
-            return Status::new(Blocked, "the dead-letter queue is full", oldest);
-        }
-        if self.spool.is_failing() {
-            let reason = "the store is full; undelivered messages wait at the source";
-            return Status::new(Blocked, reason, oldest);
-        }
-        let waits = self.keys.states.values();
-        let waits = waits.filter_map(|key| key.wait.as_ref());
+    /// Returns all problems of the route, the most important first.
+    pub(crate) fn problems(
+        &self,
+        source: &(ConnectionState, Instant),
+        now: Instant,
+    ) -> Vec<Status> {
+        let mut problems = self.outages(source);
+        let waits = self
+            .keys
+            .states
+            .values()
+            .filter_map(|key| key.wait.as_ref());
         let newest = waits.clone().max_by_key(|wait| wait.failed_at);
         if let Some((failed_at, reason)) = self.activity.current_failure(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
             if newer.is_none() || now < *failed_at + RECENT {
                 let reason = newer.map_or(reason, |wait| &wait.reason);
-                return Status::new(Failing, reason.clone(), None);
+                problems.push(Status::new(Failing, reason.clone(), None));
             }
         }
         if let Some(wait) = newest {
@@ -126,28 +130,120 @@ impl RouteCore {
                 WaitCause::ConnectionLost => Retrying,
             };
             let since = waits.map(|wait| wait.since).min();
-            return Status::new(state, wait.reason.clone(), since);
+            problems.push(Status::new(state, wait.reason.clone(), since));
         }
+        problems.extend(self.stall(now));
+        // An outage that began while the route was failing only hides the failures.
+        let began = problems.iter().filter_map(|problem| problem.since).min();
+        if let Some(began) = began
+            && let Some((failed_at, reason)) = self.activity.current_failure(began)
+            && self.activity.last_delivery <= Some(*failed_at + RECENT)
+        {
+            problems.push(Status::new(Failing, reason.clone(), None));
+        }
+        problems
+    }
+
+    /// Returns the problems that stop the whole route.
+    fn outages(&self, source: &(ConnectionState, Instant)) -> Vec<Status> {
+        let mut problems = Vec::new();
+        if self.controls.paused {
+            problems.push(Status::new(Paused, "paused by an operator", None));
+        }
+        if self.halted {
+            let (since, error) = self.activity.last_failure.clone().unzip();
+            let reason = format!(
+                "stopped at an undeliverable message ({}); retry it with `routes dead replay`",
+                error.unwrap_or_default()
+            );
+            problems.push(Status::new(Broken, reason, since));
+        }
+        let ends = [
+            (&source.0, Some(source.1)),
+            (&self.sink.connection, self.outage.disconnected_at),
+        ];
+        for (connection, since) in ends {
+            if let ConnectionState::Failed(reason) = connection {
+                problems.push(Status::new(Broken, reason.clone(), since));
+            }
+        }
+        for (connection, since) in ends {
+            if let ConnectionState::Reconnecting(reason) = connection {
+                problems.push(Status::new(Retrying, reason.clone(), since));
+            }
+        }
+        let mut blocked = |reason| problems.push(Status::new(Blocked, reason, self.oldest()));
+        if let Some(reason) = self.controls.hold {
+            blocked(reason);
+        }
+        if self.dead_letters.is_store_full() {
+            blocked("the dead-letter queue is full");
+        }
+        if self.spool.is_failing() {
+            blocked("the store is full; undelivered messages wait at the source");
+        }
+        problems
+    }
+
+    /// Returns where messages stand still although nothing has failed.
+    fn stall(&self, now: Instant) -> Option<Status> {
         let active_at = self.clock.active_at;
         if active_at + self.settings.unresponsive_after <= now && !self.window.is_empty() {
             let reason = "the destination has not acknowledged the messages in flight";
-            return Status::new(Blocked, reason, Some(active_at));
+            return Some(Status::new(Blocked, reason, Some(active_at)));
         }
         if active_at + SINK_IDLE <= now && self.has_deliveries(now) {
             let reason = "the destination is not accepting messages";
-            return Status::new(Blocked, reason, Some(active_at));
+            return Some(Status::new(Blocked, reason, Some(active_at)));
         }
         if self.sources.has_backlog() {
             let reason = "the buffer is full; applying backpressure to the source";
-            return Status::new(Blocked, reason, oldest);
+            return Some(Status::new(Blocked, reason, self.oldest()));
         }
+        let lag = self.activity.lag.filter(|lag| lag.epoch == self.epoch)?;
+        if lag.reported_at < lag.since + LAG_STALL
+            || self.is_busy(lag.reported_at)
+            || self.controls.is_retiring
+        {
+            return None;
+        }
+        let reason = format!(
+            "{} messages wait at the source, but none arrives",
+            lag.messages
+        );
+        Some(Status::new(Blocked, reason, Some(lag.since)))
+    }
+
+    fn is_busy(&self, now: Instant) -> bool {
         let last = self.activity.last_input.max(self.activity.last_delivery);
-        let is_busy = oldest.is_some() || last.is_some_and(|at| now < at + RECENT);
-        Status {
-            state: if is_busy { Flowing } else { Idle },
-            reason: None,
-            since: None,
+        last.is_some_and(|at| now < at + RECENT) || self.oldest().is_some()
+    }
+
+    /// Records that a part of a message has arrived.
+    pub(crate) const fn record_progress(&mut self, now: Instant) {
+        self.activity.record_input(now);
+    }
+
+    /// Records how many messages wait at the source of the configuration `epoch`.
+    pub(crate) fn set_lag(&mut self, epoch: u64, messages: u64, now: Instant) {
+        if epoch < self.epoch {
+            return;
         }
+        let since = match self.activity.lag {
+            Some(before) if (1..=messages).contains(&before.messages) => before.since,
+            Some(_) | None => now,
+        };
+        self.activity.lag = Some(Lag {
+            epoch,
+            messages,
+            reported_at: now,
+            since,
+        });
+    }
+
+    pub(crate) fn lag(&self) -> Option<u64> {
+        let lag = self.activity.lag?;
+        (lag.epoch == self.epoch).then_some(lag.messages)
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

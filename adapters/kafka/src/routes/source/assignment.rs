@@ -8,7 +8,6 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tracing::warn;
 use weida_engine::{Ack, AckAction, DropCause};
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -225,12 +224,12 @@ impl<'a, 's> Assignment<'a, 's> {
     fn advance(&mut self, partition: i32, offset: i64) -> bool {
         let advance = self.offsets.advance(partition, offset);
         if let Advance::Lost(records) = advance {
-            self.source.records_lost.inc_by(records);
             let topic = self.session.topic;
-            warn!(
-                code = "KAF001",
-                topic, partition, records, "records were deleted before the route had read them"
+            let reason = format!(
+                "Kafka deleted {records} records of {topic}-{partition} before the route had read \
+                 them; raise the topic's retention, or find out why the route fell behind"
             );
+            self.source.handle.report_gap(Some(records), reason);
         }
         advance != Advance::Invalid
     }

@@ -575,6 +575,24 @@ impl BrokerSources {
         }
     }
 
+    /// Reports a gap to the routes for which the broker should have queued messages.
+    pub(crate) fn report_lost_session(&self) {
+        let reason = "the broker has lost the session and its queued messages; enable the broker's \
+                      persistence, or raise the session's expiry";
+        for source in &self.sources {
+            if source.subscribes && source.config.route.delivery == DeliveryClass::AtLeastOnce {
+                source.handle.report_gap(None, reason);
+            }
+        }
+    }
+
+    /// Reports that a message for one of the routes is still arriving.
+    pub(crate) fn report_progress(&self) {
+        for source in self.sources.iter().filter(|source| source.subscribes) {
+            source.handle.report_progress();
+        }
+    }
+
     /// Reports the result of a subscription. `index` counts the filters of all routes, in order.
     /// Returns false if it belongs to no route.
     pub(crate) fn subscribed(

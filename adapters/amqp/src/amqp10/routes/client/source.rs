@@ -53,14 +53,17 @@ impl NodeReader {
         session: &Arc<SessionRef>,
     ) -> Result<Self, RouteTableError> {
         let route = &config.route;
+        let source = cx.source(&route.id)?;
+        let position = StreamPosition::new(route.name.clone(), config.from.stream_offset)
+            .reporting_to(&source);
         Ok(Self {
-            source: cx.source(&route.id)?,
+            source,
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: link_name(broker.container_id(), &config).into(),
             recorder: StateRecorder::new(cx, route, &broker.name),
             stream: None,
-            position: StreamPosition::new(route.name.clone(), config.from.stream_offset),
+            position,
             config,
         })
     }
