@@ -201,16 +201,18 @@ impl Negotiation {
         self.closes = 0;
     }
 
-    /// Records the end of a connection. `unproductive_for` is its duration, if it moved no message.
+    /// Records the end of a connection.
+    ///
+    /// Delivered messages do not clear the notification of suspicion, because a broker may send
+    /// its queue, and handle further packets, before it closes the connection.
     pub(super) fn disconnected(
         &mut self,
         dialect: Dialect,
         reason: &CloseReason,
-        unproductive_for: Option<Duration>,
+        duration: Duration,
     ) {
-        let is_short = dialect.notifies
-            && reason.may_be_caused_by_message()
-            && unproductive_for.is_some_and(|duration| duration < SHORT_CONNECTION);
+        let is_short =
+            dialect.notifies && reason.may_be_caused_by_message() && duration < SHORT_CONNECTION;
         self.short_connections = if is_short {
             self.short_connections + 1
         } else {

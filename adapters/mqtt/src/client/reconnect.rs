@@ -376,9 +376,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let (stream, write) = driver.into_closing_parts(&close_reason);
         self.report_if_first(|first| first.disconnected(close_reason.kind));
         self.history.trial.disconnected(close_reason.kind);
-        let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
+
         let negotiation = &mut self.history.negotiation;
-        negotiation.disconnected(dialect, &close_reason, unproductive_for);
+        negotiation.disconnected(dialect, &close_reason, connected_at.elapsed());
         let is_interrupted =
             self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
