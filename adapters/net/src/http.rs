@@ -9,15 +9,18 @@
 mod body;
 mod connector;
 mod demand;
+mod upload;
 
 use std::error::Error;
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use hyper::body::Body as _;
 use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::http::Extensions;
 use hyper::http::uri::PathAndQuery;
@@ -29,7 +32,7 @@ use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use smart_default::SmartDefault;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::util::BoxCloneSyncService;
 use tower::{Service as _, ServiceBuilder};
@@ -42,7 +45,8 @@ pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body}
 use self::connector::HttpConnector;
 pub use self::connector::{HttpEndpoint, HttpProxy, HttpTls};
 use self::demand::{CountedStream, Demand};
-use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlSyntax};
+use self::upload::{UploadPermit, UploadQueue};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Progress, UrlError, UrlSyntax};
 
 /// The syntax of a server's origin: an `http://` or `https://` URL without a path.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -92,8 +96,8 @@ pub struct HttpOptions {
     /// The time limit for opening a connection. By default, the caller bounds the time.
     #[default(Duration::MAX)]
     pub connect_timeout: Duration,
-    /// The time limit from having a connection to receiving the response's head. By default, the
-    /// caller bounds the time.
+    /// The time limit for the response's head. It starts when the request has left, or stops moving.
+    /// By default, the caller bounds the time.
     #[default(Duration::MAX)]
     pub response_timeout: Duration,
     /// Counts the connections that are opened for requests.
@@ -139,6 +143,7 @@ pub struct HttpClient {
     host: Option<HeaderValue>,
     options: Arc<HttpOptions>,
     pool: Arc<Pool>,
+    uploads: UploadQueue,
     /// The connections that have served a request since the last reset, and whether each is open.
     served: Mutex<Vec<(CaptureConnection, Weak<()>)>>,
 }
@@ -163,6 +168,7 @@ impl HttpClient {
             origin,
             host,
             pool: Arc::new(pool),
+            uploads: UploadQueue::new(),
             served: Mutex::default(),
             options,
         }
@@ -224,6 +230,9 @@ impl HttpClient {
     ) -> Result<Response<ResponseBody>, HttpError> {
         let pool = Arc::clone(&self.pool);
         let limit = self.options.response_timeout;
+        let bytes = usize::try_from(request.body().size_hint().lower()).unwrap_or(usize::MAX);
+        let permit = self.uploads.acquire(bytes).await;
+        let started_at = Instant::now();
         let counted = pool.demand.count_request();
         let mut connection = capture_connection(&mut request);
         let response = ServiceBuilder::new()
@@ -233,7 +242,12 @@ impl HttpClient {
         // The time starts with the connection, so that a slow dial counts as "not sent".
         let timeout = async {
             drop(connection.wait_for_connection_metadata().await);
-            sleep(limit).await;
+            let mut overdue = pin!(response_overdue(&connection, limit));
+            tokio::select! {
+                () = release_when_sent(permit, &connection, started_at) => overdue.await,
+                () = &mut overdue => {}
+            }
+            self.uploads.on_timeout();
         };
         let result = tokio::select! {
             biased;
@@ -377,6 +391,39 @@ struct Usage {
     /// The number of resets before the connection was opened.
     resets: u64,
     is_open: Weak<()>,
+    progress: Option<Progress>,
+}
+
+fn progress(connection: &CaptureConnection) -> Option<Progress> {
+    let mut extras = Extensions::new();
+    connection
+        .connection_metadata()
+        .as_ref()?
+        .get_extras(&mut extras);
+    extras.get::<Arc<Usage>>()?.progress.clone()
+}
+
+/// Holds `permit` until the request that started at `since` has left.
+async fn release_when_sent(
+    permit: Option<UploadPermit<'_>>,
+    connection: &CaptureConnection,
+    since: Instant,
+) {
+    if permit.is_some()
+        && let Some(progress) = progress(connection)
+    {
+        progress.flushed(since).await;
+    }
+}
+
+/// Completes when the request on `connection` has not moved for `limit`.
+async fn response_overdue(connection: &CaptureConnection, limit: Duration) {
+    let queued_at = Instant::now();
+    sleep(limit).await;
+    let progress = progress(connection).unwrap_or_default();
+    while Instant::now() < progress.answer_deadline(queued_at, limit) {
+        sleep_until(progress.answer_deadline(queued_at, limit)).await;
+    }
 }
 
 /// Makes the pool close a connection instead of using it again.
@@ -394,6 +441,7 @@ impl Connection for CountedStream {
             has_served: AtomicBool::new(false),
             resets: self.resets,
             is_open: Arc::downgrade(&self.is_open),
+            progress: self.stream.progress(),
         }))
     }
 }

@@ -5,6 +5,7 @@
 //! | Parse a broker URL | [`UrlSyntax`] |
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
+//! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
 //! | Run a listener | [`accept`] |
@@ -23,10 +24,12 @@ pub mod http;
 pub mod oauth;
 mod pin;
 mod pool;
+mod progress;
 mod proxy;
 mod reconnect;
 mod retry_delay;
 mod server;
+mod slow_start;
 mod socket;
 mod stream;
 mod tcp;
@@ -39,9 +42,11 @@ pub use dial::{dial, dial_broker, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use pin::InvalidPin;
 pub use pool::ServerPool;
+pub use progress::Progress;
 pub use proxy::Proxy;
 pub use reconnect::{Connector, OpenConnection, keep_connected};
 pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
+pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};
 pub use socket::Socket;
 pub use stream::Stream;
 #[cfg(feature = "test-util")]

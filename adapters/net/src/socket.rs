@@ -13,14 +13,22 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
+use tracing::debug;
 
 use self::batching::ReadBatching;
+use crate::Progress;
 
 /// The timer rounds this up to its next tick, which is about 1 ms away.
 const NEXT_TICK: Duration = Duration::from_micros(1);
+
+/// The unsent bytes at which a write waits. With the kernel's default of megabytes, a client could
+/// not see for minutes whether a slow line still moves.
+pub(crate) const MAX_UNSENT: usize = 16 << 10;
 
 /// The TCP socket below a [`Stream`](crate::Stream). See
 /// [`Stream::batch_reads`](crate::Stream::batch_reads).
@@ -31,6 +39,9 @@ pub struct Socket {
     batching: Option<(ReadBatching, Pin<Box<Sleep>>)>,
     /// Whether a write waits for the reactor, so that the socket must not leave it.
     is_write_blocked: bool,
+    progress: Progress,
+    /// The bytes written since the last flush, if a flush waits for them to leave.
+    unflushed: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -44,15 +55,71 @@ enum Mode {
 
 impl From<TcpStream> for Socket {
     fn from(socket: TcpStream) -> Self {
+        if let Err(error) = limit_unsent(&socket) {
+            debug!(%error, "failed to limit the send buffer");
+        }
         Self {
             mode: Mode::Reactor(socket),
             batching: None,
             is_write_blocked: false,
+            progress: Progress::default(),
+            unflushed: None,
+        }
+    }
+}
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn limit_unsent(socket: &TcpStream) -> io::Result<()> {
+    SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT as u32)
+}
+
+/// This buffer also holds the bytes in flight, so it has to be larger.
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn limit_unsent(socket: &TcpStream) -> io::Result<()> {
+    SockRef::from(socket).set_send_buffer_size(MAX_UNSENT * 8)
+}
+
+/// Waits until the kernel has few unsent bytes.
+fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    // tokio takes a socket for writable until an operation says otherwise.
+    let check = || {
+        let mut sockets = [PollFd::new(socket, PollFlags::OUT)];
+        match poll(&mut sockets, Some(&Timespec::default()))? {
+            0 => Err(io::ErrorKind::WouldBlock.into()),
+            _ => Ok(()),
+        }
+    };
+    loop {
+        ready!(socket.poll_write_ready(cx))?;
+        match socket.try_io(Interest::WRITABLE, check) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) => {}
+            result => return Poll::Ready(result),
         }
     }
 }
 
 impl Socket {
+    pub(crate) const fn progress(&self) -> &Progress {
+        &self.progress
+    }
+
+    /// Makes a flush after a large write wait until the bytes have left.
+    pub(crate) const fn wait_in_flush(&mut self) {
+        self.unflushed = Some(0);
+    }
+
+    /// Records whether a write or a flush has to wait.
+    fn set_write_blocked(&mut self, is_blocked: bool) {
+        if self.is_write_blocked && !is_blocked {
+            self.progress.record_sent();
+        }
+        self.is_write_blocked = is_blocked;
+    }
+
     pub(crate) fn batch_reads(&mut self) {
         let timer = Box::pin(sleep(NEXT_TICK));
         self.batching = Some((ReadBatching::new(Instant::now()), timer));
@@ -93,7 +160,10 @@ impl Socket {
             },
             (Mode::Closed, _) => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         };
-        self.is_write_blocked = written.is_pending();
+        self.set_write_blocked(written.is_pending());
+        if let (Poll::Ready(Ok(bytes)), Some(unflushed)) = (&written, &mut self.unflushed) {
+            *unflushed += bytes;
+        }
         if let (Poll::Ready(Ok(bytes)), Some((batching, _))) = (&written, &mut self.batching) {
             batching.on_written(*bytes);
         }
@@ -113,6 +183,7 @@ impl AsyncRead for Socket {
             match (&mut this.mode, &mut this.batching) {
                 (Mode::Reactor(socket), batching) => {
                     if Pin::new(socket).poll_read(cx, buf)?.is_ready() {
+                        this.progress.record_received();
                         if let Some((batching, _)) = batching {
                             batching.on_read(room - buf.remaining());
                         }
@@ -128,6 +199,7 @@ impl AsyncRead for Socket {
                     match socket.read(buf.initialize_unfilled()) {
                         Ok(bytes) => {
                             buf.advance(bytes);
+                            this.progress.record_received();
                             batching.on_read(bytes);
                             if bytes < room {
                                 this.on_empty()?;
@@ -169,7 +241,17 @@ impl AsyncWrite for Socket {
         true
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let (Mode::Reactor(socket), Some(MAX_UNSENT..)) = (&this.mode, this.unflushed) {
+            let sent = poll_sent(socket, cx);
+            this.set_write_blocked(sent.is_pending());
+            ready!(sent)?;
+            this.progress.record_flushed();
+        }
+        if let Some(unflushed) = &mut this.unflushed {
+            *unflushed = 0;
+        }
         Poll::Ready(Ok(()))
     }
 

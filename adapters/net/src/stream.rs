@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::client::TlsStream;
 
-use crate::{Socket, WebSocket};
+use crate::{Progress, Socket, WebSocket};
 
 /// A byte stream to a broker. TLS and WebSocket buffer what is written until it is flushed.
 #[derive(Debug)]
@@ -28,6 +28,16 @@ impl Stream {
             Self::Tcp(_) => false,
             Self::Tls(_) => true,
             Self::WebSocket(socket) => socket.transport().is_tls(),
+        }
+    }
+
+    /// Returns the handle from which a client derives its deadlines.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        match self {
+            Self::Tcp(socket) => socket.progress().clone(),
+            Self::Tls(tls) => tls.get_ref().0.progress().clone(),
+            Self::WebSocket(socket) => socket.transport().progress(),
         }
     }
 

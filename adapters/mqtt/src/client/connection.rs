@@ -38,7 +38,7 @@ use crate::routes::client::{PublishDefect, SubscriptionStatus};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_engine::BoxFuture;
 use weida_engine::adapter::status::ConnectionStatus;
-use weida_net::{DisconnectKind, OpenConnection};
+use weida_net::{DisconnectKind, OpenConnection, Progress};
 
 /// Maximum number of bytes to encode before writing to the socket.
 const BATCH_BYTES: usize = 64 << 10;
@@ -46,6 +46,8 @@ const BATCH_BYTES: usize = 64 << 10;
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 /// Number of loop iterations before the task yields.
 const ROUNDS_PER_POLL: usize = 8;
+/// How often the arrival of an incomplete packet is recorded as progress.
+const SLOW_PACKET: Duration = Duration::from_secs(1);
 /// A session has no backlog if the broker answers a ping, but has sent no message for this long.
 const DRAINED_AFTER: Duration = Duration::from_secs(10);
 
@@ -55,6 +57,9 @@ pub(super) struct BrokerDriver<'a, S> {
     status: &'a ConnectionStatus,
     updates: &'a Updates,
     stream: S,
+    progress: Progress,
+    /// When the last packet was complete, or the arrival of the next one was last reported.
+    received_at: Instant,
     read: ReadBuffer,
     write: WriteBuffer,
     connection: ClientConnection,
@@ -111,6 +116,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     pub(super) fn new(
         session: &'a mut ClientSession,
         accepted: AcceptedConnection<S>,
+        progress: Progress,
         state_message: Option<StateMessage>,
         open: OpenConnection<'a>,
         updates: &'a Updates,
@@ -159,6 +165,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             status: open.status,
             updates,
             stream,
+            progress,
+            received_at: now,
             has_buffered_input: !read.bytes.is_empty(),
             read,
             write: WriteBuffer::default(),
@@ -350,9 +358,27 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 self.has_buffered_input = false;
                 break;
             };
+            self.received_at = self.now;
+            if matches!(event, ServerEvent::Publish(_)) {
+                self.postpone_request_timeout();
+            }
             self.on_event(event)?;
         }
+        if self.received_at + SLOW_PACKET <= self.now {
+            // The broker's answers wait behind a large message.
+            self.received_at = self.now;
+            self.last_progress_at = self.now;
+            self.postpone_request_timeout();
+            self.session.endpoints.sources.report_progress();
+        }
         Ok(true)
+    }
+
+    /// Restarts the wait for a SUBACK, which follows the messages that the broker has queued.
+    const fn postpone_request_timeout(&mut self) {
+        if let Some(requested_at) = &mut self.requested_at {
+            *requested_at = self.now;
+        }
     }
 
     fn on_event(&mut self, event: ServerEvent) -> Result<(), CloseReason> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use weida_net::{BrokerUrl, Disconnect};
+use weida_net::{BrokerUrl, Disconnect, Progress};
 
 use crate::config::client::Broker;
 
@@ -18,6 +18,11 @@ pub(super) trait Dial: Send + Sync + 'static {
         broker: &Broker,
         url: &BrokerUrl,
     ) -> impl Future<Output = Result<Self::Stream, Disconnect>> + Send;
+
+    /// Returns the progress of a stream that [`dial`](Self::dial) has opened.
+    fn progress(_stream: &Self::Stream) -> Progress {
+        Progress::default()
+    }
 }
 
 /// TCP transport, with the TLS and WebSocket that the URL requires.
@@ -34,5 +39,9 @@ impl Dial for Tcp {
         let mut stream = weida_net::with_timeout(timeout, dial).await?;
         stream.batch_reads();
         Ok(stream)
+    }
+
+    fn progress(stream: &Self::Stream) -> Progress {
+        stream.progress()
     }
 }

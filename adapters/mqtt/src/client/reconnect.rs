@@ -357,7 +357,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let dialect = accepted.dialect;
         let connected_at = Instant::now();
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
-        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open, &updates);
+        let progress = D::progress(&accepted.stream);
+        let mut driver =
+            BrokerDriver::new(&mut self.session, accepted, progress, state, open, &updates);
         let drained = async {
             open.shutdown.cancelled().await;
             sleep(drain).await;

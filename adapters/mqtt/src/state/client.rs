@@ -427,6 +427,13 @@ impl ClientConnection {
         }
     }
 
+    /// Records that the server sent or acknowledged bytes at `at`, which postpones a ping's timeout.
+    pub fn on_progress(&mut self, at: Instant) {
+        if let Phase::Connected(established) = &mut self.phase {
+            established.heartbeat.on_packet(at);
+        }
+    }
+
     /// Returns the due keep-alive action. Before CONNACK, [`HeartbeatAction::TimedOut`] means that
     /// CONNACK timed out.
     pub fn poll_keep_alive(&mut self, now: Instant) -> HeartbeatAction {

@@ -69,9 +69,9 @@ impl Heartbeat {
         HeartbeatAction::SendPing
     }
 
-    /// Records an incoming packet.
-    pub const fn on_packet(&mut self, now: Instant) {
-        self.last_packet = now;
+    /// Records an incoming packet, or other evidence that the server was alive at `at`.
+    pub fn on_packet(&mut self, at: Instant) {
+        self.last_packet = self.last_packet.max(at);
     }
 
     /// Records a PINGRESP and returns the round-trip time if a PINGREQ was outstanding.

@@ -10,20 +10,42 @@ use hyper::header::HeaderValue;
 use rustls_pki_types::ServerName;
 use smart_default::SmartDefault;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig, files};
 
 use super::HttpOptions;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, connect_tcp, tls, with_timeout};
+use crate::{
+    BrokerUrl, Disconnect, DisconnectKind, Progress, Proxy, Socket, connect_tcp, tls, with_timeout,
+};
 
 /// A byte stream to an HTTP server.
-pub(super) trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {}
+pub(super) trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {
+    /// Returns `None` for a local socket, which is never slow.
+    fn progress(&self) -> Option<Progress>;
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + Debug> HttpStream for T {}
+impl HttpStream for UnixStream {
+    fn progress(&self) -> Option<Progress> {
+        None
+    }
+}
+
+impl HttpStream for Socket {
+    fn progress(&self) -> Option<Progress> {
+        Some(self.progress().clone())
+    }
+}
+
+impl HttpStream for TlsStream<Socket> {
+    fn progress(&self) -> Option<Progress> {
+        Some(self.get_ref().0.progress().clone())
+    }
+}
 
 /// The location of an HTTP server.
 #[derive(Debug)]
@@ -183,15 +205,18 @@ impl HttpConnector {
         }
     }
 
-    async fn open_socket(&self, url: &BrokerUrl) -> Result<TcpStream, Disconnect> {
-        if let Some(proxy) = self.forwarding_proxy() {
-            self.read_proxy_login();
-            return proxy.connect().await;
-        }
-        match self.proxy.as_ref().map_err(Clone::clone)? {
-            Some(proxy) => proxy.tunnel(url).await,
-            None => connect_tcp(&url.host, url.port).await,
-        }
+    async fn open_socket(&self, url: &BrokerUrl) -> Result<Socket, Disconnect> {
+        let stream = match self.proxy.as_ref().map_err(Clone::clone)? {
+            Some(proxy) if self.forwarding_proxy().is_some() => {
+                self.read_proxy_login();
+                proxy.connect().await?
+            }
+            Some(proxy) => proxy.tunnel(url).await?,
+            None => connect_tcp(&url.host, url.port).await?,
+        };
+        let mut socket = Socket::from(stream);
+        socket.wait_in_flush();
+        Ok(socket)
     }
 
     /// Returns the TLS settings. Reads their files if they have changed.

@@ -87,7 +87,7 @@ impl Drop for Counted {
 
 /// A stream that counts as a connection until it is closed.
 pub(super) struct CountedStream {
-    stream: Pin<Box<dyn HttpStream>>,
+    pub(super) stream: Pin<Box<dyn HttpStream>>,
     _counted: Counted,
     /// The number of the client's resets before the stream was opened.
     pub(super) resets: u64,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial_broker, with_timeout};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, Progress, Stream, dial_broker, with_timeout,
+};
 use zeroize::Zeroizing;
 
 use super::link::{LinkMismatch, LinkRequest};
@@ -130,6 +132,7 @@ pub(crate) struct BrokerConnection {
     machine: Connection,
     /// Whether the TLS layer may still buffer written bytes.
     unflushed: bool,
+    progress: Progress,
     /// The TLS error, if one ended the connection.
     tls_error: Option<Disconnect>,
     /// The channel of the route's session. Replies use separate sessions.
@@ -150,6 +153,7 @@ impl BrokerConnection {
         let opened = async {
             let login = client_login(broker, url);
             let stream = dial_broker(url, &broker.common, &[b"amqp"]).await?;
+            let progress = stream.progress();
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
                 container_id: broker.container_id().into(),
@@ -168,6 +172,7 @@ impl BrokerConnection {
                 input: ReadBuffer::new(),
                 machine: Connection::dial(limits, login, Instant::now()),
                 unflushed: false,
+                progress,
                 tls_error: None,
                 session: 0,
                 attach_timeout: broker.amqp.attach_timeout.get(),
@@ -355,6 +360,10 @@ impl BrokerConnection {
                 }
             },
             () = sleep_until(deadline) => {
+                // On a slow line, one frame can take longer than the idle timeout.
+                if let Some(at) = self.progress.last() {
+                    self.machine.reset_idle_timer(at);
+                }
                 let checked = self.machine.check_time(Instant::now());
                 checked.map_err(|_idle| ClientError::Silent)?;
             }

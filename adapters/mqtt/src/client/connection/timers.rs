@@ -37,6 +37,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         // A timeout counts only if the socket is drained. Otherwise the broker's response may be
         // waiting unread.
         let is_input_drained = self.is_input_drained;
+        if let Some(at) = self.progress.last() {
+            self.connection.on_progress(at.into_std());
+        }
         match self.connection.poll_keep_alive(now.into_std()) {
             HeartbeatAction::SendPing => self.send_control(&Packet::Pingreq)?,
             HeartbeatAction::TimedOut if is_input_drained => {
@@ -86,7 +89,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.requested_at,
         ];
         let started_at = started_at.into_iter().flatten().min()?;
-        Some(started_at + self.session.broker.options.stall_timeout.get())
+        let timeout = self.session.broker.options.stall_timeout.get();
+        Some(self.progress.answer_deadline(started_at, timeout))
     }
 
     /// Handles an acknowledgement timeout, and ends the connection if waiting cannot help.
