@@ -37,7 +37,7 @@ pub(crate) use jetstream::{
     parse_pub_ack, parse_response,
 };
 pub(crate) use library::{
-    ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage,
+    ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage, Received,
     RequestError, SubscriptionReader,
 };
 pub(crate) use notice::ServerNotice;

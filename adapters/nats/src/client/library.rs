@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 use weida_net::tls::broker_config;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
 
-pub(crate) use self::handle::{ClientHandle, OutgoingMessage, RequestError};
+pub(crate) use self::handle::{ClientHandle, OutgoingMessage, Received, RequestError};
 pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
 
 use super::Broker;

@@ -126,6 +126,15 @@ impl PullTracker {
         self.subtract(1, None);
     }
 
+    /// Records that a part of a message has arrived. Heartbeats and statuses wait behind it.
+    pub(crate) fn on_progress(&mut self, now: Instant) {
+        let elapsed = now - self.last_activity;
+        for request in &mut self.open {
+            request.expires_at += elapsed;
+        }
+        self.record_activity(now);
+    }
+
     /// Handles a status message for request `id`. `remaining` is its `Nats-Pending-Messages`
     /// header.
     pub(crate) fn on_status(

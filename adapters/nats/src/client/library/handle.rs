@@ -2,7 +2,9 @@
 //! trips.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::client::{PublishErrorKind, RequestErrorKind};
@@ -19,6 +21,29 @@ use crate::codec::Subject;
 
 /// Number of recently denied subjects to keep for pending requests.
 const MAX_DENIALS: usize = 64;
+
+/// More bytes than the pings and heartbeats of an idle connection have.
+const PROGRESS_BYTES: u64 = 1024;
+/// The longest wait for a reply while other data arrives. The request may have been lost.
+const MAX_REPLY_DELAY: Duration = Duration::from_secs(120);
+
+/// The totals that a connection has received.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Received {
+    bytes: u64,
+    messages: u64,
+}
+
+impl Received {
+    /// Returns whether a part of a message has arrived since `before`, but no whole one.
+    pub(crate) const fn is_within_message(self, before: Self) -> bool {
+        self.has_grown(before) && self.messages == before.messages
+    }
+
+    const fn has_grown(self, before: Self) -> bool {
+        self.bytes >= before.bytes + PROGRESS_BYTES
+    }
+}
 
 /// A cloneable handle for sending on one connection.
 #[derive(Clone)]
@@ -125,7 +150,16 @@ impl ClientHandle {
         published.map_err(publish_error)
     }
 
-    /// Sends a request and waits for its reply.
+    pub(crate) fn received(&self) -> Received {
+        let statistics = self.0.client.statistics();
+        Received {
+            bytes: statistics.in_bytes.load(Ordering::Relaxed),
+            messages: statistics.in_messages.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Sends a request and waits for its reply. `limit` is the time without incoming data, because
+    /// the reply may wait behind large messages.
     pub(crate) async fn request(
         &self,
         message: &OutgoingMessage,
@@ -133,11 +167,20 @@ impl ClientHandle {
     ) -> Result<IncomingMessage, RequestError> {
         let request = Request::new()
             .payload(message.payload.clone())
-            .timeout(Some(limit));
-        self.send_request(message.subject.as_str(), request).await
+            .timeout(Some(limit.max(MAX_REPLY_DELAY)));
+        let mut reply = pin!(self.send_request(message.subject.as_str(), request));
+        loop {
+            let before = self.received();
+            if let Ok(reply) = timeout(limit, &mut reply).await {
+                return reply;
+            }
+            if !self.received().has_grown(before) {
+                return Err(RequestError::TimedOut);
+            }
+        }
     }
 
-    /// Like [`Self::request`], for a request with headers.
+    /// Sends a request with its own headers and timeout, and waits for its reply.
     pub(crate) async fn send_request(
         &self,
         subject: &str,

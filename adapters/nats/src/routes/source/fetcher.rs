@@ -1,12 +1,13 @@
 //! Sends pull requests to a consumer, and handles its status messages.
 
 use tokio::time::Instant;
-use weida_net::Disconnect;
+use weida_engine::SourceHandle;
+use weida_net::{Disconnect, SlowStart};
 
 use super::advisory::is_advisory;
 use crate::client::{
-    BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, RequestError,
-    ServerNotice, SubscriptionReader, reason, subscribe_denied,
+    BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, Received,
+    RequestError, ServerNotice, SubscriptionReader, reason, subscribe_denied,
 };
 use crate::codec::Subject;
 use crate::state::{PullOptions, PullRequest, PullTracker, StatusAction};
@@ -15,6 +16,10 @@ use crate::state::{PullOptions, PullRequest, PullTracker, StatusAction};
 pub(super) struct Fetcher {
     pull_subject: Subject,
     inbox: String,
+    /// The number of messages that may be requested at once. The server closes the connection of a
+    /// client that takes longer than its `write_deadline` to receive them.
+    window: SlowStart,
+    received: Received,
 }
 
 impl Fetcher {
@@ -23,6 +28,8 @@ impl Fetcher {
         Ok(Self {
             pull_subject: api.subject(&pull_subject)?,
             inbox: String::new(),
+            window: SlowStart::new(1, u16::MAX.into(), Instant::now()),
+            received: Received::default(),
         })
     }
 
@@ -37,11 +44,42 @@ impl Fetcher {
         subscribed.map_err(|_closed| reason::LOST)
     }
 
-    pub(super) async fn send(
+    /// Requests messages until `capacity` are requested, or as many as the line carries in time.
+    pub(super) async fn request(
         &self,
         client: &ClientHandle,
-        pull: PullRequest,
-    ) -> Result<(), RequestError> {
+        pull: &mut PullTracker,
+        capacity: u32,
+    ) -> Result<(), Disconnect> {
+        let window = u32::try_from(self.window.window()).unwrap_or(u32::MAX);
+        while let Some(request) = pull.next_request(capacity.min(window), Instant::now()) {
+            self.send(client, request)
+                .await
+                .map_err(|_closed| reason::LOST)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_message(&mut self, pull: &mut PullTracker, now: Instant) {
+        pull.on_message(now);
+        self.window.record(1, now);
+    }
+
+    /// Keeps the requests and the route active while a large message arrives.
+    pub(super) fn check_progress(
+        &mut self,
+        client: &ClientHandle,
+        pull: &mut PullTracker,
+        source: &SourceHandle,
+    ) {
+        let before = std::mem::replace(&mut self.received, client.received());
+        if self.received.is_within_message(before) {
+            pull.on_progress(Instant::now());
+            source.report_progress();
+        }
+    }
+
+    async fn send(&self, client: &ClientHandle, pull: PullRequest) -> Result<(), RequestError> {
         let options = PullOptions::new(pull.messages);
         let request = serde_json::json!({
             "batch": pull.messages,

@@ -200,10 +200,8 @@ impl BucketSource {
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
             let limit = MAX_IN_FLIGHT.min(self.source.settings().max_prefetch.into());
             let capacity = limit.saturating_sub(waiting);
-            while let Some(request) = pull.next_request(capacity, Instant::now()) {
-                let sent = fetcher.send(client, request).await;
-                sent.map_err(|_closed| reason::LOST)?;
-            }
+            fetcher.check_progress(client, &mut pull, &self.source);
+            fetcher.request(client, &mut pull, capacity).await?;
             let silent_at = pull.heartbeat_deadline();
             let watchdog = sleep_until(silent_at.unwrap_or_else(Instant::now));
             tokio::select! {
@@ -222,7 +220,7 @@ impl BucketSource {
                         on_status(&mut pull, &message, *code, text)?;
                         continue;
                     }
-                    pull.on_message(Instant::now());
+                    fetcher.on_message(&mut pull, Instant::now());
                     self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }
                 () = &mut next_check => {
@@ -241,6 +239,7 @@ impl BucketSource {
                     next_check.as_mut().reset(Instant::now() + interval);
                 }
                 () = watchdog, if silent_at.is_some() => {
+                    fetcher.check_progress(client, &mut pull, &self.source);
                     if pull.is_silent(Instant::now()) {
                         return Err(reason::silent("the bucket watch stopped responding"));
                     }

@@ -327,9 +327,12 @@ impl<'a> ConsumerSession<'a> {
                 "acknowledgement not confirmed, message may be redelivered"
             );
         }
-        if let Phase::Pulling(pulling) = phase
-            && pulling.pull.is_silent(now)
-        {
+        let Phase::Pulling(pulling) = phase else {
+            return Ok(());
+        };
+        self.fetcher
+            .check_progress(&self.client, &mut pulling.pull, &self.consumer.source);
+        if pulling.pull.is_silent(now) {
             return Err(reason::silent("the consumer stopped responding"));
         }
         Ok(())
@@ -453,11 +456,11 @@ impl<'a> ConsumerSession<'a> {
                 self.consumer.pending.capacity(limit)
             }
         };
-        while let Some(request) = pulling.pull.next_request(capacity, now) {
-            let sent = self.fetcher.send(&self.client, request).await;
-            sent.map_err(|_closed| reason::LOST)?;
-        }
-        Ok(())
+        self.fetcher
+            .check_progress(&self.client, &mut pulling.pull, &self.consumer.source);
+        self.fetcher
+            .request(&self.client, &mut pulling.pull, capacity)
+            .await
     }
 
     /// Reads messages that have reached `max_deliver` directly from the stream.
@@ -542,7 +545,7 @@ impl<'a> ConsumerSession<'a> {
                 on_status(pull, &message, *code, text)?;
                 continue;
             }
-            pull.on_message(now);
+            self.fetcher.on_message(pull, now);
             let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) else {
                 continue;
             };
