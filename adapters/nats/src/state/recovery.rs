@@ -41,7 +41,7 @@ pub(crate) struct ConsumerState {
 
 impl ConsumerState {
     /// Returns how many of the consumer's unacknowledged messages the source does not hold.
-    fn missing(&self, pending: &PendingAcks) -> u64 {
+    pub(crate) fn missing(&self, pending: &PendingAcks) -> u64 {
         let range = self.ack_floor.saturating_add(1)..=self.last_stream_seq;
         let held = pending
             .unacked()

@@ -24,8 +24,7 @@ pub(crate) struct StoredMessage {
     pub(crate) timestamp: u64,
     /// The parsed headers.
     pub(crate) headers: Result<HeaderList, HeaderError>,
-    /// Whether async-nats can parse the headers. It closes the connection if a value is not UTF-8.
-    pub(crate) readable: bool,
+
     pub(crate) payload: Bytes,
 }
 
@@ -104,7 +103,6 @@ fn parse(response: &Json) -> Option<StoredMessage> {
         HeaderBlock::parse(&block)
     };
     Some(StoredMessage {
-        readable: parsed.as_ref().is_ok_and(|parsed| parsed.skipped == 0),
         subject: message.get("subject")?.as_str()?.into(),
         revision: message.get("seq")?.as_u64()?,
         timestamp: parse_time(&message["time"]).unwrap_or(0),
@@ -140,9 +138,7 @@ mod tests {
         assert!(parse(&bare).unwrap().payload.is_empty());
         let malformed =
             json!({ "message": { "subject": "a", "seq": 1, "hdrs": BASE64_STANDARD.encode("x") } });
-        assert!(
-            parse(&malformed).is_some_and(|message| message.headers.is_err() && !message.readable)
-        );
+        assert!(parse(&malformed).is_some_and(|message| message.headers.is_err()));
         assert_eq!(parse(&json!({})), None);
     }
 }

@@ -1,15 +1,20 @@
-//! Handles stream messages with malformed headers.
+//! Handles stream messages that async-nats cannot parse, such as one whose subject is not UTF-8.
 //!
 //! async-nats closes the connection when it receives such a message, and every redelivery would
-//! close it again. After repeated disconnects, the pending messages are therefore fetched through
-//! the JSON API, which is not affected by malformed headers, and then processed like any other.
+//! close it again. After repeated disconnects, the messages that the server has sent in vain are
+//! therefore fetched through the JSON API, and then processed like any other.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tracing::{debug, warn};
+use tracing::{debug, info};
 
-use crate::client::{BoundConsumer, IncomingMessage, JetStreamApi, consumer_state, get_message};
+use super::StreamSource;
+use crate::client::{
+    ApiError, BoundConsumer, JetStreamApi, StoredMessage, consumer_state, next_message,
+};
+use crate::codec::Subject;
+use crate::metrics::BrokerMetrics;
 
 /// Maximum number of messages to inspect, with one request each.
 const MAX_INSPECTED: u64 = 512;
@@ -44,35 +49,62 @@ impl PoisonDetector {
     }
 }
 
-/// Returns the unacknowledged messages that async-nats cannot parse, each with its acknowledgement
-/// subject.
-pub(super) async fn find_malformed(
+/// Passes the unacknowledged messages that never arrived to `source`.
+pub(super) async fn fetch_missing(
+    source: &mut StreamSource,
     api: &JetStreamApi,
     bound: &BoundConsumer,
-) -> Vec<IncomingMessage> {
+    metrics: &BrokerMetrics,
+) {
     let stream = &bound.stream;
     let Ok(state) = consumer_state(api, bound).await else {
-        return Vec::new();
+        return;
     };
-    let first = state.ack_floor + 1;
-    let last = state.last_stream_seq;
-    let mut found = Vec::new();
-    for seq in first..=last.min(first + MAX_INSPECTED) {
-        let stored = match get_message(api, stream, seq).await {
-            Ok(Some(stored)) => stored,
-            Ok(None) => continue,
-            Err(error) => {
-                debug!(%error, "failed to check stream messages for malformed headers");
-                return found;
-            }
-        };
-        if stored.readable {
+    let capacity = source.pending.capacity(source.max_pending());
+    let mut remaining = state.missing(&source.pending).min(capacity.into());
+    let mut seq = state.ack_floor;
+    for _ in 0..MAX_INSPECTED {
+        seq += 1;
+        if remaining == 0 || seq > state.last_stream_seq {
+            return;
+        }
+        if source.pending.contains(seq) {
             continue;
         }
-        warn!(%stream, seq, "message with malformed headers caused a disconnect");
-        found.push(stored.into_delivery(bound.ack_subject(1, seq, seq)));
+        let stored = match next_selected(api, stream, seq, &source.spec.filters).await {
+            Ok(Some(stored)) if stored.revision <= state.last_stream_seq => stored,
+            Ok(_) => return,
+            Err(error) => {
+                debug!(%error, "failed to fetch a message that did not arrive");
+                return;
+            }
+        };
+        seq = stored.revision;
+        if source.pending.contains(seq) || source.pending.was_confirmed(seq) {
+            continue;
+        }
+        info!(%stream, seq, "fetched a message that was in transit at repeated disconnects");
+        let message = stored.into_delivery(bound.ack_subject(1, seq, seq));
+        source.receive(message, Instant::now(), metrics);
+        remaining -= 1;
     }
-    found
+}
+
+/// Returns the first message at or after `seq` that a consumer with these filters receives.
+async fn next_selected(
+    api: &JetStreamApi,
+    stream: &str,
+    seq: u64,
+    filters: &[Subject],
+) -> Result<Option<StoredMessage>, ApiError> {
+    if filters.is_empty() {
+        return next_message(api, stream, seq, ">").await;
+    }
+    let mut found = Vec::new();
+    for filter in filters {
+        found.extend(next_message(api, stream, seq, filter.as_str()).await?);
+    }
+    Ok(found.into_iter().min_by_key(|stored| stored.revision))
 }
 
 #[cfg(test)]

@@ -121,12 +121,8 @@ impl<'a> ConsumerSession<'a> {
         let confirmations = confirmations.map_err(|_closed| reason::LOST)?;
         context.round_trip(connection).await?;
         if consumer.poison.is_suspected(Instant::now(), bound.ack_wait) {
-            for message in context
-                .drive(connection, poison::find_malformed(&api, &bound))
-                .await?
-            {
-                consumer.receive(message, Instant::now(), &context.metrics);
-            }
+            let fetching = poison::fetch_missing(consumer, &api, &bound, &context.metrics);
+            context.drive(connection, fetching).await?;
             consumer.poison.reset();
         }
         let advisories = max_deliver::subscribe(&client, &bound).await;
