@@ -33,8 +33,8 @@ pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};
 pub(crate) use jetstream::{
     ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, StoredMessage, bind_consumer,
-    consumer_state, create_watch_consumer, filter_changed, get_message, last_message, next_message,
-    parse_pub_ack, parse_response,
+    consumer_state, create_watch_consumer, get_message, last_message, next_message, parse_pub_ack,
+    parse_response, watch_consumer,
 };
 pub(crate) use library::{
     ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage, Received,

@@ -13,6 +13,6 @@ mod stored;
 pub(crate) use api::{ApiError, JetStreamApi, parse_pub_ack, parse_response};
 pub(crate) use consumer::{
     BoundConsumer, ConsumerSpec, bind_consumer, consumer_state, create_watch_consumer,
-    filter_changed,
+    watch_consumer,
 };
 pub(crate) use stored::{StoredMessage, get_message, last_message, next_message};

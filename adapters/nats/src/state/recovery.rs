@@ -35,6 +35,8 @@ pub(crate) struct ConsumerState {
     pub(crate) last_stream_seq: u64,
     pub(crate) last_consumer_seq: u64,
     pub(crate) ack_pending: u64,
+    /// The messages that the consumer has not sent yet.
+    pub(crate) undelivered: u64,
     pub(crate) redelivered: u64,
     pub(crate) waiting_pulls: u64,
 }

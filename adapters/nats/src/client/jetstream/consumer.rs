@@ -13,10 +13,10 @@ use async_nats::jetstream::{ErrorCode, consumer, stream};
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 use tracing::{info, warn};
-use weida_engine::GatewayId;
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::adapter::source_state::{SourceState, default_name};
 use weida_engine::engine::Ordering;
+use weida_engine::{GatewayId, SourceHandle};
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
@@ -28,6 +28,8 @@ use crate::state::ConsumerState;
 
 /// How often a route checks that no other client has changed the filter of a named consumer.
 const FILTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a route asks for the lag of its own consumer. Each answer has about 800 bytes.
+const LAG_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The durable pull consumer that a route needs.
 #[derive(Debug, Clone)]
@@ -159,41 +161,58 @@ pub(crate) async fn consumer_state(
     let BoundConsumer { stream, name, .. } = bound;
     let endpoint = format!("CONSUMER.INFO.{stream}.{name}");
     let info = api.request(&endpoint, &json!({})).await?;
+    Ok(parse_state(&info))
+}
+
+fn parse_state(info: &Value) -> ConsumerState {
     let number = |path| info.pointer(path).and_then(Value::as_u64).unwrap_or(0);
-    Ok(ConsumerState {
+    ConsumerState {
         ack_floor: number("/ack_floor/stream_seq"),
         last_stream_seq: number("/delivered/stream_seq"),
         last_consumer_seq: number("/delivered/consumer_seq"),
         ack_pending: number("/num_ack_pending"),
+        undelivered: number("/num_pending"),
         redelivered: number("/num_redelivered"),
         waiting_pulls: number("/num_waiting"),
-    })
+    }
 }
 
-/// Waits until another client has changed the filter of a named consumer. The server does not
-/// notify a consumer's clients of an update.
-pub(crate) async fn filter_changed(api: JetStreamApi, spec: ConsumerSpec) -> Disconnect {
-    if spec.config.consumer.is_none() {
-        return std::future::pending().await;
-    }
+/// Reports the consumer's lag to `route`. Returns when another client has changed the filter of a
+/// named consumer. Cancel safe.
+pub(crate) async fn watch_consumer(
+    api: JetStreamApi,
+    spec: ConsumerSpec,
+    route: SourceHandle,
+) -> Disconnect {
+    let is_named = spec.config.consumer.is_some();
+    let interval = if is_named {
+        FILTER_CHECK_INTERVAL
+    } else {
+        LAG_INTERVAL
+    };
     let endpoint = format!("CONSUMER.INFO.{}.{}", spec.stream, spec.name);
     loop {
-        sleep(FILTER_CHECK_INTERVAL).await;
+        sleep(interval).await;
         // The pull requests detect a consumer that is missing or does not respond.
         let Ok(info) = api.request(&endpoint, &json!({})).await else {
             continue;
         };
-        if let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
+        let state = parse_state(&info);
+        route.set_lag(state.undelivered.saturating_add(state.ack_pending));
+        if is_named && let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
             return disconnect;
         }
     }
 }
 
 /// Finds the consumer of a route, and creates or updates it if the route manages it.
+///
+/// Calls `on_missing` if it had to create the consumer.
 pub(crate) async fn bind_consumer(
     api: &JetStreamApi,
     server_info: &ServerDetails,
     spec: &ConsumerSpec,
+    on_missing: impl FnOnce(),
 ) -> Result<BoundConsumer, Disconnect> {
     if spec.filters.len() > 1 && !server_info.is_at_least(2, 10) {
         // Version 2.9.10 accepts the consumer, ignores the filters, and delivers the whole stream.
@@ -226,10 +245,9 @@ pub(crate) async fn bind_consumer(
         Ok(existing) => (existing, false),
         Err(error) if error.is(ErrorCode::CONSUMER_NOT_FOUND) && spec.config.manages_consumer() => {
             info!(stream, consumer, "creating consumer");
-            (
-                create_consumer(api, spec, consumer, required.clone()).await?,
-                true,
-            )
+            let created = create_consumer(api, spec, consumer, required.clone()).await?;
+            on_missing();
+            (created, true)
         }
         Err(error) => return Err(error.into()),
     };

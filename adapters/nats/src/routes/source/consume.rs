@@ -4,6 +4,7 @@
 //! count toward `max_deliver`. Unacknowledged messages are kept across reconnects, because any
 //! connection can acknowledge them.
 
+mod gap;
 mod max_deliver;
 mod poison;
 mod session;

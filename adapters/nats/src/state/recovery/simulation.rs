@@ -51,6 +51,7 @@ impl Server {
     fn state(&self) -> ConsumerState {
         let PersistedConsumer { last, pending } = &self.consumer;
         ConsumerState {
+            undelivered: 0,
             ack_floor: pending.keys().next().map_or(*last, |seq| seq - 1),
             last_stream_seq: *last,
             ack_pending: pending.len() as u64,

@@ -12,16 +12,18 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tracing::{debug, info, warn};
 use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
+use super::gap::{GapDetector, Jump};
 use super::{StreamSource, max_deliver, poison};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
-    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state,
-    filter_changed, reason,
+    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
+    watch_consumer,
 };
 use crate::codec::Subject;
 use crate::routes::source::fetcher::{Fetcher, on_status};
@@ -60,6 +62,7 @@ struct Pulling {
     /// The consumer sequence of the last delivery. A gap shows that another client also reads the
     /// consumer.
     last_consumer_seq: Option<u64>,
+    gaps: GapDetector,
 }
 
 impl Phase {
@@ -105,12 +108,23 @@ impl<'a> ConsumerSession<'a> {
         let client = connection.client.clone();
         let server_info = connection.server_info.clone();
         let api = JetStreamApi::new(client.clone(), &consumer.api_prefix);
+        let mut was_missing = false;
         let bound = context
             .drive(
                 connection,
-                bind_consumer(&api, &server_info, &consumer.spec),
+                bind_consumer(&api, &server_info, &consumer.spec, || was_missing = true),
             )
             .await??;
+        let is_recorded = consumer
+            .spec
+            .state()
+            .is_some_and(|state| consumer.recorder.contains(&state));
+        if was_missing && (consumer.spec.was_bound || is_recorded) {
+            let BoundConsumer { stream, name, .. } = &bound;
+            let reason =
+                format!("consumer {name} of stream {stream} was gone, and with it the position");
+            consumer.source.report_gap(None, reason);
+        }
         consumer.spec.was_bound = true;
         if let Some(state) = consumer.spec.state() {
             consumer.recorder.record(state);
@@ -162,7 +176,11 @@ impl<'a> ConsumerSession<'a> {
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(self.context.stop.cancelled());
-        let filter_change = filter_changed(self.api.clone(), self.consumer.spec.clone());
+        let filter_change = watch_consumer(
+            self.api.clone(),
+            self.consumer.spec.clone(),
+            self.consumer.source.fork(),
+        );
         let mut filter_change = pin!(filter_change);
         loop {
             if std::mem::take(&mut self.consumer.was_reset) {
@@ -382,6 +400,7 @@ impl<'a> ConsumerSession<'a> {
             ),
             recovery,
             last_consumer_seq: None,
+            gaps: GapDetector::new(&state),
         }))
     }
 
@@ -533,7 +552,9 @@ impl<'a> ConsumerSession<'a> {
             pull,
             recovery,
             last_consumer_seq,
+            gaps,
         } = &mut **pulling;
+        let mut jumps = Vec::new();
         let first = message.ok_or(reason::LOST)?;
         let more = std::iter::from_fn(|| reader.try_next()).take(BATCH_SIZE);
         for message in std::iter::once(first).chain(more) {
@@ -545,12 +566,40 @@ impl<'a> ConsumerSession<'a> {
             let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) else {
                 continue;
             };
+            jumps.extend(gaps.on_delivery(&ack_subject));
             let last = last_consumer_seq.replace(ack_subject.consumer_seq);
             if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
                 self.consumer.is_shared = Some(true);
             }
             if let Some(recovery) = recovery {
                 recovery.on_message(ack_subject.stream_seq, is_new);
+            }
+        }
+        self.report_gaps(gaps, &jumps).await
+    }
+
+    async fn report_gaps(
+        &mut self,
+        gaps: &mut GapDetector,
+        jumps: &[Jump],
+    ) -> Result<(), Disconnect> {
+        if jumps.is_empty() {
+            return Ok(());
+        }
+        let api = self.api.clone();
+        let stream = self.bound.stream.clone();
+        let endpoint = format!("STREAM.INFO.{stream}");
+        let info = self
+            .request(api.request(&endpoint, &json!({})))
+            .await?
+            .unwrap_or_default();
+        for jump in jumps {
+            if let Some(gap) = gaps.confirm(jump, &info, &self.consumer.spec.filters) {
+                let reason = format!(
+                    "stream {stream} discarded messages before the route had read them; raise its \
+                     limits, or find out why the route fell behind"
+                );
+                self.consumer.source.report_gap(gap.messages, reason);
             }
         }
         Ok(())
