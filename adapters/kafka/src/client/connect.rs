@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
 use weida_net::oauth::{Token, TokenSource};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, with_timeout};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, longest_transfer, with_timeout,
+};
 
 use super::{Client, explain};
 use crate::config::{BrokerOptions, Mechanism, URLS};
@@ -19,6 +21,7 @@ use crate::config::{BrokerOptions, Mechanism, URLS};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time that a request may take. A longer `connect_timeout` raises it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1800);
 /// How often the certificate files are read again, for the connections that the library opens.
 const TLS_RELOAD: Duration = Duration::from_secs(60);
 /// The library fetches a new token 30 s before the expiry that it was told, and refuses to use one
@@ -27,7 +30,7 @@ const TLS_RELOAD: Duration = Duration::from_secs(60);
 const STATED_TOKEN_LIFETIME: Duration = Duration::from_secs(32);
 
 /// The state that the clients of one `[[broker]]` share.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Broker {
     pub(crate) name: Arc<str>,
     pub(crate) urls: Vec<BrokerUrl>,
@@ -37,6 +40,8 @@ pub(crate) struct Broker {
     /// half of `drain_timeout`.
     pub(crate) close_timeout: Duration,
     config: BrokerConfig,
+    /// The time that a request or response may need on the line, besides the usual timeout.
+    transfer_time: Duration,
     tokens: Option<Arc<Tokens>>,
 }
 
@@ -100,6 +105,7 @@ impl Broker {
             options: options.clone(),
             close_timeout: drain_timeout * 2 / 5,
             config: config.clone(),
+            transfer_time: Duration::ZERO,
             tokens: tokens.map(Arc::new),
         })
     }
@@ -110,7 +116,19 @@ impl Broker {
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
-        REQUEST_TIMEOUT.max(self.connect_timeout() * 2)
+        REQUEST_TIMEOUT.max(self.connect_timeout() * 2) + self.transfer_time
+    }
+
+    /// Returns the settings for a client that transfers records of up to `bytes`.
+    ///
+    /// The library cannot see a transfer's progress, and closes the connection when any request on
+    /// it times out. Large transfers therefore need their own client, while the requests of the
+    /// usual one show whether the cluster is alive.
+    pub(crate) fn for_transfers_of(&self, bytes: usize) -> Self {
+        Self {
+            transfer_time: longest_transfer(bytes).min(MAX_TRANSFER_TIME),
+            ..self.clone()
+        }
     }
 
     /// Logs in at `url`, and verifies that one of the cluster's advertised addresses works.

@@ -34,7 +34,7 @@ impl Producer {
             .batch_size(16 << 20)
             .linger(Duration::from_secs(1))
             .buffer_memory(usize::MAX >> 4)
-            .max_block(Duration::from_secs(1))
+            .max_block(Duration::from_secs(10))
             .delivery_timeout(DELIVERY_TIMEOUT.max(broker.request_timeout() * 2))
             .metrics_push(false);
         tokio::select! {

@@ -26,9 +26,7 @@ use super::ReportedState;
 use super::headers::SOURCE_TOPIC;
 use crate::client::inspect::{Inspection, inspect};
 use crate::client::producer::Producer;
-use crate::client::{
-    Broker, Client, ClientResult, REFRESH_INTERVAL, explain, interrupted, needs_new_client,
-};
+use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
 use crate::config::SinkConfig;
 use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 
@@ -37,6 +35,13 @@ use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 const KEEP_PRODUCER: Duration = Duration::from_secs(60);
 /// The most messages to take from the route at once.
 const RECEIVE_BATCH: usize = 1024;
+
+/// The producers of one connection.
+struct Producers {
+    usual: Producer,
+    /// Opened for the first large record. See [`Broker::for_transfers_of`].
+    large: Option<(Producer, Client)>,
+}
 
 /// The destination of one route.
 pub(crate) struct Sink {
@@ -81,15 +86,18 @@ impl Sink {
             producer = Producer::open(client, &self.broker) => producer,
             disconnect = interrupted(link) => return disconnect,
         };
-        let producer = match producer {
-            Ok(producer) => producer,
+        let mut producers = match producer {
+            Ok(usual) => Producers { usual, large: None },
             Err(disconnect) => return disconnect,
         };
         let in_flight = link.status.broker().in_flight().clone();
         let completer = self.handle.completer();
         let mut outbox = Outbox::new(completer, &self.route, self.has_total_order, in_flight);
-        let disconnect = self.write(client, &producer, &mut outbox, link).await;
-        producer.close().await;
+        let disconnect = self.write(client, &mut producers, &mut outbox, link).await;
+        producers.usual.close().await;
+        if let Some((producer, _client)) = producers.large {
+            producer.close().await;
+        }
         outbox.abandon(&disconnect);
         disconnect
     }
@@ -97,7 +105,7 @@ impl Sink {
     async fn write(
         &mut self,
         client: &Client,
-        producer: &Producer,
+        producers: &mut Producers,
         outbox: &mut Outbox,
         link: OpenConnection<'_>,
     ) -> Disconnect {
@@ -155,14 +163,62 @@ impl Sink {
                 let request = outbox.inspection(is_due, self.fixed_topic.as_ref());
                 inspection = inspect(client, request).boxed().fuse();
             }
-            match send(producer, outbox).await {
+            match self.send(producers, outbox, link).await {
                 Ok(sent) => batches.extend(sent),
-                Err(error) => return ending.unwrap_or_else(|| explain(&error)),
+                Err(disconnect) => return ending.unwrap_or(disconnect),
             }
             if let Some(disconnect) = ending.take_if(|_| outbox.is_empty()) {
                 return disconnect;
             }
         }
+    }
+
+    /// Passes the next batch of each idle partition to a producer, as far as the line has room.
+    async fn send(
+        &self,
+        producers: &mut Producers,
+        outbox: &mut Outbox,
+        link: OpenConnection<'_>,
+    ) -> Result<Vec<BoxFuture<'static, BatchResult>>, Disconnect> {
+        let mut batches: Vec<BoxFuture<'_, _>> = Vec::new();
+        while let Some(batch) = outbox.next_batch() {
+            if batch.needs_more_time && producers.large.is_none() {
+                producers.large = tokio::select! {
+                    opened = Box::pin(self.open_large(link)) => Some(opened?),
+                    disconnect = interrupted(link) => return Err(disconnect),
+                };
+            }
+            let producer = match &producers.large {
+                Some((producer, _)) if batch.needs_more_time => producer,
+                Some(_) | None => &producers.usual,
+            };
+            let confirmed = producer
+                .enqueue(batch.records)
+                .await
+                .map_err(|error| explain(&error))?;
+            batches.push(Box::pin(async move {
+                BatchResult {
+                    topic: batch.topic,
+                    partition: batch.partition,
+                    upload: batch.upload,
+                    errors: confirmed.await,
+                }
+            }));
+        }
+        if !batches.is_empty() {
+            producers.usual.flush();
+            if let Some((producer, _)) = &producers.large {
+                producer.flush();
+            }
+        }
+        Ok(batches)
+    }
+
+    async fn open_large(&self, link: OpenConnection<'_>) -> Result<(Producer, Client), Disconnect> {
+        let broker = self.broker.for_transfers_of(self.route.max_message_bytes);
+        let client = broker.connect(link.url).await?;
+        let producer = Producer::open(&client, &broker).await?;
+        Ok((producer, client))
     }
 
     fn enqueue(&self, delivery: Delivery, outbox: &mut Outbox) {
@@ -224,27 +280,4 @@ impl Sink {
         self.report(problem.as_ref());
         problem.filter(needs_new_client).map_or(Ok(()), Err)
     }
-}
-
-/// Passes the next batch of each idle partition to the producer.
-async fn send(
-    producer: &Producer,
-    outbox: &mut Outbox,
-) -> ClientResult<Vec<BoxFuture<'static, BatchResult>>> {
-    let mut batches: Vec<BoxFuture<'_, _>> = Vec::new();
-    while let Some((topic, partition, records)) = outbox.next_batch() {
-        let confirmed = producer.enqueue(records).await?;
-        batches.push(Box::pin(async move {
-            let errors = confirmed.await;
-            BatchResult {
-                topic,
-                partition,
-                errors,
-            }
-        }));
-    }
-    if !batches.is_empty() {
-        producer.flush();
-    }
-    Ok(batches)
 }

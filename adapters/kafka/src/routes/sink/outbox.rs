@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
 use weida_engine::{Completer, Delivery, DeliveryClass, Outcome, Reason, Refusal, Route};
-use weida_net::{Disconnect, DisconnectKind};
+use weida_net::{Disconnect, DisconnectKind, Upload, Uploads};
 
 use crate::client::inspect::{Layout, Request};
 use crate::client::producer::{check, classify, describe, java_partition, may_have_arrived};
@@ -26,11 +26,26 @@ const TOPIC_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a batch may be unconfirmed before the sink looks for the reason.
 const OVERDUE: Duration = Duration::from_secs(2);
 
+/// The size above which a record may outlast the usual timeout of a request on a slow line.
+const LARGE_RECORD_BYTES: usize = 48 << 10;
+
+/// The records to send to a partition.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) topic: Arc<str>,
+    pub(super) partition: usize,
+    pub(super) records: Vec<Record>,
+    pub(super) upload: Upload,
+    /// Whether the batch is one record that the line is not known to carry in time.
+    pub(super) needs_more_time: bool,
+}
+
 /// The outcome of a partition's batch.
 #[derive(Debug)]
 pub(super) struct BatchResult {
     pub(super) topic: Arc<str>,
     pub(super) partition: usize,
+    pub(super) upload: Upload,
     /// The records that failed, by ascending index in the batch.
     pub(super) errors: Vec<(usize, ClientError)>,
 }
@@ -66,7 +81,9 @@ pub(super) struct Outbox {
     /// The messages for topics that have yet to be looked up.
     unknown: HashMap<Arc<str>, Vec<Delivery>>,
     /// The partitions that have waiting messages and no batch.
-    ready: Vec<(Arc<str>, usize)>,
+    ready: VecDeque<(Arc<str>, usize)>,
+    /// The library sends all batches for a broker in one request, which has a fixed timeout.
+    uploads: Uploads,
     batches: usize,
     /// The broker's gauge of unconfirmed messages.
     in_flight: Gauge,
@@ -86,7 +103,8 @@ impl Outbox {
             encoder: RecordEncoder::default(),
             topics: HashMap::new(),
             unknown: HashMap::new(),
-            ready: Vec::new(),
+            ready: VecDeque::new(),
+            uploads: Uploads::new(Instant::now()),
             batches: 0,
             in_flight,
         }
@@ -115,7 +133,7 @@ impl Outbox {
         };
         let queue = &mut topic.partitions[index];
         if queue.waiting.is_empty() && queue.sent.is_none() {
-            self.ready.push((Arc::clone(&topic.name), index));
+            self.ready.push_back((Arc::clone(&topic.name), index));
         }
         queue.waiting.push_back(delivery);
     }
@@ -194,9 +212,14 @@ impl Outbox {
     }
 
     /// Takes the next batch of a partition that has none in flight.
-    pub(super) fn next_batch(&mut self) -> Option<(Arc<str>, usize, Vec<Record>)> {
+    pub(super) fn next_batch(&mut self) -> Option<Batch> {
+        let now = Instant::now();
+        let room = self.uploads.room(now);
+        if room == 0 {
+            return None;
+        }
         loop {
-            let (name, index) = self.ready.pop()?;
+            let (name, index) = self.ready.pop_front()?;
             let topic = self.topics.get_mut(&name)?;
             let queue = &mut topic.partitions[index];
             let max_records = queue.parts.pop().unwrap_or(usize::MAX);
@@ -215,26 +238,33 @@ impl Outbox {
                     self.completer.fail(delivery.id, outcome, reason);
                     continue;
                 }
-                bytes += size;
-                if bytes > topic.batch_bytes && !records.is_empty() {
+                if bytes + size > topic.batch_bytes.min(room) && !records.is_empty() {
                     queue.waiting.push_front(delivery);
                     break;
                 }
+                bytes += size;
                 sent.push(delivery);
                 records.push(record);
             }
             if !records.is_empty() {
-                topic.used_at = Instant::now();
+                topic.used_at = now;
                 self.in_flight.inc_by(gauge_value(sent.len()));
                 queue.sent = Some((sent, topic.used_at));
                 self.batches += 1;
-                return Some((name, index, records));
+                return Some(Batch {
+                    topic: name,
+                    partition: index,
+                    records,
+                    upload: self.uploads.start(bytes, now),
+                    needs_more_time: bytes > LARGE_RECORD_BYTES.max(self.uploads.window()),
+                });
             }
         }
     }
 
     /// Reports the outcomes of a batch to the route, or splits the batch to find them out.
     pub(super) fn finish(&mut self, result: BatchResult) {
+        self.uploads.finish(result.upload, Instant::now());
         let Some(topic) = self.topics.get_mut(&result.topic) else {
             return;
         };
@@ -297,7 +327,7 @@ impl Outbox {
         if queue.waiting.is_empty() {
             queue.parts.clear()
         } else {
-            self.ready.push((result.topic, result.partition))
+            self.ready.push_back((result.topic, result.partition))
         }
     }
 
