@@ -1,8 +1,8 @@
 //! The connection to a Kafka cluster.
 //!
 //! Only this module and its children call the library. Others see its records and errors as plain
-//! data. The library's unstable interface serves to refresh and read the cluster's metadata, and to
-//! close connections.
+//! data. The library's unstable interface serves to refresh and read the cluster's metadata, to
+//! fetch records, and to close connections.
 
 mod connect;
 mod error;
@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod inspect;
 pub(crate) mod member;
 pub(crate) mod producer;
+pub(crate) mod records;
 pub(crate) mod start;
 
 use std::sync::Arc;
@@ -66,6 +67,16 @@ impl Client {
             result => result,
         }
         .map_err(|error| explain(&error))
+    }
+
+    /// Refreshes every topic that the client knows. Cancel safe.
+    ///
+    /// The leader of a group assigns the partitions of all members' topics from its cache, so it
+    /// would never assign those that were added to another topic than its own.
+    pub(crate) async fn refresh_known_topics(&self) -> Result<(), Disconnect> {
+        let topics = kafka_metadata(&self.kafka).topics_arc();
+        self.refresh(&Vec::from_iter(topics.iter().map(|topic| &*topic.name)))
+            .await
     }
 
     /// Refreshes `topics` and calls `refreshed`, again and again, until that fails. Cancel safe.

@@ -1,166 +1,305 @@
 //! Fetches the assigned partitions that one broker leads.
 //!
-//! A consumer of the library waits for all of its brokers before it returns records, so an idle or
-//! dead broker would hold up the others. That is why each broker has a consumer of its own.
+//! The library's consumer decodes by the number of records, whatever their size, and waits for all
+//! of its brokers. So this module sends the library's `Fetch` requests itself.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use krafka::ConsumerRecord;
-use krafka::consumer::{AutoOffsetReset, Consumer, IsolationLevel};
-use tokio::time::{Instant, sleep};
+use bytes::Bytes;
+use krafka::__private::protocol::{
+    ApiKey, FetchPartitionRequest, FetchPartitionResponse, FetchRequest, FetchResponse,
+    FetchTopicRequest, RecordBatchHeader, VersionedDecode, VersionedEncode,
+};
+use krafka::__private::{kafka_metadata, kafka_pool};
+use krafka::error::ErrorCode;
+use krafka::{KrafkaError, TopicInfo};
+use tokio::time::Instant;
+use weida_net::SlowStart;
 
 use super::Client;
-use crate::state::offsets::{Offsets, Position};
+use super::group::{NEWEST, OLDEST};
+use super::records::FetchedRecords;
+use crate::state::offsets::Position;
 
-/// The size of a response before decompression. A larger batch is still returned, but alone.
-const FETCH_BYTES: i32 = 512 << 10;
-/// The size that the records of one poll should have after decompression. The library can only limit
-/// their number, which is therefore derived from the size of the previous ones.
-const POLL_BYTES: usize = 4 << 20;
-/// The memory that a record needs besides its key, value and headers.
-const RECORD_OVERHEAD: usize = 512;
-/// The most records of a poll while their size is unknown.
-const FIRST_POLL_RECORDS: usize = 8;
-/// How long a lowered number of records applies, because each change needs a new consumer.
-const KEEP_LOW_LIMIT: Duration = Duration::from_secs(10);
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after an error. Other partitions of the broker wait for it too.
-const ERROR_DELAY: Duration = Duration::from_millis(250);
+/// The bounds on the size of a response. A larger batch is still returned, but alone.
+const MIN_FETCH_BYTES: usize = 16 << 10;
+const MAX_FETCH_BYTES: usize = 1 << 20;
+/// How long the broker waits for records.
+const MAX_WAIT_MS: i32 = 1500;
+const READ_COMMITTED: i8 = 1;
+/// The first version of `Fetch` with transactions, and the first that names topics by their IDs.
+const MIN_VERSION: i16 = 4;
+const TOPIC_ID_VERSION: i16 = 13;
 
-/// The result of one poll.
+/// The clients of a source.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchClients<'a> {
+    pub(crate) metadata: &'a Client,
+    /// See [`Broker::for_transfers_of`](super::Broker::for_transfers_of).
+    pub(crate) records: &'a Client,
+    /// The usual and the longest time for a fetch.
+    pub(crate) timeouts: (Duration, Duration),
+}
+
+/// A partition to fetch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Wanted {
+    pub(crate) partition: i32,
+    pub(crate) position: Position,
+    /// The leader epoch of the record before `position`, if it is known.
+    pub(crate) epoch: Option<i32>,
+}
+
+/// The result of a fetch for one partition.
 #[derive(Debug)]
-pub(crate) struct Fetched {
-    /// In order within each partition.
-    pub(crate) records: Vec<ConsumerRecord>,
-    /// The offset of each partition's next record. It is past aborted transactions and markers.
-    pub(crate) positions: Vec<(i32, i64)>,
+pub(crate) enum Fetched {
+    /// The next records, if any, and the offset at which the partition ends.
+    Records(Option<Box<FetchedRecords>>, i64),
+    /// The partition has no valid position, and starts at this offset.
+    StartsAt(i64),
+    /// A new leader's log has the records that were read only up to this offset (KIP-320).
+    TruncatedAt(i64),
+    Failed(KrafkaError),
 }
 
 pub(crate) struct Fetcher {
+    leader: Option<i32>,
     pub(crate) partitions: Vec<i32>,
-    /// The number of polls in a row that returned nothing although the broker has more.
-    pub(crate) stalls: u32,
-    consumer: Option<Consumer>,
-    max_records: usize,
-    may_grow_at: Instant,
-    has_failed: bool,
+    window: SlowStart,
+    /// The size of a recent batch.
+    batch_bytes: usize,
+    /// The time for the next fetch, if the last one has shown that the usual time may not suffice.
+    timeout: Duration,
 }
 
 impl Fetcher {
-    pub(crate) fn new(partitions: Vec<i32>) -> Self {
+    pub(crate) fn new(leader: Option<i32>, partitions: Vec<i32>) -> Self {
         Self {
+            leader,
             partitions,
-            stalls: 0,
-            consumer: None,
-            max_records: FIRST_POLL_RECORDS,
-            may_grow_at: Instant::now(),
-            has_failed: false,
+            window: SlowStart::new(MIN_FETCH_BYTES, MAX_FETCH_BYTES, Instant::now()),
+            batch_bytes: 0,
+            timeout: Duration::ZERO,
         }
     }
 
-    /// Discards what was fetched ahead, so that the next poll starts at the tracked positions.
-    pub(crate) fn restart(&mut self) {
-        self.consumer = None;
-    }
-
-    /// Waits up to [`POLL_TIMEOUT`] for records.
-    pub(crate) fn poll<'a>(
-        mut self,
-        client: &'a Client,
-        topic: &'a str,
-        offsets: &Offsets,
-    ) -> impl Future<Output = (Self, krafka::Result<Fetched>)> + use<'a> {
-        // Only a new consumer needs start positions.
-        let start = if self.consumer.is_none() {
-            let position = |index: &i32| Some((*index, offsets.position(*index)?));
-            Vec::from_iter(self.partitions.iter().filter_map(position))
-        } else {
-            Vec::new()
-        };
-        async move {
-            if self.has_failed {
-                sleep(ERROR_DELAY).await;
-            }
-            let result = self.fetch(client, topic, start).await;
-            self.has_failed = result.is_err();
-            (self, result)
-        }
-    }
-
-    async fn fetch(
+    /// Fetches some of the fetcher's partitions. Waits for records only if all are `wanted`,
+    /// because the others may need the connection at any time.
+    pub(crate) async fn fetch(
         &mut self,
-        client: &Client,
-        topic: &str,
-        start: Vec<(i32, Position)>,
-    ) -> krafka::Result<Fetched> {
-        let consumer = match &self.consumer {
-            Some(consumer) => consumer,
-            None => {
-                let consumer = self.open(client, topic, start).await?;
-                self.consumer.insert(consumer)
+        clients: FetchClients<'_>,
+        topic: &TopicInfo,
+        wanted: &[Wanted],
+    ) -> krafka::Result<Vec<(i32, Fetched)>> {
+        let unplaced = wanted.iter().filter(|wanted| wanted.offset().is_none());
+        let unplaced = Vec::from_iter(unplaced.map(|wanted| wanted.partition));
+        if !unplaced.is_empty() {
+            let starts = list_offsets(clients.metadata, topic, &unplaced, OLDEST).await?;
+            let starts = starts.into_iter().map(|(index, start)| {
+                (index, start.map_or_else(Fetched::Failed, Fetched::StartsAt))
+            });
+            return Ok(starts.collect());
+        }
+        let response = self.exchange(clients, topic, wanted).await?;
+        if response.error_code != ErrorCode::None {
+            return Err(KrafkaError::broker(
+                response.error_code,
+                format!("topic {}", topic.name),
+            ));
+        }
+        let mut results = Vec::new();
+        for response in response
+            .responses
+            .into_iter()
+            .flat_map(|topic| topic.partitions)
+        {
+            let index = response.partition;
+            let request = wanted.iter().find(|wanted| wanted.partition == index);
+            let Some(offset) = request.and_then(Wanted::offset) else {
+                continue;
+            };
+            if let Some(Ok(header)) = response.records.as_deref().map(RecordBatchHeader::peek) {
+                self.batch_bytes = header.total_size();
             }
-        };
-        let records = consumer.poll(POLL_TIMEOUT).await?;
-        let states = consumer.lag().await.into_iter();
-        let positions = states.filter_map(|(of, state)| Some((of.partition, state.position?)));
-        let positions = positions.collect();
-        self.adapt(&records);
-        Ok(Fetched { records, positions })
+            let fetched = match response.error_code {
+                ErrorCode::None => read(topic, offset, response, wanted.len() > 1),
+                ErrorCode::OffsetOutOfRange => locate(clients.metadata, topic, index, offset)
+                    .await
+                    .unwrap_or_else(Fetched::Failed),
+                code => Fetched::Failed(partition_error(code, topic, index)),
+            };
+            // The broker fills the response in the order of the request, so partitions take turns.
+            if matches!(fetched, Fetched::Records(Some(_), _)) {
+                self.partitions.retain(|other| *other != index);
+                self.partitions.push(index);
+            }
+            results.push((index, fetched));
+        }
+        Ok(results)
     }
 
-    async fn open(
-        &self,
-        client: &Client,
-        topic: &str,
-        start: Vec<(i32, Position)>,
-    ) -> krafka::Result<Consumer> {
-        let builder = (client.kafka.consumer_without_group())
-            .enable_auto_commit(false)
-            .auto_offset_reset(AutoOffsetReset::None)
-            .isolation_level(IsolationLevel::ReadCommitted)
-            .fetch_max_bytes(FETCH_BYTES)
-            .max_partition_fetch_bytes(FETCH_BYTES)
-            .max_poll_records(i32::try_from(self.max_records).unwrap_or(i32::MAX))
-            // This decodes at most twice `max_poll_records` ahead.
-            .max_buffered_records(0)
-            .idle_poll_backoff(Duration::from_millis(100))
-            .metrics_push(false);
-        let consumer = builder.build().await?;
-        consumer.assign(topic, self.partitions.clone()).await?;
-        for (index, position) in start {
-            match position {
-                Position::At(offset) => consumer.seek(topic, index, offset).await?,
-                Position::Oldest { .. } => consumer.seek_to_beginning(topic, index).await?,
-            }
-        }
-        Ok(consumer)
+    async fn exchange(
+        &mut self,
+        clients: FetchClients<'_>,
+        topic: &TopicInfo,
+        wanted: &[Wanted],
+    ) -> krafka::Result<FetchResponse> {
+        let error = |code| KrafkaError::broker(code, format!("topic {}", topic.name));
+        let metadata = kafka_metadata(&clients.metadata.kafka);
+        let leader = self
+            .leader
+            .and_then(|id| metadata.broker(id))
+            .ok_or_else(|| error(ErrorCode::LeaderNotAvailable))?;
+        let connection = kafka_pool(&clients.records.kafka)
+            .get_connection(leader.address())
+            .await?;
+        let max_version = if topic.topic_id == [0; 16] {
+            TOPIC_ID_VERSION - 1
+        } else {
+            TOPIC_ID_VERSION
+        };
+        let version = connection
+            .negotiate_api_version(ApiKey::Fetch, max_version, MIN_VERSION)
+            .ok_or_else(|| error(ErrorCode::UnsupportedVersion))?;
+        let request = self.request(topic, wanted);
+        let (usual, longest) = clients.timeouts;
+        let timeout = self.timeout.clamp(usual, longest);
+        let started_at = Instant::now();
+        let response = connection
+            .send_request_with_timeout(ApiKey::Fetch, version, timeout, |out| {
+                request.encode_versioned(version, out)
+            })
+            .await;
+        self.window
+            .record(response.as_ref().map_or(0, Bytes::len), Instant::now());
+        // A batch cannot be fetched in parts, so asking for less may not help.
+        self.timeout = if started_at.elapsed() > usual / 2 {
+            longest
+        } else {
+            usual
+        };
+        FetchResponse::decode_versioned(version, &mut response?)
     }
 
-    /// Changes the number of records per poll if it is far from [`POLL_BYTES`].
-    fn adapt(&mut self, records: &[ConsumerRecord]) {
-        let bytes: usize = records.iter().map(size).sum();
-        let Some(suitable) = (POLL_BYTES * records.len()).checked_div(bytes) else {
-            return;
-        };
-        let suitable = suitable.max(1);
-        let now = Instant::now();
-        let is_too_high = suitable * 4 <= self.max_records && bytes >= POLL_BYTES;
-        let is_too_low = suitable >= self.max_records * 4 && records.len() == self.max_records;
-        if is_too_high {
-            self.may_grow_at = now + KEEP_LOW_LIMIT;
+    /// Returns the size of the next response.
+    fn max_bytes(&self) -> usize {
+        let max_bytes = self.window.window() * 2;
+        if max_bytes >= MAX_FETCH_BYTES {
+            return MAX_FETCH_BYTES;
         }
-        if is_too_high || (is_too_low && self.may_grow_at <= now) {
-            self.max_records = suitable;
-            self.restart();
+        // The broker cuts off the last batch, which then crosses the line again. It always returns
+        // the first one whole.
+        if self.batch_bytes * 8 > max_bytes {
+            1
+        } else {
+            max_bytes
+        }
+    }
+
+    fn request(&self, topic: &TopicInfo, wanted: &[Wanted]) -> FetchRequest {
+        let max_bytes = i32::try_from(self.max_bytes()).unwrap_or(i32::MAX);
+        let mut of_topic = FetchTopicRequest::default();
+        of_topic.topic.clone_from(&topic.name);
+        of_topic.topic_id = Some(topic.topic_id);
+        for wanted in wanted {
+            let mut partition = FetchPartitionRequest::default();
+            partition.partition = wanted.partition;
+            partition.fetch_offset = wanted.offset().unwrap_or_default();
+            partition.last_fetched_epoch = wanted.epoch.unwrap_or(-1);
+            partition.partition_max_bytes = max_bytes;
+            of_topic.partitions.push(partition);
+        }
+        let mut request = FetchRequest::default();
+        if wanted.len() == self.partitions.len() {
+            request.max_wait_ms = MAX_WAIT_MS;
+        }
+        request.min_bytes = 1;
+        request.max_bytes = max_bytes;
+        request.isolation_level = READ_COMMITTED;
+        request.topics.push(of_topic);
+        request
+    }
+}
+
+impl Wanted {
+    const fn offset(&self) -> Option<i64> {
+        match self.position {
+            Position::At(offset) => Some(offset),
+            Position::Oldest { .. } => None,
         }
     }
 }
 
-fn size(record: &ConsumerRecord) -> usize {
-    let length = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
-    let headers = record.headers.iter();
-    let headers: usize = headers
-        .map(|(name, value)| name.len() + length(value))
-        .sum();
-    length(&record.key) + length(&record.value) + headers + RECORD_OVERHEAD
+fn read(
+    topic: &TopicInfo,
+    offset: i64,
+    response: FetchPartitionResponse,
+    is_shared: bool,
+) -> Fetched {
+    if let Some(diverging) = response.diverging_epoch
+        && diverging.end_offset >= 0
+    {
+        return Fetched::TruncatedAt(diverging.end_offset.min(offset));
+    }
+    let end = response.last_stable_offset;
+    let Some(mut encoded) = response.records.filter(|bytes| !bytes.is_empty()) else {
+        return Fetched::Records(None, end);
+    };
+    if is_shared && encoded.len() < MAX_FETCH_BYTES / 2 {
+        // A slow partition would otherwise keep the whole response in memory.
+        encoded = Bytes::copy_from_slice(&encoded);
+    }
+    let name = Arc::from(&*topic.name);
+    let records = FetchedRecords::new(
+        name,
+        response.partition,
+        offset,
+        encoded,
+        response.aborted_transactions,
+    );
+    Fetched::Records(Some(Box::new(records)), end)
+}
+
+/// Finds out on which side of a partition `offset` lies.
+async fn locate(
+    client: &Client,
+    topic: &TopicInfo,
+    index: i32,
+    offset: i64,
+) -> krafka::Result<Fetched> {
+    for time in [OLDEST, NEWEST] {
+        for (_, bound) in list_offsets(client, topic, &[index], time).await? {
+            match (time, bound?) {
+                (OLDEST, start) if offset < start => return Ok(Fetched::StartsAt(start)),
+                (NEWEST, end) if offset > end => return Ok(Fetched::TruncatedAt(end)),
+                _ => {}
+            }
+        }
+    }
+    Err(partition_error(ErrorCode::OffsetOutOfRange, topic, index))
+}
+
+async fn list_offsets(
+    client: &Client,
+    topic: &TopicInfo,
+    partitions: &[i32],
+    time: i64,
+) -> krafka::Result<Vec<(i32, krafka::Result<i64>)>> {
+    let consumer = client
+        .kafka
+        .consumer_without_group()
+        .metrics_push(false)
+        .build()
+        .await?;
+    let named = Vec::from_iter(partitions.iter().map(|index| (&*topic.name, *index)));
+    let offsets = Box::pin(consumer.offsets_for_times(&named, time)).await;
+    Ok(offsets
+        .into_iter()
+        .map(|((_, index), offset)| (index, offset))
+        .collect())
+}
+
+fn partition_error(code: ErrorCode, topic: &TopicInfo, index: i32) -> KrafkaError {
+    KrafkaError::broker(code, format!("partition {}-{index}", topic.name))
 }

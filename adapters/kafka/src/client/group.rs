@@ -17,7 +17,7 @@ use crate::state::group::CommitNote;
 /// How long the group's coordinator may take, which includes its election.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timestamps that select the ends of a partition.
-const OLDEST: i64 = -2;
+pub(crate) const OLDEST: i64 = -2;
 pub(crate) const NEWEST: i64 = -1;
 
 /// A committed offset, and the note that came with it.
@@ -71,7 +71,7 @@ pub(crate) async fn watch_lag(
     topic: &str,
     group: &str,
     route: SourceHandle,
-    report: watch::Sender<Ends>,
+    report: watch::Sender<Option<Disconnect>>,
 ) -> Disconnect {
     let builder = (client.kafka.consumer_without_group())
         .isolation_level(IsolationLevel::ReadCommitted)
@@ -82,38 +82,38 @@ pub(crate) async fn watch_lag(
     };
     let mut has_failed = false;
     loop {
-        let mut ends = Ends::default();
+        let mut failure = None;
         if let Ok(topic) = client.topic(topic) {
-            let measuring = measure(client, &consumer, group, &topic, &mut ends.offsets);
+            let measuring = measure(client, &consumer, group, &topic);
             match Box::pin(measuring).await {
                 Ok(lag) => route.set_lag(lag),
                 Err(problem) if needs_new_client(&problem) => return problem,
-                Err(problem) => ends.problem = Some(problem),
+                Err(problem) => failure = Some(problem),
             }
         }
         // A single failure is normal while a partition gets a new leader.
-        if !std::mem::replace(&mut has_failed, ends.problem.is_some()) {
-            ends.problem = None;
+        if !std::mem::replace(&mut has_failed, failure.is_some()) {
+            failure = None;
         }
-        report.send_replace(ends);
+        report.send_replace(failure);
         sleep(REFRESH_INTERVAL).await;
     }
 }
 
-/// Returns the number of offsets that the group has not committed, and fills in `ends`.
+/// Returns the number of offsets that the group has not committed.
 async fn measure(
     client: &Client,
     consumer: &Consumer,
     group: &str,
     topic: &TopicInfo,
-    ends: &mut HashMap<i32, i64>,
 ) -> Result<u64, Disconnect> {
     let partitions = Vec::from_iter(topic.partitions.keys().copied());
     let positions = positions(client, group, topic, &partitions).await;
     let positions = positions.map_err(|error| explain(&error))?;
     let named = Vec::from_iter(partitions.iter().map(|index| (&*topic.name, *index)));
     let mut starts = HashMap::new();
-    for (time, offsets) in [(NEWEST, &mut *ends), (OLDEST, &mut starts)] {
+    let mut ends = HashMap::new();
+    for (time, offsets) in [(NEWEST, &mut ends), (OLDEST, &mut starts)] {
         for ((_, index), offset) in consumer.offsets_for_times(&named, time).await {
             match offset {
                 Ok(offset) => offsets.insert(index, offset),
@@ -129,11 +129,4 @@ async fn measure(
         u64::try_from(ends.get(&index)?.saturating_sub(start)).ok()
     };
     Ok(positions.into_iter().filter_map(lag).sum())
-}
-
-/// What the latest look at the partitions' ends has shown.
-#[derive(Debug, Default)]
-pub(crate) struct Ends {
-    pub(crate) offsets: HashMap<i32, i64>,
-    pub(crate) problem: Option<Disconnect>,
 }

@@ -7,9 +7,10 @@
 //! ```
 //!
 //! One of the library's consumers keeps the membership and commits. It has all partitions paused,
-//! so it is polled no matter how slow the route is. Other consumers, without a group, fetch.
+//! so it is polled no matter how slow the route is. A second client fetches the records.
 
 mod assignment;
+mod partitions;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;
 use super::ReportedState;
-use crate::client::group::Ends;
+use crate::client::fetcher::FetchClients;
 use crate::client::member::{Member, Rebalance};
 use crate::client::{
     Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
@@ -40,6 +41,9 @@ const JOINING: Disconnect = Disconnect::new(
     "waiting to join the consumer group",
 );
 
+/// The default of a topic's `max.message.bytes`.
+const DEFAULT_BATCH_LIMIT: usize = 1 << 20;
+
 const OFFSETS_LOST: &str = "Kafka has lost the offsets of the consumer group, so the route starts \
     at the end of the topic again; see `offsets.retention.minutes`";
 
@@ -50,6 +54,7 @@ pub(crate) struct Source {
     config: SourceConfig,
     /// The configured group, or the default one.
     group: String,
+    max_batch_bytes: usize,
     recorder: StateRecorder,
     state: ReportedState,
     assignments: Counter,
@@ -64,7 +69,9 @@ struct Session<'a> {
     group: &'a str,
     /// Changes after each refresh of the client's metadata.
     refreshed: watch::Receiver<()>,
-    ends: watch::Receiver<Ends>,
+    /// The reason why the group's lag cannot be measured.
+    lag_problem: watch::Receiver<Option<Disconnect>>,
+    fetch: FetchClients<'a>,
     stop: &'a CancellationToken,
 }
 
@@ -90,6 +97,7 @@ impl Source {
             broker: Arc::clone(broker),
             config: endpoint.config.clone(),
             group,
+            max_batch_bytes: route.max_message_bytes.max(DEFAULT_BATCH_LIMIT),
             recorder: StateRecorder::new(cx, route, &broker.name),
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
@@ -118,14 +126,28 @@ impl Source {
         });
         let group = &*self.group.clone();
 
-        let (on_ends, ends) = watch::channel(Ends::default());
+        let for_records = self.broker.for_transfers_of(self.max_batch_bytes);
+        let records = tokio::select! {
+            records = Box::pin(for_records.connect(link.url)) => records,
+            disconnect = &mut failure => Err(disconnect),
+        };
+        let records = match records {
+            Ok(records) => records,
+            Err(disconnect) => return disconnect,
+        };
+        let (report, lag_problem) = watch::channel(None);
         let stop = CancellationToken::new();
         let mut session = Session {
             client,
             topic,
             group,
             refreshed,
-            ends,
+            lag_problem,
+            fetch: FetchClients {
+                metadata: client,
+                records: &records,
+                timeouts: (self.broker.request_timeout(), for_records.request_timeout()),
+            },
             stop: &stop,
         };
         let lag = self.handle.fork();
@@ -133,7 +155,7 @@ impl Source {
         let (disconnect, is_consuming) = tokio::select! {
             disconnect = &mut consuming => (disconnect, false),
             disconnect = &mut failure => (disconnect, true),
-            disconnect = group::watch_lag(client, topic, group, lag, on_ends) => (disconnect, true),
+            disconnect = group::watch_lag(client, topic, group, lag, report) => (disconnect, true),
         };
         if is_consuming {
             stop.cancel();
@@ -206,7 +228,10 @@ impl Source {
                         member.pause(session.topic, &partitions).await;
                         partitions
                     }
-                    Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => continue,
+                    Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => {
+                        session.client.refresh_known_topics().await?;
+                        continue;
+                    }
                     None => {
                         tokio::select! {
                             () = session.stop.cancelled() => return Ok(()),

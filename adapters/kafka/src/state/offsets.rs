@@ -100,8 +100,8 @@ impl Offsets {
             return Advance::Invalid;
         };
         let advance = match partition.position {
-            // The library continues at the end of a log that has become shorter, which would skip
-            // the records of a topic that was created again.
+            // Continuing at the end of a log that has become shorter would skip the records of a
+            // topic that was created again.
             Position::At(next) if offset < next && !self.has_topic_id => {
                 self.invalidate(index);
                 return Advance::Invalid;
@@ -167,13 +167,6 @@ impl Offsets {
             if let Some(partition) = self.partitions.get_mut(index) {
                 partition.committed = Some(*offset);
             }
-        }
-    }
-
-    /// Makes [`uncommitted`](Self::uncommitted) return all offsets again.
-    pub(crate) fn forget_commits(&mut self) {
-        for partition in self.partitions.values_mut() {
-            partition.committed = None;
         }
     }
 }

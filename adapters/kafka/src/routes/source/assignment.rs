@@ -8,26 +8,26 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use weida_engine::{Ack, AckAction, DropCause};
-use weida_net::{Disconnect, DisconnectKind};
+use weida_engine::{Ack, AckAction};
+use weida_net::Disconnect;
 
+use super::partitions::Partitions;
 use super::{Session, Source};
 use crate::client::fetcher::{Fetched, Fetcher};
 use crate::client::member::{Member, Rebalance};
 use crate::client::{
-    ClientError, ClientResult, TopicInfo, explain, group, needs_new_client, precedes_rebalance,
+    ClientResult, TopicInfo, explain, group, needs_new_client, precedes_rebalance,
 };
-use crate::routes::headers::to_envelope;
 use crate::state::group::CommitNote;
-use crate::state::offsets::{Advance, Offsets, Position};
+use crate::state::offsets::{Advance, Offsets};
 
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the end of an assignment waits for the messages in flight, and then for its commit.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the status shows a failed fetch.
-const SHOW_ERROR: Duration = Duration::from_secs(5);
+/// How often idle and failing partitions are fetched while others have records.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-type Poll<'a> = BoxFuture<'a, (Fetcher, ClientResult<Fetched>)>;
+type Poll<'a> = BoxFuture<'a, (Fetcher, ClientResult<Vec<(i32, Fetched)>>)>;
 type Commit<'a> = BoxFuture<'a, ClientResult<Vec<(i32, i64)>>>;
 
 /// Why an assignment ends.
@@ -44,15 +44,14 @@ pub(super) struct Assignment<'a, 's> {
     member: &'a Member,
     /// The topic as it was when the member joined.
     topic: &'a TopicInfo,
-    offsets: Offsets,
+    partitions: Partitions,
     /// The partitions by their leader.
     leaders: BTreeMap<Option<i32>, Vec<i32>>,
-    polls: FuturesUnordered<Poll<'s>>,
-    /// The fetchers that wait for the route to admit their last records.
+    polls: FuturesUnordered<Poll<'a>>,
+    /// The fetchers that have nothing to fetch now.
     idle: Vec<Fetcher>,
     acks: Vec<Ack>,
     commit_problem: Option<Disconnect>,
-    fetch_problem: Option<(Disconnect, Instant)>,
 }
 
 impl<'a, 's> Assignment<'a, 's> {
@@ -68,7 +67,7 @@ impl<'a, 's> Assignment<'a, 's> {
         let mut offsets = Offsets::new(positions.map_err(|error| explain(&error))?);
         offsets.has_topic_id = topic.topic_id != [0; 16];
         Ok(Self {
-            offsets,
+            partitions: Partitions::new(offsets),
             source,
             session,
             member,
@@ -78,7 +77,6 @@ impl<'a, 's> Assignment<'a, 's> {
             idle: Vec::new(),
             acks: Vec::new(),
             commit_problem: None,
-            fetch_problem: None,
         })
     }
 
@@ -107,15 +105,16 @@ impl<'a, 's> Assignment<'a, 's> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = std::pin::pin!(self.session.stop.cancelled());
         self.follow_leaders();
+        let mut checks = interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.source.handle.backlog() == 0 {
-                for fetcher in self.idle.drain(..) {
-                    let client = self.session.client;
-                    let topic = self.session.topic;
-                    (self.polls).push(Box::pin(fetcher.poll(client, topic, &self.offsets)));
-                }
+                self.partitions
+                    .feed(&mut self.source.handle, Instant::now());
             }
+            self.start_fetches(false);
             tokio::select! {
+                _ = checks.tick(), if !self.idle.is_empty() => self.start_fetches(true),
                 () = &mut stopped => return End::Leave,
                 Some(rebalance) = rebalances.recv() => return End::Rebalance(rebalance),
                 () = self.source.handle.acks(&mut self.acks) => {
@@ -128,11 +127,13 @@ impl<'a, 's> Assignment<'a, 's> {
                         self.follow_leaders();
                     }
                 }
-                Some((mut fetcher, result)) = self.polls.next() => {
+                Some((fetcher, result)) = self.polls.next() => {
                     if !self.is_same_topic() {
                         return End::Leave;
                     }
-                    self.receive(&mut fetcher, result);
+                    if let Err(disconnect) = self.receive(&fetcher, result) {
+                        return End::Failed(disconnect);
+                    }
                     self.idle.push(fetcher);
                 }
                 Ok(()) = self.session.refreshed.changed() => {
@@ -169,93 +170,65 @@ impl<'a, 's> Assignment<'a, 's> {
     fn follow_leaders(&mut self) {
         let topic = self.session.client.topic(self.session.topic).ok();
         let mut leaders: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for index in self.offsets.partitions() {
+        for index in self.partitions.offsets.partitions() {
             let leader = topic.as_ref().and_then(|topic| topic.leader(index));
             leaders.entry(leader).or_default().push(index);
         }
         if leaders != self.leaders {
             self.polls.clear();
-            self.idle = leaders.values().cloned().map(Fetcher::new).collect();
+            self.idle = leaders
+                .iter()
+                .map(|(leader, partitions)| Fetcher::new(*leader, partitions.clone()))
+                .collect();
             self.leaders = leaders;
         }
     }
 
-    fn receive(&mut self, fetcher: &mut Fetcher, result: ClientResult<Fetched>) {
-        let Fetched { records, positions } = match result {
-            Ok(fetched) => fetched,
-            Err(ClientError::NoOffset { partitions }) => {
-                for (_, index) in partitions {
-                    self.offsets.invalidate(index);
-                }
-                return fetcher.restart();
+    fn start_fetches(&mut self, is_due: bool) {
+        let clients = self.session.fetch;
+        let topic = self.topic;
+        let settings = self.source.handle.settings();
+        for mut fetcher in std::mem::take(&mut self.idle) {
+            let wanted =
+                self.partitions
+                    .wanted(&fetcher.partitions, is_due, settings, Instant::now());
+            if wanted.is_empty() {
+                self.idle.push(fetcher);
+                continue;
             }
+            self.polls.push(Box::pin(async move {
+                let result = fetcher.fetch(clients, topic, &wanted).await;
+                (fetcher, result)
+            }));
+        }
+    }
+
+    /// Applies the result of a fetch. Fails if the login was refused.
+    fn receive(
+        &mut self,
+        fetcher: &Fetcher,
+        result: ClientResult<Vec<(i32, Fetched)>>,
+    ) -> Result<(), Disconnect> {
+        let now = Instant::now();
+        let results = match result {
+            Ok(results) => results,
+            Err(error) if needs_new_client(&explain(&error)) => return Err(explain(&error)),
             Err(error) => {
-                self.fetch_problem = Some((explain(&error), Instant::now()));
-                return;
+                self.partitions.fail(&fetcher.partitions, &error, now);
+                return Ok(());
             }
         };
-        let now = Instant::now();
-        for record in &records {
-            if !self.advance(record.partition, record.offset) {
-                return fetcher.restart();
-            }
-            let tag = Some(self.offsets.hold(record.partition, record.offset));
-            let handle = &mut self.source.handle;
-            match to_envelope(record, now) {
-                (envelope, Ok(())) => handle.push(tag, envelope),
-                (partial, Err(error)) => {
-                    handle.reject(tag, partial, DropCause::HeadersTooLarge, error.to_string());
-                }
+        let topic = self.session.topic;
+        for (index, fetched) in results {
+            if let Advance::Lost(records) = self.partitions.receive(index, fetched, now) {
+                let reason = format!(
+                    "Kafka deleted {records} records of {topic}-{index} before the route had read \
+                     them; raise the topic's retention, or find out why the route fell behind"
+                );
+                self.source.handle.report_gap(Some(records), reason);
             }
         }
-        for (index, position) in positions {
-            if !self.advance(index, position) {
-                return fetcher.restart();
-            }
-        }
-        if records.is_empty() && self.is_behind(fetcher) {
-            self.stalled(fetcher);
-        } else {
-            fetcher.stalls = 0;
-        }
-    }
-
-    /// Returns whether the partition's position is still valid.
-    fn advance(&mut self, partition: i32, offset: i64) -> bool {
-        let advance = self.offsets.advance(partition, offset);
-        if let Advance::Lost(records) = advance {
-            let topic = self.session.topic;
-            let reason = format!(
-                "Kafka deleted {records} records of {topic}-{partition} before the route had read \
-                 them; raise the topic's retention, or find out why the route fell behind"
-            );
-            self.source.handle.report_gap(Some(records), reason);
-        }
-        advance != Advance::Invalid
-    }
-
-    fn is_behind(&self, fetcher: &Fetcher) -> bool {
-        let ends = self.session.ends.borrow();
-        fetcher.partitions.iter().any(|index| {
-            let end = ends.offsets.get(index);
-            matches!(self.offsets.position(*index), Some(Position::At(next)) if end > Some(&next))
-        })
-    }
-
-    /// Handles a fetcher that gets nothing although there are records. The library only logs the
-    /// errors of a fetch, and waits up to 30 s after them.
-    fn stalled(&mut self, fetcher: &mut Fetcher) {
-        fetcher.stalls += 1;
-        // A commit needs the same permission as a fetch, and reports its error.
-        self.offsets.forget_commits();
-        if fetcher.stalls.is_multiple_of(3) {
-            fetcher.restart();
-        }
-        if fetcher.stalls >= 3 {
-            let reason = "a broker does not return the records of its partitions";
-            let problem = Disconnect::new(DisconnectKind::Stalled, reason);
-            self.fetch_problem = Some((problem, Instant::now()));
-        }
+        Ok(())
     }
 
     /// Applies the route's acknowledgements, and returns whether it has returned any record.
@@ -265,7 +238,7 @@ impl<'a, 's> Assignment<'a, 's> {
             match ack.action {
                 // Kafka has no dead letters of its own. The route rejects only what an operator's
                 // rule or the sender's expiry removes.
-                AckAction::Acknowledge | AckAction::Reject => self.offsets.release(ack.tag),
+                AckAction::Acknowledge | AckAction::Reject => self.partitions.release(ack.tag),
                 AckAction::Requeue => is_any_returned = true,
             }
         }
@@ -291,7 +264,7 @@ impl<'a, 's> Assignment<'a, 's> {
         };
         timeout(limit, finishing).await.unwrap_or_default();
         self.source.handle.reset();
-        self.offsets.rewind();
+        self.partitions.rewind();
     }
 
     /// Commits the offsets that are safe now, and returns them.
@@ -299,7 +272,7 @@ impl<'a, 's> Assignment<'a, 's> {
         let member = self.member;
         let topic = self.topic;
         let offsets = if self.is_same_topic() {
-            self.offsets.uncommitted()
+            self.partitions.offsets.uncommitted()
         } else {
             Vec::new()
         };
@@ -315,7 +288,7 @@ impl<'a, 's> Assignment<'a, 's> {
     fn committed(&mut self, result: ClientResult<Vec<(i32, i64)>>) -> Result<(), Disconnect> {
         self.commit_problem = match result {
             Ok(offsets) => {
-                self.offsets.set_committed(&offsets);
+                self.partitions.offsets.set_committed(&offsets);
                 None
             }
             Err(error) if precedes_rebalance(&error) => None,
@@ -328,12 +301,10 @@ impl<'a, 's> Assignment<'a, 's> {
     }
 
     fn report(&mut self) {
-        self.fetch_problem
-            .take_if(|(_, at)| at.elapsed() > SHOW_ERROR);
-        let ends = self.session.ends.borrow();
+        let lag_problem = self.session.lag_problem.borrow();
         let problem = (self.commit_problem.as_ref())
-            .or(ends.problem.as_ref())
-            .or_else(|| self.fetch_problem.as_ref().map(|(problem, _)| problem));
+            .or(lag_problem.as_ref())
+            .or_else(|| self.partitions.problem());
         self.source.report(problem);
     }
 }
