@@ -5,6 +5,7 @@
 mod conformance;
 mod gateway;
 mod hostile;
+mod identity;
 mod interop;
 mod memory;
 mod workspace;

@@ -49,7 +49,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("weida-testkit", &["weida-core", "weida-engine"]),
-    ("weida-identity-tests", &[]),
     ("weida-compat-tests", &["weida", "weida-testkit"]),
 ];
 
