@@ -329,6 +329,7 @@ impl Session {
     }
 
     /// Queues a copy if `predicate` allows it and it fits. Otherwise returns the copy.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
     pub(crate) fn try_enqueue(
         &self,
         copy: MessageCopy,

@@ -236,6 +236,7 @@ impl OutboundQueue {
     }
 
     /// Queues a copy, or returns it instead of applying the overflow policy.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
     pub(super) fn try_push(&mut self, mut copy: MessageCopy) -> Result<PushResult, MessageCopy> {
         if self.is_closing || self.receiver.is_none() {
             return Err(copy);

@@ -16,6 +16,7 @@ pub(super) enum Readiness {
 
 /// Offers a copy to each member in turn, starting at `first`. Returns the index of the member that
 /// accepted it and the commit token, or the copy if none did.
+#[expect(clippy::result_large_err, reason = "returns the argument")]
 pub(super) fn offer(
     members: &[Subscription],
     first: usize,
@@ -51,6 +52,7 @@ pub(super) fn is_too_large(members: &[Subscription], copy: &MessageCopy) -> bool
 
 impl Subscription {
     /// Queues the copy for this member or returns it. The check and the push are atomic.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
     pub(super) fn offer(
         &self,
         mut copy: MessageCopy,
