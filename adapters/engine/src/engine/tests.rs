@@ -1,6 +1,7 @@
 //! Tests of the engine through its handles, in virtual time.
 
 mod failures;
+mod limits;
 mod report;
 mod simulation;
 
