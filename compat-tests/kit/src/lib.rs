@@ -25,6 +25,7 @@ mod command;
 pub mod gateway;
 mod isolate;
 pub mod load;
+pub mod memory_limit;
 pub mod mosquitto;
 mod nats;
 pub mod nats_wire;

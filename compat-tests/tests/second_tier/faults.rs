@@ -27,6 +27,7 @@ mod driver;
 mod flow;
 mod http;
 mod kafka;
+mod limits;
 mod pairs;
 mod producer;
 mod site;

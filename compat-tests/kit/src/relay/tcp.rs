@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -34,6 +35,9 @@ pub struct TcpFaults {
     pub jitter: Duration,
     /// Rate limit per connection and direction. `None` is unlimited.
     pub bytes_per_second: Option<u64>,
+    /// The bytes per second and direction of a line that all connections share. Unlike with
+    /// `bytes_per_second`, the senders of new connections see their bytes leave at this rate.
+    pub line_rate: Option<u64>,
     /// Directions that the relay does not read, so that the sender's window fills.
     pub frozen: [bool; 2],
     /// Directions in which data and FIN are discarded, like a firewall that lost the connection's
@@ -53,6 +57,8 @@ struct RelayState {
     half_open: Mutex<CancellationToken>,
     accepted: AtomicU64,
     bytes: [AtomicU64; 2],
+    /// The time until which each direction of the line is busy.
+    line_busy_until: Mutex<[Instant; 2]>,
     seed: u64,
 }
 
@@ -72,6 +78,7 @@ impl TcpRelay {
             half_open: Mutex::default(),
             accepted: AtomicU64::new(0),
             bytes: [const { AtomicU64::new(0) }; 2],
+            line_busy_until: Mutex::new([Instant::now(); 2]),
             seed,
         });
         let mut tasks = JoinSet::new();
@@ -152,6 +159,20 @@ impl TcpRelay {
     }
 }
 
+impl RelayState {
+    /// Reserves the line for `bytes`, and returns when they have passed.
+    fn occupy_line(&self, direction: Direction, bytes: usize, rate: u64) -> Instant {
+        let mut busy_until = self
+            .line_busy_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let until = &mut busy_until[direction.index()];
+        *until = (*until).max(Instant::now() - TIMER_SLACK)
+            + Duration::from_secs_f64(bytes as f64 / rate as f64);
+        *until
+    }
+}
+
 fn cancel_and_replace(token: &Mutex<CancellationToken>) {
     std::mem::take(&mut *token.lock().unwrap_or_else(PoisonError::into_inner)).cancel();
 }
@@ -198,6 +219,12 @@ async fn relay_connection(
         return;
     };
     let mut server = ResetOnDrop::new(server);
+    if shared.faults.borrow().line_rate.is_some() {
+        for socket in [&client.stream, &server.stream] {
+            // The kernel would otherwise acknowledge megabytes that the line has not carried.
+            let _: io::Result<()> = SockRef::from(socket).set_recv_buffer_size(LINE_BUFFER_BYTES);
+        }
+    }
     let exit = {
         let (from_client, to_client) = client.stream.split();
         let (from_server, to_server) = server.stream.split();
@@ -280,6 +307,8 @@ async fn forward(
         loop {
             wait_unfrozen(&mut faults, direction).await;
             buffer.reserve(CHUNK_BYTES);
+            let line_rate = faults.borrow().line_rate;
+            let mut from = (&mut from).take(line_rate.map_or(u64::MAX, |rate| rate.div_ceil(20)));
             let read = tokio::select! {
                 biased;
                 _ = faults.changed() => continue,
@@ -301,6 +330,9 @@ async fn forward(
             let chunk = buffer.split().freeze();
             if blackholed {
                 continue;
+            }
+            if let Some(rate) = line_rate {
+                sleep_until(shared.occupy_line(direction, read, rate)).await;
             }
             // Jitter must not reorder chunks.
             last_due = last_due.max(Instant::now() + delay);
@@ -349,6 +381,9 @@ async fn wait_unfrozen(faults: &mut watch::Receiver<TcpFaults>, direction: Direc
 const MAX_CONNECTIONS: usize = 4096;
 /// Maximum number of delayed chunks per direction, or 4 MiB in total.
 const MAX_QUEUED_CHUNKS: usize = 256;
+const LINE_BUFFER_BYTES: usize = 32 * 1024;
+/// A line makes up for a timer that is this late.
+const TIMER_SLACK: Duration = Duration::from_millis(20);
 const CHUNK_BYTES: usize = 16 * 1024;
 
 #[cfg(test)]

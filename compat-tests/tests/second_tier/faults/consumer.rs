@@ -218,7 +218,7 @@ async fn pull(
 
 async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> TestResult {
     let reporter = transfer.reporter();
-    let payload = transfer.collect(1024).await?;
+    let payload = transfer.collect(2 << 20).await?;
     flows.record_arrival(&payload);
     if let Some(mut reporter) = reporter {
         for level in reporter.levels().to_vec() {
@@ -235,7 +235,7 @@ async fn subscribe(url: &str, flows: &Flows) -> TestResult {
     subscriber.subscribe("#").await?;
     subscriber.connect(url).await?;
     loop {
-        flows.record_arrival(&subscriber.recv().await?.collect(1024).await?);
+        flows.record_arrival(&subscriber.recv().await?.collect(2 << 20).await?);
     }
 }
 

@@ -2,8 +2,10 @@
 //! and finds losses, reordering and duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
+
+use rand::distr::{Alphanumeric, SampleString};
 
 /// The delivery guarantee of a flow's route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,7 +16,8 @@ pub(crate) enum Guarantee {
     AtMostOnce,
 }
 
-/// Numbered messages from one producer on one topic. A payload is `FLOW NUMBER`.
+/// Numbered messages from one producer on one topic. A payload is `FLOW NUMBER`, and may be
+/// followed by a space and a filler.
 #[derive(Debug)]
 pub(crate) struct MessageSeries {
     pub(crate) name: String,
@@ -39,6 +42,8 @@ pub(crate) struct FlowRecord {
     pub(crate) arrivals: Vec<u64>,
     pub(crate) highest_arrival: Option<u64>,
     pub(crate) producer_error: Option<String>,
+    /// The bytes of filler in the messages that have one, by their numbers.
+    pub(crate) fillers: BTreeMap<u64, usize>,
 }
 
 impl MessageSeries {
@@ -70,8 +75,19 @@ impl MessageSeries {
 
     /// Returns the payloads of the first `count` unacknowledged messages.
     pub(crate) fn unacknowledged(&self, count: u64) -> Vec<String> {
-        let first = self.record().acknowledged;
-        let payload = |number| format!("{} {number:01$}", self.name, self.digits);
+        static FILLER: LazyLock<String> =
+            LazyLock::new(|| Alphanumeric.sample_string(&mut rand::rng(), 2 << 20));
+        let record = self.record();
+        let first = record.acknowledged;
+        let payload = |number| {
+            let mut payload = format!("{} {number:01$}", self.name, self.digits);
+            if let Some(&bytes) = record.fillers.get(&number) {
+                // A different part each time, so that batches do not compress.
+                payload.push(' ');
+                payload.push_str(&FILLER[rand::random_range(0..1 << 20)..][..bytes]);
+            }
+            payload
+        };
         (first..first + count).map(payload).collect()
     }
 
@@ -128,8 +144,8 @@ pub(crate) fn summarize(numbers: &[u64]) -> String {
 
 /// Splits a payload into the flow's name and the number.
 pub(crate) fn parse(payload: &[u8]) -> Option<(&str, u64)> {
-    let (name, number) = std::str::from_utf8(payload).ok()?.split_once(' ')?;
-    Some((name, number.parse().ok()?))
+    let mut words = std::str::from_utf8(payload).ok()?.split(' ');
+    Some((words.next()?, words.next()?.parse().ok()?))
 }
 
 /// The flows of a deployment, shared with its consumers.

@@ -111,6 +111,15 @@ pub(crate) enum Selection {
     Main,
     FurtherBrokers,
     Soak,
+    /// The routes of the soak test, with small messages.
+    Limits,
+}
+
+impl Selection {
+    /// Returns whether each source and destination has only one or two routes.
+    const fn is_sample(self) -> bool {
+        matches!(self, Self::Soak | Self::Limits)
+    }
 }
 
 /// The sources and destinations that have no acknowledgements.
@@ -127,7 +136,7 @@ const TUNINGS: &[&str] = &[
 /// The editable configuration of the gateway under test.
 pub(crate) struct EditableRoutes {
     /// Everything except the routes.
-    base_config: String,
+    pub(crate) base_config: String,
     routes: Vec<Route>,
 }
 
@@ -299,7 +308,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
             if *source == "weida" && to.ends_with("'push'") {
                 continue;
             }
-            if selection != Selection::Soak && !is_selected(source, destination, further) {
+            if !selection.is_sample() && !is_selected(source, destination, further) {
                 continue;
             }
             let mut from = from.replace("HUB", hub);
@@ -333,7 +342,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
             routes.push(first);
         }
     }
-    if selection == Selection::Soak {
+    if selection.is_sample() {
         routes.retain(|route| SOAK_ROUTES.contains(&&*route.name));
         assert_eq!(routes.len(), SOAK_ROUTES.len());
     }
@@ -459,7 +468,7 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         kafka_client = Some(kafka.client);
     }
     // They take too long to restart unless `WEIDA_LONG` is set.
-    if is_long() && selection != Selection::Soak {
+    if is_long() && !selection.is_sample() {
         deployment.brokers.append(&mut slow_brokers);
     }
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
@@ -557,6 +566,9 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
             // A light load, which still fills several files of the store in an hour.
             flow.interval = Duration::from_millis(1500);
             flow.digits = 900;
+        } else if selection == Selection::Limits {
+            // The backlogs should have the lines to themselves.
+            flow.interval *= 8;
         } else if selection == Selection::Main && cfg!(debug_assertions) {
             // At the full rate, so many flows saturate a debug gateway on two slow cores.
             flow.interval *= 3;

@@ -26,7 +26,7 @@ use crate::faults::TestResult;
 use crate::faults::flow::{Flows, MessageSeries};
 
 /// Messages that a producer sends before it waits for their acknowledgements.
-const BURST: u64 = 4;
+pub(crate) const BURST: u64 = 4;
 /// How often an AMQP 0-9-1 client checks its connection.
 const STATUS_POLL: Duration = Duration::from_millis(700);
 /// A producer slows down when its consumer is this far behind, so that a slow machine can recover.
@@ -39,6 +39,8 @@ pub(crate) const LOGIN: (&str, &str) = ("client", "a-password-for-tests");
 pub(crate) enum Producer {
     /// An MQTT 5 client that publishes to a topic at QoS 1.
     Mqtt(SocketAddr, String),
+    /// Like `Mqtt`, at QoS 0.
+    MqttQos0(SocketAddr, String),
     /// A NATS client that publishes to a subject of a stream.
     Stream(SocketAddr, String),
     /// A NATS client that publishes to a subject without acknowledgements.
@@ -74,6 +76,7 @@ impl Producer {
     pub(crate) async fn run(&self, flow: &MessageSeries, flows: &Flows) -> TestResult {
         match self {
             Self::Mqtt(broker, topic) => mqtt(*broker, topic, flow).await,
+            Self::MqttQos0(broker, topic) => mqtt_qos_0(*broker, topic, flow).await,
             Self::Stream(server, subject) => stream(*server, subject, flow).await,
             Self::Subject(server, subject) => {
                 let client = async_nats::connect(server.to_string()).await?;
@@ -132,6 +135,13 @@ impl Producer {
 }
 
 pub(crate) async fn next_burst(flow: &MessageSeries) -> Vec<String> {
+    let is_in_backlog = {
+        let record = flow.record();
+        record.fillers.range(record.acknowledged..).next().is_some()
+    };
+    if is_in_backlog {
+        return flow.unacknowledged(BURST);
+    }
     let is_lagging = {
         let record = flow.record();
         record.acknowledged > record.highest_arrival.unwrap_or(0) + MAX_LAG
@@ -146,7 +156,22 @@ pub(crate) fn mqtt_options(client_id: &str, broker: SocketAddr) -> MqttOptions {
     let mut options = MqttOptions::new(client_id, broker.ip().to_string(), broker.port());
     // The default preallocates a table of 65,535 messages.
     options.set_outgoing_inflight_upper_limit(100);
+    options.set_max_packet_size(Some(2 << 20));
     options
+}
+
+async fn mqtt_qos_0(broker: SocketAddr, topic: &str, flow: &MessageSeries) -> TestResult {
+    let (client, mut events) = AsyncClient::new(mqtt_options(&flow.name, broker), 1);
+    loop {
+        for payload in next_burst(flow).await {
+            client.try_publish(topic, QoS::AtMostOnce, false, payload)?;
+            while !matches!(
+                events.poll().await?,
+                Event::Outgoing(rumqttc::Outgoing::Publish(_))
+            ) {}
+            flow.acknowledge();
+        }
+    }
 }
 
 async fn mqtt(broker: SocketAddr, topic: &str, flow: &MessageSeries) -> TestResult {

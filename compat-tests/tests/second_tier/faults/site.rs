@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weida::Identity;
+use weida_testkit::memory_limit::MemoryLimit;
 use weida_testkit::{Gateway, GatewayBuilder, Signal, TIMEOUT, free_address, http_request};
 
 use crate::faults::TestResult;
@@ -38,6 +39,11 @@ impl Site {
         gateway.write_file("identity.key", &identity.to_pem().unwrap());
         gateway.write_file("admin.token", TOKEN);
         gateway
+    }
+
+    /// Starts the gateway under `limit` from now on.
+    pub(crate) fn limit_memory(&mut self, limit: &MemoryLimit) {
+        self.builder = self.builder.clone().wrapper(limit.wrapper());
     }
 
     pub(crate) fn write_file(&self, name: &str, text: &str) {
