@@ -1,4 +1,4 @@
-// A minimal queueing broker built on rhea, for tests/amqp/nodes.rs.
+// A minimal queueing broker built on rhea, for tests/second_tier/amqp/nodes.rs.
 // Usage: amqp_node.js PORT
 "use strict";
 

@@ -1,4 +1,4 @@
-// A rhea client for tests/amqp/clients.rs. Prints one line per result, like amqp_proton.py.
+// A rhea client for tests/second_tier/amqp/clients.rs. Prints one line per result, like amqp_proton.py.
 // Usage: amqp_rhea.js JOB HOST:PORT ADDRESS [COUNT]
 "use strict";
 

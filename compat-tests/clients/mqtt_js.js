@@ -1,4 +1,4 @@
-// Scriptable MQTT.js clients for tests/clients/script.rs.
+// Scriptable MQTT.js clients for tests/second_tier/clients/script.rs.
 // Reads one JSON command per line and writes one JSON result per line.
 "use strict";
 

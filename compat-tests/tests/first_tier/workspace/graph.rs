@@ -206,7 +206,11 @@ fn zmq_dependencies(features: &[&str]) -> BTreeSet<String> {
 /// Test dependencies are exempt: rumqttd uses another `axum`.
 #[test]
 fn major_libraries_are_shipped_in_one_version() {
-    let shipped: BTreeSet<_> = members().into_keys().flat_map(packages_of).collect();
+    let shipped: BTreeSet<_> = members()
+        .into_keys()
+        .filter(|name| *name != "weida-compat-tests")
+        .flat_map(packages_of)
+        .collect();
     for name in [
         "rustls",
         "quinn",

@@ -1,5 +1,5 @@
 //! Tests of PAIR, SURVEY and BUS against raw QUIC peers and at their limits, and of what the
-//! patterns guarantee. Behaviour on all transports is tested in `tests/transports/patterns.rs`.
+//! patterns guarantee. Behaviour on all transports is tested in `tests/integration/transports/patterns.rs`.
 
 mod bus;
 mod guarantees;

@@ -1,5 +1,5 @@
 //! Tests of segments against raw QUIC peers: wire format, and stale or malformed segments.
-//! Behaviour on all transports is tested in `tests/transports/radio.rs`.
+//! Behaviour on all transports is tested in `tests/integration/transports/radio.rs`.
 //!
 //! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
 //! segments, and a dish receives them. See `docs/wire-protocol.md#segments`.
