@@ -440,6 +440,9 @@ async fn push_over_a_socket_is_reported() {
         };
         let receiving = async {
             let incoming = with_timeout("the push", puller.recv()).await.unwrap();
+            // Nothing confirms a parked socket, and the published server gives up on a report if it has
+            // not registered one yet.
+            tokio::time::sleep(Duration::from_millis(250)).await;
             let mut reporter = incoming.reporter().unwrap();
             let body = with_timeout("the body", incoming.collect(1 << 20))
                 .await
