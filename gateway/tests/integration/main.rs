@@ -12,6 +12,7 @@ mod files;
 mod kills;
 mod lifecycle;
 mod log_codes;
+#[cfg(all(feature = "cluster", feature = "kafka"))]
 mod metrics;
 mod quickstart;
 mod reload;
