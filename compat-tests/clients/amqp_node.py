@@ -1,4 +1,4 @@
-"""A minimal queueing broker built on Qpid Proton, for tests/amqp/nodes.rs.
+"""A minimal queueing broker built on Qpid Proton, for tests/second_tier/amqp/nodes.rs.
 
 Usage: amqp_node.py PORT
 """

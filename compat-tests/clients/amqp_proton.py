@@ -1,4 +1,4 @@
-"""A Qpid Proton client for tests/amqp/clients.rs. Prints one line per result.
+"""A Qpid Proton client for tests/second_tier/amqp/clients.rs. Prints one line per result.
 
 Usage: amqp_proton.py JOB URL ADDRESS [COUNT]
 """

@@ -2,7 +2,7 @@
 
 Usage: migration_traffic.py CA_FILE TCP_PORT WEBSOCKET_PORT TLS_PORT CLOUD_PORT PLANT_PORT
 
-The site's configuration is in tests/scenario/migration.rs.
+The site's configuration is in tests/second_tier/scenario/migration.rs.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Scriptable aiomqtt clients for tests/clients/script.rs.
+"""Scriptable aiomqtt clients for tests/second_tier/clients/script.rs.
 
 Reads one JSON command per line and writes one JSON result per line.
 """

@@ -9,7 +9,8 @@
 //! | `heartbeat` | detects a silent broker |
 //! | `returns` | matches `basic.return` to published messages |
 //! | `connection` | connections, channels, consumers and publisher confirms |
-//! | `topology` | checks and declares queues, exchanges and bindings |
+//! | `error` | the errors of the client |
+//! | `topology`, `binding` | checks and declares queues, exchanges and bindings |
 //! | `value` | field values and message properties |
 //! | `convert` | converts field values and properties in both directions |
 

@@ -2,10 +2,11 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `listener`, `component` | validates a `[[listener]]`, and applies reloads to it |
+//! | `listener` | validates a `[[listener]]`, and applies reloads to it |
 //! | `server` | starts and stops a listener with its routes |
 //! | `broker`, `probe` | validates a `[[broker]]`, and implements `check --connect` |
 //! | `connector` | starts and stops the routes of a broker |
+//! | `dialer` | keeps one route connected |
 
 mod broker;
 mod connector;

@@ -3,7 +3,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `dialer` | keeps one route connected |
+//! | `address` | the addresses of nodes at a broker |
 //! | `connection` | the socket and protocol state of one connection |
 //! | `link` | builds each link, and checks what the broker provides |
 

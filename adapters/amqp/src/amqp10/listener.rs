@@ -7,9 +7,10 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `accept`, `socket`, `sessions` | the accept loop and its connection limits |
+//! | `accept`, `socket` | admits a connection |
+//! | `uploads` | limits the incomplete large messages of a principal |
 //! | `shared` | the state that all connections of a listener share |
-//! | `connection`, `read_buffer` | the event loop of one connection |
+//! | `connection` | the event loop of one connection |
 //! | `login`, `registration` | SASL, and the client's entry in the admin API |
 //! | `attach`, `pending_attach` | validates `attach` and acquires the link |
 //! | `outgoing`, `durable_link` | links on which the client receives |

@@ -1,4 +1,4 @@
-//! Network layer of the MQTT listener: accept loop, TLS, WebSocket and one driver task per
+//! Network layer of the MQTT listener: admission, TLS, WebSocket and one driver task per
 //! connection. It reaches the routes only through the [`PublishHandler`] trait.
 
 mod acceptor;

@@ -2,8 +2,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `source` | route source for the publishes of a session |
-//! | `events` | route source for client connects and disconnects |
+//! | `source` | route source for the publishes of a session, and for connects and disconnects |
 //! | `sink` | route sink that delivers to sessions |
 //! | `resend` | sends a listener's retained messages through a route again |
 //! | `settle` | conversion of a route's acknowledgement to a reason code |

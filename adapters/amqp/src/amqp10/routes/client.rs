@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `source`, `receiving_link` | the source: receives from an address |
+//! | `source` | the source: receives from an address |
 //! | `prefetch` | sizes the source's credit so that message locks do not expire |
 //! | `streams` | positions in RabbitMQ streams and Event Hubs partitions |
 //! | `subscriptions` | the names of durable subscriptions |

@@ -1,6 +1,6 @@
 //! Malformed input. Each invalid packet is paired with a similar valid one.
 //!
-//! Violations that depend on connection state are tested in `tests/state/`.
+//! Violations that depend on connection state are tested in `tests/integration/state/`.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
