@@ -135,3 +135,35 @@ fn full_dead_letter_store_pauses_only_a_source_that_keeps_its_messages() {
         assert_eq!(on_full("dead_letter.on_full = 'block'"), OnFull::Block);
     }
 }
+
+#[test]
+fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() {
+    for (keys, is_kept) in [
+        ("", false),
+        ("overflow = 'spill'", true),
+        ("delivery = 'at-least-once'", true),
+        ("dead_letter.to = 'store'", true),
+        ("overflow = 'spill'\ndelivery = 'at-most-once'", false),
+    ] {
+        let settings = route(SUBJECT, TO_EXCHANGE, keys).settings();
+        assert_eq!(settings.keeps_received, is_kept, "{keys}");
+        assert_eq!(settings.at_most_once, !is_kept, "{keys}");
+    }
+}
+
+#[test]
+fn buffer_and_prefetch_follow_the_memory_limit() {
+    for (memory, keys, buffer_mib, prefetch) in [
+        ("1GiB", "", 16, 128),
+        ("1GiB", "max_message_bytes = '16MiB'", 16, 16),
+        ("96MiB", "", 16, 16),
+        ("96MiB", "overflow = 'spill'", 8, 8),
+        ("48MiB", "max_message_bytes = '16MiB'", 8, 1),
+        ("48MiB", "buffer.bytes = '32MiB'", 32, 8),
+    ] {
+        let keys = format!("{keys}\n[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'");
+        let settings = route(QUEUE, TO_CLIENTS, &keys).settings();
+        assert_eq!(settings.buffer_bytes, buffer_mib << 20, "{keys}");
+        assert_eq!(settings.max_prefetch, prefetch, "{keys}");
+    }
+}

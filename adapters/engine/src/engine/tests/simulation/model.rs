@@ -143,6 +143,8 @@ pub(super) struct Simulation {
     connected: bool,
     /// Whether the destination is connected but does not respond.
     is_silent: bool,
+    /// The share of its turns in which the sink works. A slow one falls behind the source.
+    sink_speed: f64,
     consumers: [Consumer; KEYS],
     was_absent: [bool; KEYS],
     wire: VecDeque<Delivery>,
@@ -214,6 +216,7 @@ impl Simulation {
             recalled_at: None,
             connected: true,
             is_silent: false,
+            sink_speed: [1.0, 1.0, 0.1][random.random_range(0..3)],
             consumers: [Consumer::Present; KEYS],
             was_absent: [false; KEYS],
             wire: VecDeque::new(),
@@ -238,7 +241,8 @@ impl Simulation {
         match self.random.random_range(0..200) {
             0..24 => self.publish(),
             24..64 => self.run_source()?,
-            64..111 => self.run_sink(false)?,
+            64..111 if self.random.random_bool(self.sink_speed) => self.run_sink(false)?,
+            64..111 => {}
             111..113 => self.exempt_from_limits(),
             113 => self.wake_stalled_consumer(),
             114..154 => self.run_store()?,
