@@ -158,6 +158,10 @@ def groups(topic):
     return found
 
 
+def delete_groups():
+    wait(admin.delete_consumer_groups([g.group_id for g in admin.list_consumer_groups().result().valid]))
+
+
 def set_password(user, password):
     """Gives the user a password for SCRAM-SHA-256 only."""
     info = api.ScramCredentialInfo(api.ScramMechanism.SCRAM_SHA_256, 4096)

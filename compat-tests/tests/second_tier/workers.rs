@@ -2,6 +2,7 @@
 
 mod devices;
 mod fixture;
+mod source_contract;
 
 use serde_json::json;
 use weida_testkit::{TIMEOUT, TcpRelay, eventually};

@@ -72,7 +72,7 @@ impl Source {
 pub(crate) struct Fixture {
     pub(crate) source: Source,
     server: NatsServer,
-    nats: async_nats::Client,
+    pub(crate) nats: async_nats::Client,
     arrivals: async_nats::Subscriber,
     sent: usize,
     /// The messages that must still arrive.
