@@ -31,4 +31,5 @@ pub(crate) use connection::{
     Channel, ChannelDelivery, Connection, ConnectionEvent, ConsumeOptions, Consumer, PublishResult,
     PublisherConfirm,
 };
+pub(crate) use heartbeat::Pace;
 pub(crate) use open::open;

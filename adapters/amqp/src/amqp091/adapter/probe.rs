@@ -4,7 +4,7 @@ use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
 use crate::amqp091::client::topology::{BrokerObject, Topology};
-use crate::amqp091::client::{ClientError, Connection, open};
+use crate::amqp091::client::{ClientError, Connection, Pace, open};
 use crate::amqp091::config::{ORIGINAL_EXCHANGE, ReplyMode};
 use crate::amqp091::endpoints::QueueSource;
 
@@ -12,7 +12,9 @@ impl ConnectorConfig {
     /// Logs in and verifies each route's queue and exchange, without changing anything.
     pub async fn probe(&self) -> Vec<ProbeResult> {
         let broker = &self.broker;
-        let connection = broker.connect_any(|url| open(broker, url, "check")).await;
+        let connection = broker
+            .connect_any(|url| open(broker, url, "check", Pace::Normal))
+            .await;
         let result = connection.as_ref().map(|_| "connected, AMQP 0-9-1".into());
         let mut results = vec![ProbeResult {
             route: None,

@@ -1,9 +1,11 @@
 //! Wrappers around `lapin`'s connections, channels, consumers and publisher confirms.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -14,11 +16,13 @@ use lapin::options::{
 };
 use lapin::types::FieldTable;
 use lapin::{Event, ExchangeKind};
+use tokio::time::sleep;
+use weida_engine::SourceHandle;
 
 use super::binding::Binding;
 use super::convert::{from_properties, short_string, table, to_properties};
 use super::error::{ClientError, map_error};
-use super::heartbeat::HeartbeatMonitor;
+use super::heartbeat::{HeartbeatMonitor, Pace};
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
 use crate::amqp091::config::{Exchange, Queue};
@@ -28,7 +32,7 @@ use crate::amqp091::config::{Exchange, Queue};
 pub(crate) struct Connection {
     inner: lapin::Connection,
     returns: ReturnTracker,
-    heartbeat: HeartbeatMonitor,
+    pub(super) heartbeat: HeartbeatMonitor,
 }
 
 impl Connection {
@@ -41,6 +45,25 @@ impl Connection {
             inner,
             returns,
             heartbeat,
+        }
+    }
+
+    pub(crate) const fn pace(&self) -> Pace {
+        self.heartbeat.pace
+    }
+
+    /// Keeps a route from showing as idle while a large message arrives.
+    pub(crate) async fn report_downloads(&self, route: SourceHandle) -> Infallible {
+        const INTERVAL: Duration = Duration::from_secs(3);
+        loop {
+            sleep(INTERVAL).await;
+            if self
+                .heartbeat
+                .download(INTERVAL / 2)
+                .is_some_and(|at| at.elapsed() < INTERVAL)
+            {
+                route.report_progress();
+            }
         }
     }
 

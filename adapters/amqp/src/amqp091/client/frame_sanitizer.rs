@@ -20,7 +20,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use super::heartbeat::HeartbeatMonitor;
+use super::heartbeat::{HeartbeatMonitor, Pace};
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::INVALID_UTF8_MARKER;
 use crate::topic::ID;
@@ -31,6 +31,7 @@ const FRAME_HEADER_SIZE: usize = 7;
 const READ_CHUNK_SIZE: usize = 64 << 10;
 /// The largest content header that `lapin` parses. RabbitMQ relays those that exceed `frame_max`.
 const MAX_CONTENT_HEADER_SIZE: usize = (16 << 20) + FRAME_HEADER_SIZE + 1;
+const BODY_FRAME: u8 = 3;
 /// `basic.deliver`.
 const DELIVER: (u16, u16) = (60, 60);
 /// `basic.return`.
@@ -118,7 +119,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
                 is_amqp10.store(true, Ordering::Relaxed);
                 return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
             }
-            sanitizer.scan();
+            if sanitizer.scan(heartbeat.pace) {
+                heartbeat.record_frame();
+            }
         }
     }
 }
@@ -166,8 +169,10 @@ struct FrameSanitizer {
 }
 
 impl FrameSanitizer {
-    /// Advances `ready` over complete frames and over bytes that need no inspection.
-    fn scan(&mut self) {
+    /// Advances `ready` over complete frames and over bytes that need no inspection. Returns whether
+    /// it has seen a frame other than a message body.
+    fn scan(&mut self, pace: Pace) -> bool {
+        let mut has_other_frame = false;
         loop {
             let rest = self.buffer.len() - self.ready;
             if self.passthrough > 0 {
@@ -175,12 +180,12 @@ impl FrameSanitizer {
                 self.ready += size;
                 self.passthrough -= size;
                 if self.passthrough > 0 {
-                    return;
+                    return has_other_frame;
                 }
                 continue;
             }
             if rest < FRAME_HEADER_SIZE {
-                return;
+                return has_other_frame;
             }
             let frame = &mut self.buffer[self.ready..];
             let size = u32::from_be_bytes([frame[3], frame[4], frame[5], frame[6]]);
@@ -188,6 +193,7 @@ impl FrameSanitizer {
             let frame_len = usize::try_from(size)
                 .unwrap_or(usize::MAX)
                 .saturating_add(FRAME_HEADER_SIZE + 1);
+            has_other_frame |= frame[0] != BODY_FRAME;
             let inspect = match frame[0] {
                 1 => frame_len <= self.max_frame,
                 2 => frame_len <= MAX_CONTENT_HEADER_SIZE,
@@ -196,9 +202,12 @@ impl FrameSanitizer {
             if !inspect {
                 self.passthrough = frame_len;
             } else if rest < frame_len {
-                return;
+                return has_other_frame;
             } else {
                 let channel = u16::from_be_bytes([frame[1], frame[2]]);
+                if pace == Pace::Slow && channel == 0 {
+                    clear_proposed_heartbeat(&mut frame[FRAME_HEADER_SIZE..frame_len - 1]);
+                }
                 sanitize_frame(
                     frame[0],
                     &mut frame[FRAME_HEADER_SIZE..frame_len - 1],
@@ -208,6 +217,14 @@ impl FrameSanitizer {
                 self.ready += frame_len;
             }
         }
+    }
+}
+
+/// Removes the heartbeat interval from `connection.tune`. The client has the last word on it, but
+/// `lapin` would choose the shorter of the two.
+fn clear_proposed_heartbeat(method: &mut [u8]) {
+    if let [0, 10, 0, 30, _, _, _, _, _, _, heartbeat @ ..] = method {
+        heartbeat.fill(0);
     }
 }
 

@@ -25,7 +25,7 @@ use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout
 use super::connection::Connection;
 use super::error::{ClientError, map_error};
 use super::frame_sanitizer::SanitizedStream;
-use super::heartbeat::HeartbeatMonitor;
+use super::heartbeat::{HeartbeatMonitor, Pace, SLOW_HEARTBEAT};
 use super::returns::ReturnTracker;
 use crate::amqp091::config::{Broker, Mechanism};
 use crate::broker::{ONLY_AMQP10, tls_failure, vhost};
@@ -44,6 +44,7 @@ pub(crate) async fn open(
     broker: &Broker,
     url: &BrokerUrl,
     purpose: &str,
+    pace: Pace,
 ) -> Result<Connection, Disconnect> {
     let opened = async {
         let login = Login {
@@ -52,7 +53,7 @@ pub(crate) async fn open(
             password: broker.password().unwrap_or_else(|| Secret::new(GUEST)),
         };
         let stream = dial_broker(url, &broker.common, &[b"amqp"]).await?;
-        handshake(broker, url, purpose, login, stream).await
+        handshake(broker, url, purpose, pace, login, stream).await
     };
     with_timeout(broker.connect_timeout(), Box::pin(opened)).await
 }
@@ -61,11 +62,15 @@ async fn handshake(
     broker: &Broker,
     url: &BrokerUrl,
     purpose: &str,
+    pace: Pace,
     login: Login,
     stream: weida_net::Stream,
 ) -> Result<Connection, Disconnect> {
     let frame_max = broker.amqp.frame_max.as_u32();
-    let heartbeat = broker.amqp.heartbeat.get();
+    let heartbeat = match pace {
+        Pace::Normal => broker.amqp.heartbeat.get(),
+        Pace::Slow => SLOW_HEARTBEAT,
+    };
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
@@ -92,7 +97,8 @@ async fn handshake(
         .with_auth_provider(login);
     let runtime_parts = RuntimeParts::new(Tokio::current(), StreamReactor(Tokio::current()));
     let returns = ReturnTracker::default();
-    let heartbeat_monitor = HeartbeatMonitor::new(heartbeat);
+    let mut heartbeat_monitor = HeartbeatMonitor::new(heartbeat);
+    heartbeat_monitor.pace = pace;
     let stream = SanitizedStream::new(
         stream,
         frame_max,

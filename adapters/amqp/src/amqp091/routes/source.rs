@@ -24,6 +24,7 @@ use self::session::{ConsumeSession, SessionEnd};
 use super::headers::PropertyMapper;
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
+use crate::amqp091::client::Pace;
 use crate::amqp091::client::topology::argument_table;
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
@@ -114,7 +115,11 @@ impl QueueConsumer {
                 let queue = format!("queue {:?}", self.config.queue);
                 recorder.record(SourceState::AtBroker(queue));
             }
-            let end = self.consume(&connection, &stop, drain).await;
+            let route = self.handle.fork();
+            let end = tokio::select! {
+                end = self.consume(&connection, &stop, drain) => end,
+                never = connection.report_downloads(route) => match never {},
+            };
             drop(connection);
             match end {
                 Ok(SessionEnd::Stopped) => break,
@@ -212,7 +217,11 @@ impl QueueConsumer {
             .await?;
         self.found_in_generation = generation;
         self.missing_since = None;
-        channel.set_prefetch(config.prefetch).await?;
+        let prefetch = match connection.pace() {
+            Pace::Normal => config.prefetch,
+            Pace::Slow => 1,
+        };
+        channel.set_prefetch(prefetch).await?;
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
     }
