@@ -151,12 +151,12 @@ fn duplex_socket_and_weida_end_without_pattern_get_their_opposite_direction() {
 }
 
 #[test]
-fn at_least_once_needs_support_from_source_and_destination() {
+fn at_least_once_needs_support_from_the_destination() {
     for (from, to, is_valid) in [
         ("mosquitto", "clients", true),
         ("clients", "mosquitto", true),
         ("clients", "push", false),
-        ("pull", "mosquitto", false),
+        ("pull", "mosquitto", true),
     ] {
         let text = config_with_route(&format!(
             "from = {}\nto = {}\ndelivery = \"at-least-once\"",

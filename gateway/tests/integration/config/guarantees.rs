@@ -99,7 +99,7 @@ fn unsupported_ack_levels_are_rejected() {
             "subscribe",
             to_mqtt(&format!("{remote}, pattern = \"subscribe\"")),
             at_least_once,
-            &[],
+            &["receipt", "accepted", "stored"],
         ),
         (
             "pull",

@@ -131,11 +131,11 @@ fn only_a_nats_consumer_supports_dead_lettering_at_the_broker() {
 }
 
 #[test]
-fn only_nats_streams_and_buckets_give_at_least_once() {
+fn only_nats_streams_and_buckets_give_at_least_once_by_default() {
     let reliable = "delivery = 'at-least-once'";
     assert_eq!(codes(source(CONSUMER, reliable)), NONE);
     for keys in ["subject = 'a.*'", "bucket = 'B'"] {
-        assert!(codes(source(keys, reliable)).contains(&"E038"), "{keys}");
+        assert_eq!(codes(source(keys, reliable)), NONE, "{keys}");
         assert_eq!(
             assert_valid(source(keys, "")).routes[0].route.delivery,
             DeliveryClass::AtMostOnce
