@@ -159,12 +159,12 @@ async fn half_open_connection_loses_no_messages(version: Version) {
         sources,
         Vec::new(),
     );
-    wait_for_waiting_pulls(&client, 2).await;
+    wait_for_waiting_pulls(&client, 1).await;
     // The gateway sees its connection close, but the server does not.
     firewall.freeze();
     client_relay.redirect(([127, 0, 0, 1], server.port).into());
     client_relay.cut();
-    wait_for_waiting_pulls(&client, 4).await;
+    wait_for_waiting_pulls(&client, 2).await;
     for number in 0..MESSAGES {
         client
             .stream_publish("orders.new", &number.to_string())
