@@ -267,7 +267,7 @@ impl Section {
         }
     }
 
-    /// Parses the table and reports unknown keys. See [`Reader::read`].
+    /// Parses the table and reports unknown keys. See [`Reader::read`](super::Reader::read).
     pub fn parse<T: Config>(&self, out: &mut Diagnostics) -> Option<T> {
         let mut reader = self.reader();
         let value = reader.read(out);

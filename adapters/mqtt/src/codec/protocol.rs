@@ -6,7 +6,8 @@ pub const MAX_VARINT: u32 = 268_435_455;
 /// Protocol version of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// MQTT 3.1.1, protocol level 4, and MQTT 3.1 (see [`Connect::legacy`]).
+    /// MQTT 3.1.1, protocol level 4, and MQTT 3.1 (see
+    /// [`Connect::legacy`](super::Connect::legacy)).
     V311,
     /// MQTT 5.0, protocol level 5.
     V5,

@@ -231,7 +231,7 @@ pub struct OptionInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OptionSupport {
-    /// The option can be set with [`SocketOptions::set`].
+    /// The option can be set with [`SocketOptions::set`](crate::SocketOptions::set).
     Set,
     /// The option is available through the given method or field.
     Elsewhere(&'static str),

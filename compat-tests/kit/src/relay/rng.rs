@@ -60,7 +60,7 @@ impl FaultRng {
     }
 }
 
-/// The faults that a [`UdpRelay`] injects. Most apply to both directions.
+/// The faults that a [`UdpRelay`](super::UdpRelay) injects. Most apply to both directions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct UdpFaults {
     /// Probability that a datagram is lost.

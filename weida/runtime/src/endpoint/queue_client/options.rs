@@ -1,6 +1,6 @@
 //! The options of a queue consumer.
 
-/// The settings of a [`QueueConsumer`].
+/// The settings of a [`QueueConsumer`](super::QueueConsumer).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerOptions {
     /// Maximum number of messages that the consumer holds unacknowledged. Defaults to 64. A lower
@@ -23,7 +23,8 @@ pub struct ConsumerOptions {
     /// of workers varies, or if one can restart elsewhere, such as in a new container. Of two
     /// running workers with one name, only the later one gets messages.
     pub instance: Option<String>,
-    /// Maximum payload size for [`QueueConsumer::recv`], in bytes. Defaults to 64 MiB.
+    /// Maximum payload size for [`QueueConsumer::recv`](super::QueueConsumer::recv), in bytes.
+    /// Defaults to 64 MiB.
     pub max_message_bytes: usize,
 }
 
