@@ -1,5 +1,7 @@
 //! Runs the fault tests on slow lines, in little memory, and at QoS 0.
 
+#![expect(clippy::print_stderr, reason = "shows the progress of a long test")]
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
