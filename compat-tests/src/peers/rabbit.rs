@@ -102,6 +102,12 @@ impl Rabbit {
         self.process = boot(directories, self.port, epmd, dist, &self.extra_config).await;
     }
 
+    /// Writes the declared queues and exchanges to disk. RabbitMQ 3 confirms a durable queue up to
+    /// two seconds before it does that, so a test that kills the broker calls this first.
+    pub async fn sync_declarations(&self) {
+        self.ctl(&["eval", "catch mnesia:sync_log()."]).await;
+    }
+
     pub fn url(&self) -> String {
         format!("amqp://127.0.0.1:{}", self.port)
     }

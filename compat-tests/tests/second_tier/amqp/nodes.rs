@@ -460,6 +460,7 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
     const COUNT: usize = 2000;
     let client = rabbit.client().await;
     client.queue("b03").await;
+    rabbit.sync_declarations().await;
     client.close().await;
     let route_table = MemoryRouteTable::new();
     route_table.add_route("out", RouteSettings::default());

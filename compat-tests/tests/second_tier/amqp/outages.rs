@@ -128,6 +128,7 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
     let client = rabbit.client().await;
     client.exchange("a05", "#").await;
     client.queue("a03").await;
+    rabbit.sync_declarations().await;
     client.put_numbers("a03", COUNT).await;
     drop(client);
     let route_table = MemoryRouteTable::new();

@@ -68,6 +68,7 @@ async fn broker_and_gateway_kills_lose_nothing() {
     let mut harness = Harness::start().await;
     let mut gateway = harness.gateway(RATE_LIMIT).await;
     let (moved, gateway_url) = watch::channel(gateway.weida.clone());
+    harness.rabbit.sync_declarations().await;
     let failures = kills + crashes;
     let mut lost_acks = 0;
     for failure in 1..=failures {
