@@ -329,7 +329,7 @@ impl MqttClient {
     }
 
     /// Makes the coming shutdown end the shared subscriptions that none of `next_routes` has. The
-    /// broker would otherwise keep giving a share of the messages to a session that nobody reads.
+    /// broker would otherwise keep giving a share of the messages to a session that no route reads.
     ///
     /// A route that stays keeps its subscriptions, because its broker may only have been renamed.
     pub fn leave_shared_subscriptions(&self, next_routes: &[RouteId]) {

@@ -97,7 +97,11 @@ impl InboundStream {
             let pending = read.and_then(|(stream, head, rest, header_permit)| {
                 let pending =
                     frames::dispatch(&connection, stream, &head, rest)?.reserve_position()?;
-                Some((pending, header_permit.filter(|_| !is_small_head(&head))))
+                if is_small_head(&head) {
+                    Some((pending, None))
+                } else {
+                    Some((pending, header_permit))
+                }
             });
             drop(incomplete_head);
             // Leave the dispatch queue now, so that later streams do not wait for this endpoint's
