@@ -101,7 +101,7 @@ fn bind_error(name: &str, address: SocketAddr, error: impl Into<ComponentError>)
 fn bind_udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     if address.is_ipv6() {
-        socket.set_only_v6(true)?;
+        socket.set_only_v6(false)?;
     }
     // Smaller buffers only cost throughput.
     drop(socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES));

@@ -16,6 +16,7 @@ use weida_core::{Limits, PeerIdentity, codes};
 
 use crate::link::varint;
 use crate::quic_config;
+use crate::socket::canonical;
 
 /// Maximum number of subscriptions of a restricted connection.
 const RESTRICTED_SUBSCRIPTIONS: usize = 16;
@@ -123,7 +124,7 @@ impl AcceptedConnection {
 
     /// Returns the peer's current address.
     pub fn remote_address(&self) -> SocketAddr {
-        self.0.quic.remote_address()
+        canonical(self.0.quic.remote_address())
     }
 
     /// Returns the number of the connection's subscriptions.

@@ -53,8 +53,8 @@ pub struct RuntimeConfig {
     pub discovery: Discovery,
     /// Host name resolver. Defaults to the system resolver.
     pub resolver: SharedResolver,
-    /// Time to wait for one resolved address before trying the next. The last address gets the full
-    /// handshake timeout. Defaults to 250 ms.
+    /// Time to wait for one resolved address before trying the next as well (RFC 8305 §5).
+    /// Defaults to 250 ms.
     pub connect_attempt_timeout: Duration,
     /// Backoff for reconnecting after a connection is lost. Defaults to unlimited attempts with a
     /// jittered delay that doubles from 100 ms to 30 s.

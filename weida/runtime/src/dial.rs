@@ -16,7 +16,7 @@ use crate::link::inproc::{self, InprocLink, LinkLimits};
 use crate::link::{CloseCause, Link, unix, varint};
 use crate::network::NetworkSocket;
 use crate::quic_config;
-use crate::resolver::{Lookup, dial_in_order};
+use crate::resolver::{Lookup, race_addresses};
 use crate::shared::RuntimeShared;
 use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams, TrustCheck};
 
@@ -164,7 +164,7 @@ impl Connector {
         let mut quic = quinn::ClientConfig::new(crypto.config.clone());
         quic.transport_config(quic_config::client(&config.limits, config.prompt_receipts));
         let attempt = config.connect_attempt_timeout;
-        let connection = dial_in_order(&self.shared().exec, &candidates, attempt, |address| {
+        let connection = race_addresses(&self.shared().exec, &candidates, attempt, |address| {
             self.handshake(&crypto, quic.clone(), address, name)
         })
         .await?;

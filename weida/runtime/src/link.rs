@@ -19,6 +19,7 @@ pub(crate) mod inproc;
 pub(crate) mod unix;
 
 pub(crate) use self::error::{RecvError, SendError};
+use crate::socket::canonical;
 pub(crate) use halves::{RecvHalf, SendHalf, varint};
 
 /// An established transport connection.
@@ -194,7 +195,7 @@ impl Link {
     /// Returns the peer's UDP address, or `None` for local transports.
     pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
         match self {
-            Self::Quic(quic) => Some(quic.remote_address()),
+            Self::Quic(quic) => Some(canonical(quic.remote_address())),
             Self::Inproc(_) | Self::Unix(_) => None,
         }
     }

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use weida_core::{DEFAULT_PORT, Error, Result};
 
 use crate::exec::Exec;
@@ -248,41 +250,42 @@ fn ip_literal(host: &str) -> Option<IpAddr> {
     bare.parse().ok()
 }
 
-/// Calls `dial` on each candidate until one succeeds. All attempts but the last are limited to
-/// `attempt_timeout`.
+/// Calls `dial` on each candidate until one succeeds. The next attempt starts after `attempt_delay`
+/// or a failure, and the earlier ones continue (RFC 8305 §5).
 ///
 /// # Errors
 ///
-/// Returns [`Error::Untrusted`] immediately from any candidate, and otherwise the last candidate's
-/// error.
+/// Returns [`Error::Untrusted`] immediately from any candidate, and otherwise the last error.
 ///
 /// # Cancel safety
 ///
 /// This function is cancel safe if the futures of `dial` are.
-pub(crate) async fn dial_in_order<T, D, F>(
+pub(crate) async fn race_addresses<T, D, F>(
     exec: &Exec,
     candidates: &[SocketAddr],
-    attempt_timeout: Duration,
+    attempt_delay: Duration,
     mut dial: D,
 ) -> Result<T>
 where
     D: FnMut(SocketAddr) -> F,
     F: Future<Output = Result<T>>,
 {
-    let Some((last, others)) = candidates.split_last() else {
-        return Err(Error::NotConnected);
-    };
-    for candidate in others {
-        match exec.timeout(attempt_timeout, dial(*candidate)).await {
-            Some(Ok(connected)) => return Ok(connected),
-            Some(Err(Error::Untrusted(presented))) => return Err(Error::Untrusted(presented)),
-            Some(Err(error)) => {
-                tracing::debug!(%candidate, %error, "connection failed; trying the next address")
-            }
-            None => tracing::debug!(%candidate, "connection timed out; trying the next address"),
+    let mut remaining = candidates.iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut last_error = Error::NotConnected;
+    loop {
+        attempts.extend(remaining.next().copied().map(&mut dial));
+        tokio::select! {
+            biased;
+            result = attempts.next() => match result {
+                Some(Ok(connected)) => return Ok(connected),
+                Some(Err(error @ Error::Untrusted(_))) => return Err(error),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
+            },
+            () = exec.sleep(attempt_delay), if remaining.len() > 0 => {}
         }
     }
-    dial(*last).await
 }
 
 #[cfg(test)]
@@ -435,7 +438,7 @@ mod tests {
         let both = [addr(1), addr(2)];
         let started = tokio::time::Instant::now();
         let timeout = Duration::from_millis(250);
-        let reached = dial_in_order(&exec, &both, timeout, |to| async move {
+        let reached = race_addresses(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 std::future::pending::<()>().await;
             }
@@ -446,11 +449,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn last_address_has_no_attempt_timeout() {
+    async fn slow_address_wins_against_later_silent_ones() {
         let exec = exec();
-        let one = [addr(1)];
+        let both = [addr(1), addr(2)];
         let timeout = Duration::from_millis(250);
-        let reached = dial_in_order(&exec, &one, timeout, |to| async move {
+        let reached = race_addresses(&exec, &both, timeout, |to| async move {
+            if to == addr(2) {
+                std::future::pending::<()>().await;
+            }
             tokio::time::sleep(timeout * 20).await;
             Ok(to)
         });
@@ -462,7 +468,7 @@ mod tests {
         let timeout = Duration::from_millis(250);
         let exec = exec();
         let both = [addr(1), addr(2)];
-        let reached = dial_in_order(&exec, &both, timeout, |to| async move {
+        let reached = race_addresses(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 return Err(Error::Tls("refused".into()));
             }
@@ -471,7 +477,7 @@ mod tests {
         assert_eq!(reached.await.unwrap(), addr(2));
 
         let untrusted = weida_core::Fingerprint::from_bytes([7; 32]);
-        let refused = dial_in_order(&exec, &both, timeout, |to| async move {
+        let refused = race_addresses(&exec, &both, timeout, |to| async move {
             if to == addr(1) {
                 return Err(Error::Untrusted(untrusted));
             }

@@ -56,9 +56,8 @@ impl ClosableUdpSocket {
             Some(socket2::Protocol::UDP),
         )?;
         if addr.is_ipv6() {
-            // Disable dual-stack mode, so that IPv4 behaves the same whether or not the system has
-            // IPv6.
-            socket.set_only_v6(true)?;
+            // `[::]` accepts IPv4 too, whatever the system's default is.
+            socket.set_only_v6(false)?;
         }
         for (direction, result) in [
             ("receive", socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)),
@@ -265,4 +264,10 @@ impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WritablePoller").finish_non_exhaustive()
     }
+}
+
+/// Converts the IPv4-mapped address that a dual-stack socket reports to an IPv4 address.
+pub(crate) fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
 }
