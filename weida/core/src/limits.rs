@@ -60,7 +60,8 @@ pub struct Limits {
     /// Congestion controller. Default CUBIC.
     pub congestion: Congestion,
     /// Timeout in milliseconds for reading a stream's preamble (magic byte, frame kind and header
-    /// length), and separately for reading its header. Default 10 000.
+    /// length), and separately for reading its header. It starts again if 4 KiB have arrived on the
+    /// connection meanwhile. Default 10 000.
     pub header_timeout_ms: u64,
     /// Maximum streams whose headers are read concurrently; 0 is treated as 1. Default 64.
     pub max_header_streams: usize,

@@ -26,8 +26,10 @@
 //!   `PathEstimate` also describes. Otherwise a *path* names an endpoint, such as `/echo`.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -352,6 +354,26 @@ impl Connection {
     /// Returns the reports requested on this connection.
     pub(crate) fn report_requests(&self) -> &ReportRequests {
         &self.0.report_requests
+    }
+
+    /// Runs `future` until a whole `period` passes in which almost nothing arrives on the
+    /// connection. On a slow line, a stream may wait behind others for any time.
+    pub(crate) async fn unless_stalled<T>(
+        &self,
+        period: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        /// Keep-alives and acknowledgements stay below this.
+        const MIN_PROGRESS_BYTES: u64 = 4 << 10;
+
+        let mut future = pin!(future);
+        loop {
+            let before = self.link().bytes_received();
+            let output = self.exec().timeout(period, future.as_mut()).await;
+            if output.is_some() || self.link().bytes_received() - before < MIN_PROGRESS_BYTES {
+                return output;
+            }
+        }
     }
 
     /// Returns a counter that changes with any traffic other than path reports.

@@ -16,6 +16,7 @@ use crate::stats::TransportStats;
 mod error;
 mod halves;
 pub(crate) mod inproc;
+mod priority;
 pub(crate) mod unix;
 
 pub(crate) use self::error::{RecvError, SendError};
@@ -189,6 +190,14 @@ impl Link {
             }
             Self::Inproc(end) => end.activity(),
             Self::Unix(group) => group.activity(),
+        }
+    }
+
+    /// Returns the UDP bytes received, or 0 for local transports.
+    pub(crate) fn bytes_received(&self) -> u64 {
+        match self {
+            Self::Quic(quic) => quic.stats().udp_rx.bytes,
+            Self::Inproc(_) | Self::Unix(_) => 0,
         }
     }
 

@@ -158,7 +158,6 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         while self.uncommitted.len() < MAX_UNCOMMITTED
             && self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
             && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
-            && !self.reader.is_full()
             && let Some((permit, (transfer, responder, received_at))) = self.next_unread()
         {
             // Messages without a key keep the order of their connection.
@@ -172,9 +171,9 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     }
 
     fn next_unread(&mut self) -> Option<(ReadPermit, (IncomingTransfer, Responder, Instant))> {
-        self.unread.pop().or_else(|| {
+        self.unread.pop_for(&self.reader).or_else(|| {
             let must_wait = self.unread_unconfirmed.is_empty() || self.is_full();
-            (!must_wait).then(|| self.unread_unconfirmed.pop())?
+            (!must_wait).then(|| self.unread_unconfirmed.pop_for(&self.reader))?
         })
     }
 

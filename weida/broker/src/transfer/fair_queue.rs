@@ -10,6 +10,9 @@ use std::sync::Arc;
 use weida::ConnectionId;
 use weida_core::PeerIdentity;
 
+use super::reader::PayloadReader;
+use crate::codec::Codec;
+
 /// Maximum number of one peer's transfers that a receiver reads at once.
 const MAX_READS_PER_PEER: usize = 16;
 /// Maximum number of queued transfers per peer. Further ones are rejected.
@@ -141,7 +144,27 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
 
     /// Returns the next transfer of the first peer that is below its read limit.
     pub fn pop(&mut self) -> Option<(ReadPermit, T)> {
-        let index = self.order.iter().position(|peer| self.may_read(peer))?;
+        self.pop_below(self.max_reads)
+    }
+
+    /// Like [`pop`](Self::pop), but if `reader` is full, only for a peer without a read. Slow peers
+    /// can thus fill the reader without stopping the others.
+    pub fn pop_for<C: Codec, U: Send + 'static>(
+        &mut self,
+        reader: &PayloadReader<C, U>,
+    ) -> Option<(ReadPermit, T)> {
+        if reader.is_full() {
+            self.pop_below(1)
+        } else {
+            self.pop()
+        }
+    }
+
+    fn pop_below(&mut self, max_reads: usize) -> Option<(ReadPermit, T)> {
+        let index = self
+            .order
+            .iter()
+            .position(|peer| self.may_read(peer, max_reads))?;
         let key = self.order.remove(index)?;
         let peer = self.peers.get_mut(&key)?;
         let transfer = peer.queued.pop_front()?;
@@ -155,9 +178,9 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         Some((permit, transfer))
     }
 
-    fn may_read(&self, peer: &K) -> bool {
+    fn may_read(&self, peer: &K, max_reads: usize) -> bool {
         let peer = self.peers.get(peer);
-        peer.is_some_and(|peer| peer.reading() < self.max_reads)
+        peer.is_some_and(|peer| peer.reading() < max_reads)
     }
 }
 

@@ -15,9 +15,9 @@ use weida::{ConnectionId, IncomingTransfer};
 
 use crate::codec::{Codec, ReadError};
 
-/// Maximum number of payloads that one reader reads at once.
+/// Number of concurrent reads at which a reader is full.
 const MAX_READING: usize = 64;
-/// A sender counts as stalled if it takes longer than [`STALL_TIME`] to send this many bytes.
+/// A connection is stalled if it takes longer than [`STALL_TIME`] to deliver this many bytes.
 const STALL_BYTES: usize = 4 << 10;
 const STALL_TIME: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -43,7 +43,7 @@ pub struct ReceivedTransfer<M, T> {
 pub struct PayloadReader<C: Codec, T> {
     reading: FuturesUnordered<BoxFuture<'static, ReceivedTransfer<C::Message, T>>>,
     /// For each connection and ordering key, a channel that closes when its latest transfer has
-    /// been yielded.
+    /// been yielded. It gets a value if that transfer has stalled.
     latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
 }
 
@@ -53,7 +53,8 @@ impl<C: Codec, T: Send + 'static> PayloadReader<C, T> {
         self.reading.is_empty()
     }
 
-    /// Returns whether the caller must not [`start`](Self::start) another transfer.
+    /// Returns whether the caller may only [`start`](Self::start) a transfer of a peer that has no
+    /// other one in the reader. See [`FairQueue::pop_for`](super::FairQueue::pop_for).
     pub fn is_full(&self) -> bool {
         self.reading.len() >= MAX_READING
     }
@@ -84,13 +85,20 @@ impl<C: Codec, T: Send + 'static> PayloadReader<C, T> {
             self.latest.insert(key, closed);
         }
         self.reading.push(Box::pin(async move {
-            let _yielded = yielded;
-            let result = match ended {
+            let mut result = match ended {
                 Some(result) => result,
                 None => payload.read_unless_stalled().await,
             };
             if let Some(previous) = previous {
-                let _closed = previous.await;
+                let has_previous_stalled = previous.await.is_ok();
+                // This transfer must not overtake the resend of the stalled one. A sender that reads
+                // no reports resends neither.
+                if has_previous_stalled && !payload.transfer.meta().report.is_empty() {
+                    result = Err(ReadError::Stalled);
+                }
+            }
+            if result == Err(ReadError::Stalled) {
+                let _: Result<(), ()> = yielded.send(());
             }
             payload.finish::<C, T>(result, received_at, context)
         }));
@@ -174,8 +182,16 @@ impl Payload {
 
     async fn read_unless_stalled(&mut self) -> Result<(), ReadError> {
         while !self.is_complete {
-            let step = timeout(STALL_TIME, self.read(self.len() + STALL_BYTES));
-            step.await.map_err(|_| ReadError::Stalled)??;
+            let before = self.transfer.connection_bytes_received();
+            match timeout(STALL_TIME, self.read(self.len() + STALL_BYTES)).await {
+                Ok(read) => read?,
+                Err(_elapsed) => {
+                    let received = self.transfer.connection_bytes_received() - before;
+                    if received < STALL_BYTES as u64 {
+                        return Err(ReadError::Stalled);
+                    }
+                }
+            }
         }
         Ok(())
     }

@@ -214,7 +214,10 @@ async fn wait_for_dispatch(connection: &ServedConnection, quic: &quinn::Connecti
     let limit = shared.config.limits.header_timeout();
     // Stop waiting after the timeout: later streams may be using up the flow-control window that
     // the delayed header needs.
-    if Box::pin(shared.exec.timeout(limit, wait)).await.is_none() {
+    if Box::pin(connection.unless_stalled(limit, wait))
+        .await
+        .is_none()
+    {
         connection.0.dispatch_order.reset();
     }
 }

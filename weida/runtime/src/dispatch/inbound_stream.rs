@@ -84,12 +84,11 @@ impl InboundStream {
         permit: Option<OwnedSemaphorePermit>,
         queue_ticket: Option<&DispatchTicket>,
     ) -> Option<(Self, FrameHead, Bytes, Option<OwnedSemaphorePermit>)> {
-        let exec = connection.exec();
         let mut permit = match permit {
             Some(permit) => permit,
             None => acquire_header_permit(connection).await?,
         };
-        let read = exec.timeout(
+        let read = connection.unless_stalled(
             head_timeout(connection),
             reader.read_preamble(&mut self.recv),
         );
@@ -121,7 +120,8 @@ impl InboundStream {
             }
             permit = acquire_header_permit(connection).await?;
         }
-        let read = exec.timeout(head_timeout(connection), reader.read_header(&mut self.recv));
+        let read =
+            connection.unless_stalled(head_timeout(connection), reader.read_header(&mut self.recv));
         match read.await {
             Some(Ok((head, rest))) => Some((self, head, rest, Some(permit))),
             Some(Err(error)) => {

@@ -5,7 +5,7 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt as _};
@@ -14,8 +14,9 @@ use tokio::io::ReadBuf;
 
 use super::error::{RecvError, SendError};
 use super::inproc::{PipeReader, PipeWriter};
+use super::priority::DefaultPriority;
 use super::unix::{UnixRecv, UnixSend};
-use crate::exec::count_written_message;
+use crate::exec::{count_written_message, poll_once};
 
 /// The send half of a stream. Dropping it before the FIN resets the stream, so that the peer cannot
 /// mistake a truncated payload for a complete one.
@@ -23,6 +24,8 @@ pub(crate) struct SendHalf {
     stream: SendKind,
     /// Whether the stream was explicitly finished or reset.
     ended: bool,
+    /// `None` on a local transport, or once the application has set a priority.
+    priority: Option<DefaultPriority>,
 }
 
 enum SendKind {
@@ -39,6 +42,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Quic(stream),
             ended: false,
+            priority: Some(DefaultPriority::default()),
         }
     }
 
@@ -46,6 +50,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Inproc(pipe),
             ended: false,
+            priority: None,
         }
     }
 
@@ -53,6 +58,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Unix(Box::new(stream)),
             ended: false,
+            priority: None,
         }
     }
 
@@ -63,9 +69,13 @@ impl SendHalf {
         buf: &[u8],
     ) -> Poll<Result<usize, SendError>> {
         match &mut self.stream {
-            SendKind::Quic(stream) => Pin::new(stream)
-                .poll_write(cx, buf)
-                .map_err(SendError::from),
+            SendKind::Quic(stream) => {
+                let written = ready!(Pin::new(&mut *stream).poll_write(cx, buf))?;
+                if let Some(priority) = next_priority(&mut self.priority, written) {
+                    drop(stream.set_priority(priority));
+                }
+                Poll::Ready(Ok(written))
+            }
             SendKind::Inproc(pipe) => pipe.poll_write(cx, buf),
             SendKind::Unix(stream) => stream.poll_write(cx, buf),
         }
@@ -79,10 +89,19 @@ impl SendHalf {
     /// `chunks`.
     pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
         match &mut self.stream {
-            SendKind::Quic(stream) => stream
-                .write_all_chunks(chunks)
-                .await
-                .map_err(SendError::from),
+            SendKind::Quic(stream) => {
+                let bytes = chunks.iter().map(Bytes::len).sum();
+                if let Some(priority) = next_priority(&mut self.priority, bytes) {
+                    // quinn sends one more packet at the priority with which it has queued a stream.
+                    // Writing first thus keeps the frame heads in the order of their streams.
+                    let first = poll_once(stream.write_all_chunks(chunks));
+                    drop(stream.set_priority(priority));
+                    if let Poll::Ready(written) = first {
+                        return Ok(written?);
+                    }
+                }
+                Ok(stream.write_all_chunks(chunks).await?)
+            }
             SendKind::Inproc(pipe) => pipe.write_chunks(chunks).await,
             SendKind::Unix(stream) => Box::pin(stream.write_chunks(chunks)).await,
         }
@@ -129,6 +148,7 @@ impl SendHalf {
 
     /// Sets the stream's priority within its connection. Has no effect on local transports.
     pub(crate) fn set_priority(&mut self, priority: i32) {
+        self.priority = None;
         match &mut self.stream {
             SendKind::Quic(stream) => drop(stream.set_priority(priority)),
             SendKind::Inproc(_) | SendKind::Unix(_) => {}
@@ -273,4 +293,8 @@ impl RecvHalf {
 /// Converts an error code to a QUIC varint. Out-of-range codes become INTERNAL.
 pub(crate) fn varint(code: u64) -> VarInt {
     VarInt::from_u64(code).unwrap_or(VarInt::from_u32(weida_core::codes::INTERNAL as u32))
+}
+
+fn next_priority(priority: &mut Option<DefaultPriority>, written: usize) -> Option<i32> {
+    priority.as_mut()?.after_write(written)
 }

@@ -87,6 +87,12 @@ impl IncomingTransfer {
         self.connection.link().is_closed()
     }
 
+    /// Returns the bytes that all streams of the connection have received, or 0 on a local
+    /// transport. If this grows, a transfer without progress may just be waiting for its turn.
+    pub fn connection_bytes_received(&self) -> u64 {
+        self.connection.link().bytes_received()
+    }
+
     /// Returns the sender's current address, or `None` on a local transport. Use it only for
     /// logging: it is not authenticated and may change.
     pub fn remote_address(&self) -> Option<SocketAddr> {

@@ -81,9 +81,12 @@ impl OutgoingTransfer {
         self.cursors.take()
     }
 
-    /// Sets this transfer's priority within its connection. Higher values are sent first, and the
-    /// default is 0. Each dialed path has its own connection, so priorities do not apply across
-    /// paths.
+    /// Sets this transfer's priority within its connection. Higher values are sent first, and
+    /// transfers with equal values take turns. Each dialed path has its own connection, so
+    /// priorities do not apply across paths.
+    ///
+    /// By default, transfers of up to 1 KiB have priority 0. Those of up to 64 KiB follow one after
+    /// the other, and then the larger ones.
     pub fn set_priority(&mut self, priority: i32) {
         if let Some(stream) = &mut self.stream {
             stream.set_priority(priority);

@@ -295,8 +295,7 @@ impl PullReader<'_, '_> {
 
     fn start_reads(&mut self, queue: &mut PullQueue) {
         while has_capacity(&self.handle)
-            && !queue.reader.is_full()
-            && let Some((permit, (transfer, received_at))) = queue.unread.pop()
+            && let Some((permit, (transfer, received_at))) = queue.unread.pop_for(&queue.reader)
         {
             let key = headers::ordering_key(transfer.meta());
             let reader = &mut queue.reader;

@@ -54,8 +54,7 @@ impl ReplySource {
         loop {
             while pending.requests.len() + replies.len() < max_pending
                 && has_capacity(&self.source)
-                && !reader.is_full()
-                && let Some((permit, mut request)) = unread.pop()
+                && let Some((permit, mut request)) = unread.pop_for(&reader)
             {
                 let body = request.take_body();
                 let now = Instant::now();
