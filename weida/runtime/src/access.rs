@@ -74,6 +74,7 @@ pub(crate) struct BindingAccess {
     pub(crate) limits: Limits,
     pub(crate) max_permitted: usize,
     pub(crate) permitted: AtomicUsize,
+    pub(crate) is_tunnel: bool,
 }
 
 impl BindingAccess {
@@ -125,6 +126,12 @@ impl AcceptedConnection {
     /// Returns the peer's current address.
     pub fn remote_address(&self) -> SocketAddr {
         canonical(self.0.quic.remote_address())
+    }
+
+    /// Returns whether the connection arrived through
+    /// [`Binding::serve_tunnel`](crate::Binding::serve_tunnel).
+    pub fn is_tunneled(&self) -> bool {
+        self.0.binding.is_tunnel
     }
 
     /// Returns the number of the connection's subscriptions.

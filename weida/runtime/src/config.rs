@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_core::{GuaranteeSet, Limits, Result};
+use weida_core::{Congestion, GuaranteeSet, Limits, Result};
 
 use crate::network::Network;
 use crate::reconnect::{OutboxFull, ReconnectPolicy};
@@ -77,6 +77,9 @@ pub struct RuntimeConfig {
     /// of one transfer is delayed, later transfers wait for it for at most
     /// [`Limits::header_timeout_ms`].
     pub private_capability: Option<u64>,
+    /// The longest idle timeout that a client with the same `private_capability` can get from a
+    /// binding. With `None`, the default, [`Limits::idle_timeout`] applies as to any other client.
+    pub capability_idle_timeout: Option<Duration>,
     /// Maximum number of messages that an outbox buffers while no peer is connected. Defaults
     /// to 1000.
     pub outbox_messages: usize,
@@ -128,6 +131,7 @@ impl Default for RuntimeConfig {
             send_timeout: None,
             prompt_receipts: false,
             private_capability: None,
+            capability_idle_timeout: None,
             outbox_messages: 1000,
             outbox_bytes: 8 << 20,
             outbox_full: OutboxFull::Block,
@@ -136,4 +140,16 @@ impl Default for RuntimeConfig {
             network: Network::default(),
         }
     }
+}
+
+/// The settings in which a [`RawConnection`](crate::RawConnection) differs from the [`Limits`] of
+/// its runtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DialOptions {
+    /// Replaces [`Limits::keep_alive`].
+    pub keep_alive: Duration,
+    /// Replaces [`Limits::idle_timeout`].
+    pub idle_timeout: Duration,
+    /// Replaces [`Limits::congestion`].
+    pub congestion: Congestion,
 }

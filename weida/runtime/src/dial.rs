@@ -20,6 +20,9 @@ use crate::resolver::{Lookup, race_addresses};
 use crate::shared::RuntimeShared;
 use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams, TrustCheck};
 
+/// The address that quinn uses for the far end of a dialed tunnel. No packet is sent to it.
+pub(crate) const TUNNEL_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+
 /// An address to dial and its TLS configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct DialTarget {
@@ -115,13 +118,20 @@ impl Connector {
         self.shared().check_open()?;
         // There is no fallback between transports.
         match &target.addr {
-            Address::Quic(addr) => match self.dial_quic(addr, &target.tls, previous_key).await {
-                // The server was about to hand its socket over to a new process, so retry once.
-                Err(DialFailure::Failed(Error::ConnectionLost(LossCause::PeerRestarting))) => {
-                    self.dial_quic(addr, &target.tls, previous_key).await
+            Address::Quic(addr) => {
+                let config = &self.shared().config;
+                let dial = || {
+                    let transport = quic_config::client(&config.limits, config.prompt_receipts);
+                    self.dial_quic(addr, &target.tls, previous_key, transport, None)
+                };
+                match dial().await {
+                    // The server was about to hand its socket over to a new process, so retry once.
+                    Err(DialFailure::Failed(Error::ConnectionLost(LossCause::PeerRestarting))) => {
+                        dial().await
+                    }
+                    result => result,
                 }
-                result => result,
-            },
+            }
             Address::Inproc(addr) => Ok(self.dial_inproc(addr).await?),
             Address::Unix(addr) => Ok(self.dial_unix(addr).await?),
             Address::Pipe(_) => {
@@ -131,11 +141,14 @@ impl Connector {
         }
     }
 
-    async fn dial_quic(
+    /// Connects over UDP, or through the endpoint of a `tunnel`, whose peer is at [`TUNNEL_PEER`].
+    pub(crate) async fn dial_quic(
         &self,
         addr: &EndpointAddr,
         client_tls: &ClientTls,
         previous_key: Option<Fingerprint>,
+        transport: Arc<quinn::TransportConfig>,
+        tunnel: Option<&Endpoint>,
     ) -> Result<ServedConnection, DialFailure> {
         let config = &self.shared().config;
         let EndpointAddr {
@@ -160,12 +173,15 @@ impl Connector {
             discovery: config.discovery,
             max_addresses: config.max_resolved_addresses,
         };
-        let candidates = lookup.candidates(&self.shared().exec, host, *port).await?;
+        let candidates = match tunnel {
+            Some(_) => vec![TUNNEL_PEER],
+            None => lookup.candidates(&self.shared().exec, host, *port).await?,
+        };
         let mut quic = quinn::ClientConfig::new(crypto.config.clone());
-        quic.transport_config(quic_config::client(&config.limits, config.prompt_receipts));
+        quic.transport_config(transport);
         let attempt = config.connect_attempt_timeout;
         let connection = race_addresses(&self.shared().exec, &candidates, attempt, |address| {
-            self.handshake(&crypto, quic.clone(), address, name)
+            self.handshake(&crypto, quic.clone(), address, name, tunnel)
         })
         .await?;
         // A key in the address does not depend on the trust.
@@ -209,8 +225,12 @@ impl Connector {
         quic: quinn::ClientConfig,
         address: SocketAddr,
         name: &str,
+        tunnel: Option<&Endpoint>,
     ) -> Result<quinn::Connection> {
-        let endpoint = self.sockets.endpoint(self.shared(), address)?;
+        let endpoint = match tunnel {
+            Some(endpoint) => endpoint.clone(),
+            None => self.sockets.endpoint(self.shared(), address)?,
+        };
         let connecting = endpoint
             .connect_with(quic, address, name)
             .map_err(connect_error)?;

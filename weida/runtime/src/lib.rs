@@ -111,7 +111,7 @@ mod transfer;
 mod trust;
 
 pub use access::{AcceptedConnection, AccessPolicy, DeniedAccess};
-pub use config::RuntimeConfig;
+pub use config::{DialOptions, RuntimeConfig};
 pub use connection::ConnectionId;
 pub use cursor::{Cursors, REFUSED_LEVEL, Reporter};
 pub use cursor_set::CursorSet;
@@ -147,7 +147,7 @@ pub use resolver::{
 };
 pub use runtime::Runtime;
 pub use stats::{ConnectionStats, PathStats, RemoteStats, TransportStats, UdpCounts};
-pub use stream::{Acceptor, Flow, Peer};
+pub use stream::{Acceptor, Flow, Peer, RawConnection};
 pub use tls::{ALPN, Alpn, ClientTls, PeerChain, RAFT_ALPN, ServerTls};
 pub use totals::{BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals};
 pub use transfer::{

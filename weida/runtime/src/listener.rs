@@ -1,7 +1,7 @@
 //! Listeners, which hold endpoints by path, and the bindings that make them reachable.
 
 use std::fmt;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::access::AccessPolicy;
 use crate::dispatch::EndpointTable;
 use crate::endpoint::{BusMember, Paired, Publisher, Puller, Radio, Replier, Respondent};
 use crate::guard::RuntimeGuard;
-use crate::network::NetworkSocket;
+use crate::network::{NetworkSocket, TunnelSocket};
 use crate::pubsub::SubscriptionRegistry;
 use crate::socket::ClosableUdpSocket;
 use crate::stream::Acceptor;
@@ -113,6 +113,24 @@ impl Listener {
             SocketOrigin::Inherited,
         )
         .await
+    }
+
+    /// Creates a binding without a socket, for peers that use
+    /// [`Runtime::dial_tunnel`](crate::Runtime::dial_tunnel). Pass their streams to
+    /// [`Binding::serve_tunnel`].
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Listener::bind_quic`].
+    pub fn bind_tunnels(&self, tls: impl Into<ServerTls>) -> Result<Binding> {
+        // Reset tokens derive from the address, and must differ from those of all other bindings.
+        let socket = TunnelSocket::new((Ipv6Addr::from_bits(rand::random()), 0).into());
+        Binding::serve(
+            self,
+            NetworkSocket::Tunnel(socket),
+            &tls.into(),
+            SocketOrigin::Bound,
+        )
     }
 
     #[expect(

@@ -1,7 +1,6 @@
-//! Selects between system UDP sockets and a simulated network.
+//! Selects between system UDP sockets, tunnels and a simulated network.
 //!
-//! Every QUIC endpoint gets its socket from a [`Network`]. Without the `test-util` feature, only
-//! system sockets exist and there is no run-time dispatch.
+//! Every QUIC endpoint has a [`NetworkSocket`]. The simulated network needs the `test-util` feature.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,6 +15,9 @@ use crate::socket::ClosableUdpSocket;
 
 #[cfg(feature = "test-util")]
 mod sim;
+mod tunnel;
+
+pub(crate) use tunnel::TunnelSocket;
 
 #[cfg(feature = "test-util")]
 pub use sim::{SimLink, SimNet, SimStats};
@@ -68,6 +70,8 @@ impl Network {
 pub(crate) enum NetworkSocket {
     /// A system socket.
     Os(Arc<ClosableUdpSocket>),
+    /// A set of byte streams.
+    Tunnel(Arc<TunnelSocket>),
     /// A simulated socket.
     #[cfg(feature = "test-util")]
     Sim(Arc<sim::SimSocket>),
@@ -78,6 +82,7 @@ impl NetworkSocket {
     pub(crate) fn quinn(&self) -> Arc<dyn AsyncUdpSocket> {
         match self {
             Self::Os(socket) => Arc::clone(socket) as _,
+            Self::Tunnel(socket) => Arc::clone(socket) as _,
             #[cfg(feature = "test-util")]
             Self::Sim(socket) => Arc::clone(socket) as _,
         }
@@ -86,6 +91,7 @@ impl NetworkSocket {
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Os(socket) => socket.local_addr(),
+            Self::Tunnel(socket) => socket.local_addr(),
             #[cfg(feature = "test-util")]
             Self::Sim(socket) => socket.local_addr(),
         }
@@ -95,6 +101,7 @@ impl NetworkSocket {
     pub(crate) fn close(&self) {
         match self {
             Self::Os(socket) => socket.close(),
+            Self::Tunnel(socket) => socket.close(),
             #[cfg(feature = "test-util")]
             Self::Sim(socket) => socket.close(),
         }
@@ -105,7 +112,7 @@ impl NetworkSocket {
     pub(crate) fn endpoint_config(&self, reset: Option<ResetKey>) -> quinn::EndpointConfig {
         let config = quic_config::endpoint_config(reset);
         match self {
-            Self::Os(_) => config,
+            Self::Os(_) | Self::Tunnel(_) => config,
             #[cfg(feature = "test-util")]
             Self::Sim(socket) => {
                 let mut config = config;
@@ -115,10 +122,11 @@ impl NetworkSocket {
         }
     }
 
-    /// Returns the system socket, or `None` on a simulated network.
+    /// Returns the system socket, if this is one.
     pub(crate) fn os(&self) -> Option<&Arc<ClosableUdpSocket>> {
         match self {
             Self::Os(socket) => Some(socket),
+            Self::Tunnel(_) => None,
             #[cfg(feature = "test-util")]
             Self::Sim(_) => None,
         }

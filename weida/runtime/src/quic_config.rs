@@ -9,6 +9,7 @@ use quinn::{
 };
 use weida_core::{Congestion, Limits};
 
+use crate::config::DialOptions;
 use crate::reset::ResetKey;
 
 /// Builds the transport configuration of a dialed connection.
@@ -17,6 +18,17 @@ pub(crate) fn client(limits: &Limits, prompt_receipts: bool) -> Arc<TransportCon
     config.keep_alive_interval(Some(limits.keep_alive));
     config.ack_frequency_config(prompt_receipts.then(ack_every_packet));
     Arc::new(config)
+}
+
+/// Like [`client`], for a connection with timers of its own.
+pub(crate) fn raw_client(limits: &Limits, options: &DialOptions) -> Arc<TransportConfig> {
+    let limits = Limits {
+        keep_alive: options.keep_alive,
+        idle_timeout: options.idle_timeout,
+        congestion: options.congestion,
+        ..limits.clone()
+    };
+    client(&limits, false)
 }
 
 /// Builds the transport configuration of an accepted connection, which sends no keep-alives.
@@ -104,6 +116,7 @@ fn transport(limits: &Limits) -> TransportConfig {
         .datagram_send_buffer_size(limits.datagram_send_bytes);
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(MAX_DATAGRAM_BYTES);
+    mtu.interval(MTU_SEARCH_INTERVAL);
     config.mtu_discovery_config(Some(mtu));
 
     match limits.congestion {
@@ -192,3 +205,6 @@ pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6500;
 /// closing, so a close that does not fit the window is never sent. With an MTU probe in flight, the
 /// default window is too small for a close right after the handshake.
 const INITIAL_WINDOW_BYTES: u64 = 4 * MAX_DATAGRAM_BYTES as u64;
+
+/// With quinn's ten minutes, the probes would cost an idle connection more than its keep-alives.
+const MTU_SEARCH_INTERVAL: Duration = Duration::from_hours(24);

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
-use weida_core::Result;
+use weida_core::{EndpointAddr, Result};
 
-use crate::config::RuntimeConfig;
+use crate::config::{DialOptions, RuntimeConfig};
 use crate::connection::FlowTable;
 use crate::dispatch::ServedConnection;
 use crate::drain::{self, Drained};
@@ -19,7 +20,7 @@ use crate::exec::{Exec, OwnedRuntime};
 use crate::guard::RuntimeGuard;
 use crate::listener::Listener;
 use crate::shared::RuntimeShared;
-use crate::stream::Peer;
+use crate::stream::{Peer, RawConnection};
 use crate::tls::ClientTls;
 use crate::totals::{LiveConnection, TransportTotals};
 
@@ -148,6 +149,40 @@ impl Runtime {
     /// Creates a client for raw streams, without a messaging pattern.
     pub fn peer(&self, tls: impl Into<ClientTls>) -> Peer {
         Peer::new(Arc::clone(&self.guard), tls.into())
+    }
+
+    /// Opens a connection of its own to the host of `addr`, whose path is ignored.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Peer::connect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the attempt.
+    pub async fn dial(
+        &self,
+        addr: &EndpointAddr,
+        tls: &ClientTls,
+        options: &DialOptions,
+    ) -> Result<RawConnection> {
+        RawConnection::dial(&self.guard, addr, tls, options, None).await
+    }
+
+    /// Like [`dial`](Self::dial), but sends the QUIC packets over `stream`, whose other end is in
+    /// [`Binding::serve_tunnel`](crate::Binding::serve_tunnel).
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the stream ends.
+    pub async fn dial_tunnel(
+        &self,
+        addr: &EndpointAddr,
+        tls: &ClientTls,
+        options: &DialOptions,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+    ) -> Result<RawConnection> {
+        RawConnection::dial_tunnel(&self.guard, addr, tls, options, stream).await
     }
 
     /// Creates a requester that connects with `tls`. A plain [`Trust`](crate::Trust) connects

@@ -4,8 +4,11 @@ mod acceptor;
 mod open;
 mod outgoing_flow;
 mod peer;
+mod raw_connection;
 
 pub use acceptor::Acceptor;
 pub(crate) use open::{open_bi, open_uni, request, send_request};
 pub use outgoing_flow::Flow;
 pub use peer::Peer;
+
+pub use raw_connection::RawConnection;

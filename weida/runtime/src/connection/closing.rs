@@ -68,7 +68,7 @@ impl Connection {
     }
 
     /// Closes the connection because connection setup timed out.
-    pub(super) fn close_timed_out(&self, reason: &'static str) {
+    pub(crate) fn close_timed_out(&self, reason: &'static str) {
         self.close_with(
             LocalClose::TimedOut(reason),
             codes::NEGOTIATION_FAILED,

@@ -46,14 +46,6 @@ impl Pusher {
         peer_count;
     }
 
-    /// Returns whether at least one peer is connected, and every connected peer listed the same
-    /// capability code as this runtime; see
-    /// [`private_capability`](crate::RuntimeConfig::private_capability).
-    pub fn peers_have_capability(&self) -> bool {
-        let live = self.dialer().live();
-        !live.is_empty() && live.iter().all(|(peer, _)| peer.shares_capability())
-    }
-
     /// Returns the number of messages that the outbox has discarded.
     pub fn dropped(&self) -> u64 {
         self.state.outbox.dropped()

@@ -122,12 +122,6 @@ impl Subscriber {
         self.state.client.filters.filter_count()
     }
 
-    /// Like [`Pusher::peers_have_capability`](crate::Pusher::peers_have_capability).
-    pub fn peers_have_capability(&self) -> bool {
-        let live = self.dialer().live();
-        !live.is_empty() && live.iter().all(|(peer, _)| peer.shares_capability())
-    }
-
     /// Receives the next message. Its topic is in
     /// [`IncomingMeta::topic`](crate::IncomingMeta::topic).
     ///

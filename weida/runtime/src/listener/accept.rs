@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::{Connecting, ConnectionError, Incoming};
 use weida_core::{PeerIdentity, codes};
@@ -9,7 +10,7 @@ use weida_core::{PeerIdentity, codes};
 use super::binding::BindingInner;
 use super::limiter::{ConnectionPermit, HandshakePermit, Source};
 use crate::access::AcceptedConnection;
-use crate::connection::{PeerAuth, PendingHello, hello};
+use crate::connection::{Connection, PeerAuth, PendingHello, hello};
 use crate::link::{Link, varint};
 use crate::tls::{self, TrustCheck};
 
@@ -223,6 +224,9 @@ async fn serve(
             }
         }
         drop(handshake_permit);
+        if shared.config.capability_idle_timeout.is_some() && !connection.shares_capability() {
+            close_when_idle(&connection).await;
+        }
         connection.closed().await
     };
     let supervise = async {
@@ -251,5 +255,25 @@ async fn evicted(permit: Option<&HandshakePermit>) {
     match permit {
         Some(permit) => permit.evicted().await,
         None => pending().await,
+    }
+}
+
+/// Closes a connection that has negotiated a longer idle timeout than it may use.
+async fn close_when_idle(connection: &Connection) {
+    // A client with the usual timeout is left to QUIC's own timer.
+    let period = connection.limits().idle_timeout + Duration::from_secs(1);
+    loop {
+        let before = connection.link().bytes_received();
+        if connection
+            .exec()
+            .timeout(period, connection.closed())
+            .await
+            .is_some()
+        {
+            return;
+        }
+        if connection.link().bytes_received() == before {
+            return connection.close_timed_out("idle timeout");
+        }
     }
 }

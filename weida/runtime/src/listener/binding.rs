@@ -10,8 +10,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quinn::Endpoint;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
-use weida_core::{Fingerprint, PeerIdentity, Result, codes};
+use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
 
 use super::Listener;
 use super::accept::accept;
@@ -53,20 +54,27 @@ impl Binding {
         let shared = &runtime.shared;
         shared.check_open()?;
         let crypto = tls::server_crypto(tls)?;
+        let mut limits = shared.config.limits.clone();
+        // The peer's capabilities are unknown during the handshake. `serve` times out the others.
+        limits.idle_timeout = shared
+            .config
+            .capability_idle_timeout
+            .unwrap_or(limits.idle_timeout);
         let mut config = quinn::ServerConfig::with_crypto(crypto.config);
         config
             .max_incoming(MAX_ATTEMPTS)
             .incoming_buffer_size(ATTEMPT_BUFFER_BYTES)
             .incoming_buffer_size_total(ATTEMPT_BUFFER_BYTES_TOTAL)
             .transport_config(match policy {
-                Some(_) => quic_config::restricted_server(&shared.config.limits),
-                None => quic_config::server(&shared.config.limits),
+                Some(_) => quic_config::restricted_server(&limits),
+                None => quic_config::server(&limits),
             });
         let access = policy.clone().map(|policy| BindingAccess {
             policy,
             limits: shared.config.limits.clone(),
             max_permitted: shared.config.max_connections,
             permitted: AtomicUsize::new(0),
+            is_tunnel: matches!(socket, NetworkSocket::Tunnel(_)),
         });
         let local_addr = socket.local_addr()?;
         let reset = tls.identity.loaded_identity()?.reset_key(local_addr);
@@ -145,6 +153,29 @@ impl Binding {
         self.inner.close_now();
         shared.exec.timeout(limit, self.inner.wait_idle()).await;
         self.inner.release_address();
+    }
+
+    /// Serves the QUIC packets that the peer at `remote` sends on `stream`, until the stream or the
+    /// binding ends. The caller limits the number of streams, and their time without a connection.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Unsupported`] unless the binding is from
+    ///   [`Listener::bind_tunnels`](crate::Listener::bind_tunnels).
+    /// - [`Error::Io`] if the stream ends, or `remote` already has a tunnel.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the stream. Its connection then times out.
+    pub async fn serve_tunnel(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        remote: SocketAddr,
+    ) -> Result<()> {
+        let NetworkSocket::Tunnel(socket) = &self.inner.socket else {
+            return Err(Error::Unsupported);
+        };
+        Ok(socket.open(remote)?.run(stream).await?)
     }
 
     pub(super) fn inner(&self) -> &Arc<BindingInner> {

@@ -29,6 +29,14 @@ macro_rules! impl_client_methods {
             }
         )?
 
+        /// Returns whether a peer is connected, and all connected peers have announced this
+        /// runtime's [`private_capability`](crate::RuntimeConfig::private_capability).
+        pub fn peers_have_capability(&self) -> bool {
+            let live = self.dialer().live();
+            let mut connections = live.iter().map(|(connection, _)| connection);
+            !live.is_empty() && connections.all(|connection| connection.shares_capability())
+        }
+
         /// Returns statistics for each open connection.
         pub fn connection_stats(&self) -> Vec<$crate::stats::ConnectionStats> {
             self.dialer().stats()
