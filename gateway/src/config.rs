@@ -17,6 +17,7 @@ mod limits;
 mod load;
 mod machine;
 mod names;
+mod peers;
 mod process;
 mod reference;
 mod route;

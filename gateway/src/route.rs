@@ -214,7 +214,9 @@ impl RouteFilter for RuleFilter {
         if let Some(route) = stored_by {
             // A queue's dead letter returns as it was, whichever route has filled the queue.
             let queue = envelope.headers.get(QUEUE_HEADER);
-            if queue.is_some() && queue == self.weida_address.as_deref() {
+            if let Some((queue, address)) = queue.zip(self.weida_address.as_deref())
+                && is_queue_of(address, queue)
+            {
                 rules::exempt_from_report(envelope);
                 return Ok(());
             }
@@ -506,5 +508,13 @@ impl RouteHandle {
     pub fn state(&self, now: Instant) -> (RouteState, Option<Reason>) {
         let status = self.engine().status(now);
         (status.state, status.reason)
+    }
+}
+
+/// Returns whether `queue` is at the weida path `address`, which may have a placeholder for a peer.
+fn is_queue_of(address: &str, queue: &str) -> bool {
+    match address.split_once('{').zip(address.split_once('}')) {
+        Some(((prefix, _), (_, suffix))) => queue.starts_with(prefix) && queue.ends_with(suffix),
+        None => queue == address,
     }
 }

@@ -54,7 +54,7 @@ pub use self::drain::DrainPhases;
 pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
 };
-pub use self::peers::{PeerConnection, Peers};
+pub use self::peers::{DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteInfo};
 pub use self::queues::{
     QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,
 };
@@ -183,7 +183,12 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// Returns whether a component works the same under both settings, so that it survives a
     /// reload from one to the other.
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        current == next
+        // Adding a site must not restart the listeners of other protocols.
+        let without_peers = |settings: &GatewaySettings| GatewaySettings {
+            peers: Vec::new(),
+            ..settings.clone()
+        };
+        without_peers(current) == without_peers(next)
     }
 
     /// Returns the most memory, in bytes, that clients can make the component hold.

@@ -44,7 +44,13 @@ pub fn broker(
         }
         client_tls(tls, &section.section("tls"), out);
     }
-    let is_proxy_remote = proxy(config, section, out).is_some_and(|url| !url.is_loopback());
+    let is_proxy_remote = proxy(
+        config.proxy.as_deref(),
+        config.proxy_password.is_some(),
+        section,
+        out,
+    )
+    .is_some_and(|url| !url.is_loopback());
     let exposed = (urls.iter()).find(|url| !url.tls && (is_proxy_remote || !url.is_loopback()));
     if has_password
         && !config.allow_plaintext_password
@@ -59,9 +65,14 @@ pub fn broker(
 }
 
 /// Checks `proxy` and `proxy_password`, and returns the address of a valid proxy.
-fn proxy(config: &BrokerConfig, section: &Section, out: &mut Diagnostics) -> Option<BrokerUrl> {
-    let Some(text) = &config.proxy else {
-        section.reject(&["proxy_password"], "a broker without `proxy`", out);
+pub fn proxy(
+    text: Option<&str>,
+    has_password: bool,
+    section: &Section,
+    out: &mut Diagnostics,
+) -> Option<BrokerUrl> {
+    let Some(text) = text else {
+        section.reject(&["proxy_password"], "a connection without `proxy`", out);
         return None;
     };
     let key = section.key("proxy").without_excerpt();
@@ -74,7 +85,7 @@ fn proxy(config: &BrokerConfig, section: &Section, out: &mut Diagnostics) -> Opt
         report!(out, error "E012" at key, "`proxy` contains a password";
             help: "write http://USER@HOST:PORT, and set `proxy_password_env` or \
                    `proxy_password_file`");
-    } else if proxy.user.is_none() && config.proxy_password.is_some() {
+    } else if proxy.user.is_none() && has_password {
         report!(out, error "E009" at key, "a proxy password is set, but `proxy` has no user";
             help: "write http://USER@HOST:PORT");
     }

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use weida_engine::config::{BrokerConfig, ClientTlsConfig};
+use weida_engine::config::{BrokerConfig, ClientTlsConfig, LinkSettings};
 
 use crate::tls::verifier::CertificateRefusal;
 use crate::{
@@ -34,6 +34,27 @@ pub async fn dial_broker(
         None => connect_tcp(&url.host, url.port).await?,
     };
     handshake(socket, url, broker.tls.as_ref(), alpn).await
+}
+
+/// Opens a TCP connection for a link between gateways, through the proxy if there is one.
+///
+/// # Errors
+///
+/// Returns [`DisconnectKind::Unreachable`] if the host or the proxy does not accept it.
+pub async fn dial_link(host: &str, port: u16, link: &LinkSettings) -> Result<Socket, Disconnect> {
+    let url = BrokerUrl {
+        scheme: "weida",
+        host: host.trim_matches(['[', ']']).into(),
+        port,
+        tls: false,
+        path: "".into(),
+        websocket: None,
+    };
+    let socket = match Proxy::from_keys(link.proxy.as_deref(), link.proxy_password.as_ref())? {
+        Some(proxy) => proxy.tunnel(&url).await?,
+        None => connect_tcp(&url.host, port).await?,
+    };
+    Ok(socket.into())
 }
 
 /// Connects to `url`, and performs the TLS and WebSocket handshakes that its scheme requires.

@@ -38,7 +38,7 @@ mod url;
 mod websocket;
 
 pub use certificate::ClientCertificate;
-pub use dial::{dial, dial_broker, start_tls, with_timeout};
+pub use dial::{dial, dial_broker, dial_link, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use pin::InvalidPin;
 pub use pool::ServerPool;

@@ -78,11 +78,18 @@ impl Proxy {
     ///
     /// Fails if `proxy` is invalid, which [`check::broker`](crate::check::broker) reports too.
     pub fn of_broker(config: &BrokerConfig) -> Result<Option<Self>, Disconnect> {
-        let Some(text) = &config.proxy else {
+        Self::from_keys(config.proxy.as_deref(), config.proxy_password.as_ref())
+    }
+
+    pub(crate) fn from_keys(
+        proxy: Option<&str>,
+        password: Option<&Secret>,
+    ) -> Result<Option<Self>, Disconnect> {
+        let Some(text) = proxy else {
             return Ok(None);
         };
         let mut proxy = Self::parse(text).map_err(|error| error.in_setting("`proxy`"))?;
-        proxy.password.clone_from(&config.proxy_password);
+        proxy.password = password.cloned();
         Ok(Some(proxy))
     }
 

@@ -13,17 +13,19 @@ use weida_engine::adapter::{
     Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
-use weida_engine::engine::Unroutable;
+use weida_engine::engine::{Overflow, Unroutable};
 use weida_engine::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
 
 pub use self::component::Inspector;
 use self::component::WeidaComponent;
-use crate::client::NOT_CONNECTED;
 use crate::config::{
-    ListenerOptions, SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig,
-    check_address, is_inlet,
+    ListenerOptions, SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern,
+    WeidaConfig, check_address, is_inlet,
 };
-use crate::routes::MAX_FILTERS;
+use crate::link::frame::MAX_FILTERS;
+use crate::link::remote::NOT_CONNECTED;
+use crate::peer_path;
+use crate::peer_path::PeerPath;
 
 /// The adapter for the gateway's weida listeners, sources and sinks.
 #[derive(Debug)]
@@ -118,9 +120,19 @@ impl Adapter for WeidaAdapter {
         source.pattern = Some(pattern);
         source.check_topic(cx.section, out);
         source.check_queue_keys(cx.section, out);
+        if source.weida == SITE_EVENTS {
+            cx.section.reject(&["pattern"], "`$sites`", out);
+            return SourceCaps {
+                address: Some(source.weida.clone()),
+                filters: vec!["#".to_owned()],
+                can_retain_undeliverable: false,
+                ..SourceCaps::new(&WEIDA)
+            };
+        }
         let filters = source.filters();
         let caps = SourceCaps {
             node: check_address(&mut source.weida, binds, cx, out),
+            has_peer_names: true,
             address: Some(source.weida.clone()),
             filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
             ..SourceCaps::new(&WEIDA)
@@ -143,7 +155,10 @@ impl Adapter for WeidaAdapter {
                 rejections: Rejections::Lost,
                 ..caps
             },
-            SourcePattern::Reply => caps,
+            SourcePattern::Reply => SourceCaps {
+                initial_status: (!binds).then_some(NOT_CONNECTED),
+                ..caps
+            },
             SourcePattern::Queue => SourceCaps {
                 is_queue: true,
                 dead_letter_overflow: DeadLetterOverflow::Block,
@@ -175,10 +190,12 @@ impl Adapter for WeidaAdapter {
                 confirms: Level::Accepted,
                 max_ack: (Level::Processed, "`processed` is the highest level"),
                 peer_reports: true,
+                attempt_timeout: SinkCaps::new(&WEIDA).attempt_timeout + sink.max_delay(),
                 ..SinkCaps::new(&WEIDA)
             },
             SinkPattern::Queue | SinkPattern::Subscriptions => SinkCaps {
-                fixed_destination: pattern == SinkPattern::Queue,
+                fixed_destination: pattern == SinkPattern::Queue
+                    && PeerPath::parse(&sink.weida).is_none(),
                 confirms: Level::Stored,
                 max_ack: (
                     Level::Stored,
@@ -198,7 +215,7 @@ impl Adapter for WeidaAdapter {
                 ..SinkCaps::new(&WEIDA)
             },
         };
-        let node = check_address(&mut sink.weida, binds, cx, out);
+        let node = sink.check_address(cx, out);
         SinkCaps {
             // A source at a queue's path feeds the queue, and does not read it.
             node: if sink.is_queue() {
@@ -218,9 +235,15 @@ impl Adapter for WeidaAdapter {
             check_shared_paths(spec, out);
             check_filter_count(spec, out);
             check_queues(spec, out);
+            check_delays(spec, out);
+            check_groups(spec, out);
             check_acl(spec, out);
             check_return_acl(spec, out);
         }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current == next
     }
 
     async fn build(
@@ -234,21 +257,29 @@ impl Adapter for WeidaAdapter {
 /// A route's source or destination that binds a path on the weida listeners.
 pub(crate) struct BoundEnd<'a> {
     pub(crate) route: &'a RouteId,
-    pub(crate) path: &'a str,
+    pub(crate) path: String,
+    /// Whether sites connect to reply there. `pattern` is then `None`.
+    sends_requests: bool,
     /// The source's pattern, `Queue` for a queue or its subscriptions, or `None` for a publisher.
     pub(crate) pattern: Option<SourcePattern>,
     section: &'a Section,
 }
 
 pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
-    let sinks = spec.sinks.iter().filter_map(|sink| {
-        Some(BoundEnd {
-            route: &sink.spec.route.name,
-            path: sink.config.path()?,
-            pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
-            section: &sink.section,
-        })
-    });
+    let sinks = spec
+        .sinks
+        .iter()
+        .filter(|sink| sink.config.path().is_some())
+        .flat_map(|sink| {
+            let paths = peer_path::expand(&sink.config.weida, &spec.settings.peers);
+            paths.into_iter().map(|(path, _)| BoundEnd {
+                route: &sink.spec.route.name,
+                path,
+                sends_requests: sink.config.pattern() == SinkPattern::Request,
+                pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
+                section: &sink.section,
+            })
+        });
     let sources = spec.sources.iter().filter_map(|source| {
         let path = source.config.path()?;
         if is_inlet(spec, &source.spec.route.id) {
@@ -256,7 +287,8 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
         }
         Some(BoundEnd {
             route: &source.spec.route.name,
-            path,
+            path: path.to_owned(),
+            sends_requests: false,
             pattern: source.config.pattern,
             section: &source.section,
         })
@@ -304,7 +336,7 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
 fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for (index, end) in ends.iter().enumerate() {
-        let path = end.path;
+        let path = end.path.as_str();
         let mut listeners = spec.instances.iter();
         let query_listener =
             listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
@@ -319,6 +351,11 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
             }
             (None, Some((route, Some(SourcePattern::Pull | SourcePattern::Reply)))) => {
                 format!("route `{route}` already receives what peers send to {path}")
+            }
+            (None, Some((route, _)))
+                if end.sends_requests || first.is_some_and(|first| first.sends_requests) =>
+            {
+                format!("route `{route}` already uses {path}")
             }
             (None, _) => continue,
         };
@@ -350,7 +387,7 @@ fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
 /// name that path, so it is easy to miss.
 fn check_return_acl(spec: &Spec, out: &mut Diagnostics) {
     for end in bound_ends(spec) {
-        let path = end.path;
+        let path = end.path.as_str();
         let key = end.pattern.map_or("subscribe", |_| "publish");
         let mut allowed = spec.acl.iter().flat_map(|rule| match end.pattern {
             Some(_) => &rule.publish,
@@ -381,15 +418,49 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
             };
             for (index, path) in paths.iter().enumerate() {
                 if path.starts_with('/')
+                    && !path.contains("{peer}")
                     && !ends
                         .iter()
                         .filter(matches_direction)
-                        .any(|end| end.path == path)
+                        .any(|end| end.path == *path)
                 {
                     report!(out, warning "W010" at rule.section.item(key, index),
                         "no route {verb} at {path}";
                         help: "write the whole path of a route, or remove this entry");
                 }
+            }
+        }
+    }
+}
+
+/// Warns about a `max_delay` for which the source would have to wait.
+fn check_delays(spec: &Spec, out: &mut Diagnostics) {
+    for sink in &spec.sinks {
+        if !sink.config.max_delay().is_zero() && sink.spec.overflow != Overflow::Spill {
+            report!(out, warning "W015" at sink.section.key("max_delay"),
+                "the source waits this long for its acknowledgements, and may fall behind";
+                help: "add `overflow = \"spill\"` to the route");
+        }
+    }
+}
+
+/// Warns about groups without a member.
+fn check_groups(spec: &Spec, out: &mut Diagnostics) {
+    let groups: BTreeSet<_> = spec
+        .settings
+        .peers
+        .iter()
+        .flat_map(|peer| &peer.groups)
+        .map(|group| format!("group:{group}"))
+        .collect();
+    for rule in &spec.acl {
+        for (index, principal) in rule.principals.iter().enumerate() {
+            if let Some(group) = principal.parts().0.strip_prefix("group:")
+                && !groups.iter().any(|group| principal.matches(group))
+            {
+                report!(out, warning "W010" at rule.section.item("principals", index),
+                    "no peer is in the group `{group}`";
+                    help: "add a `[[peer]]` with `groups = [{group:?}]`");
             }
         }
     }

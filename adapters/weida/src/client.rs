@@ -1,4 +1,4 @@
-//! Keeps a connection to a remote weida peer open, and reports its state to the sources or sinks
+//! Keeps a connection to a plain weida peer open, and reports its state to the sources or sinks
 //! that use it.
 
 use std::fmt;
@@ -12,8 +12,7 @@ use tracing::{debug, info, warn};
 use weida::{PeerEvent, PeerEvents, Pusher, QueueConsumer, Requester, Subscriber};
 use weida_engine::{Backoff, ConnectionState};
 
-/// The reason that a route's status shows until its first connection.
-pub(crate) const NOT_CONNECTED: &str = "the weida peer was not reached yet";
+use crate::link::remote::{NOT_CONNECTED, Remote};
 
 /// Maximum time for which a peer that is draining, but stays connected, is considered unavailable.
 const DRAINING_RETRY: Duration = Duration::from_secs(30);
@@ -26,6 +25,7 @@ pub(crate) trait ClientEndpoint: Send + Sync + 'static {
     fn connect(&self, url: &str) -> impl Future<Output = Result<(), weida::Error>> + Send;
     fn disconnect(&self, url: &str) -> bool;
     fn peer_count(&self) -> usize;
+    fn peers_have_capability(&self) -> bool;
     fn events(&self) -> PeerEvents;
 }
 
@@ -43,6 +43,10 @@ macro_rules! impl_client_endpoint {
 
             fn peer_count(&self) -> usize {
                 self.as_ref().peer_count()
+            }
+
+            fn peers_have_capability(&self) -> bool {
+                self.as_ref().peers_have_capability()
             }
 
             fn events(&self) -> PeerEvents {
@@ -125,6 +129,7 @@ impl LinkState {
 /// failure requires an operator.
 pub(crate) async fn keep_connected(
     endpoint: impl ClientEndpoint,
+    remote: Arc<Remote>,
     url: Arc<str>,
     link: LinkState,
     on_connect: impl Fn() + Send + Sync,
@@ -134,16 +139,19 @@ pub(crate) async fn keep_connected(
         let mut backoff = Backoff::default();
         let mut last_error: Option<String> = None;
         loop {
+            remote.wait_until_plain(true).await;
             let mut events = endpoint.events();
             match endpoint.connect(&url).await {
                 Ok(()) => {
                     // `watch_connection` logs the event.
                     last_error = None;
                     let since = Instant::now();
-                    link.set_connected();
                     watch_connection(&endpoint, &url, &mut events, &link, &on_connect).await;
                     if since.elapsed() >= STABLE_AFTER {
                         backoff.reset();
+                    }
+                    if endpoint.peers_have_capability() {
+                        remote.upgrade();
                     }
                     endpoint.disconnect(&url);
                 }
@@ -171,7 +179,8 @@ pub(crate) async fn keep_connected(
     }
 }
 
-/// Tracks the connection events of one address until the runtime stops reconnecting.
+/// Tracks the connection events of one address until the runtime stops reconnecting, or finds a
+/// gateway there.
 async fn watch_connection(
     endpoint: &impl ClientEndpoint,
     url: &str,
@@ -188,6 +197,9 @@ async fn watch_connection(
             Err(_elapsed) => PeerEvent::Missed(0),
         };
         match event {
+            _ if endpoint.peers_have_capability() => {
+                return link.set_down(url, "has become a gateway");
+            }
             PeerEvent::Connected { .. } => {
                 info!(code = "DST001", url, "weida peer connected");
                 on_connect();

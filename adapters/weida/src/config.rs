@@ -1,5 +1,7 @@
 //! The configuration keys of weida listeners, sources and destinations, and their validation.
 
+use std::time::Duration;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
@@ -10,6 +12,12 @@ use weida_engine::config::{
     Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
 };
 use weida_engine::{Adapter, RouteId, report};
+
+use crate::link;
+use crate::peer_path::PeerPath;
+
+/// The source of the events about sites.
+pub(crate) const SITE_EVENTS: &str = "$sites";
 
 const FILTER_SYNTAX: &str =
     "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
@@ -37,8 +45,8 @@ pub(crate) struct ListenerOptions {
 /// The keys of a weida source.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 pub(crate) struct SourceConfig {
-    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher or
-    /// queue.
+    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher,
+    /// queue or hub. `"$sites"` gives a message whenever a site comes online or is gone.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
     /// the rest. The default is `"#"`.
@@ -59,7 +67,8 @@ pub(crate) enum SourcePattern {
     Subscribe,
     /// Peers push messages to the gateway's path.
     Pull,
-    /// Peers send requests to the gateway's path, and get the destination's replies.
+    /// Peers send requests to the gateway's path, and get the destination's replies. With a URL,
+    /// the gateway connects to that hub and takes its requests.
     Reply,
     /// The gateway consumes the queue at the URL, and acknowledges each message when the route has
     /// delivered it.
@@ -70,12 +79,19 @@ pub(crate) enum SourcePattern {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub(crate) struct SinkConfig {
     /// A path to serve on every weida listener, such as `"/events"`, or the URL of a peer:
-    /// `"weida://sha256:HEX@HOST:PORT/path"`.
+    /// `"weida://sha256:HEX@HOST:PORT/path"`. The path of a queue or of requests may have one
+    /// placeholder for the name of a `[[peer]]`, as in `"/down/{1}"`.
     pub(crate) weida: String,
     /// The template for the topic. The default keeps the source's topic.
     pub(crate) topic: Option<String>,
     /// How the gateway sends. The default is `publish` for a path and `push` for a URL.
     pub(crate) pattern: Option<SinkPattern>,
+    /// Compresses the messages to another gateway. The default is `true`. Turn it off if secrets
+    /// share the route with text that an attacker can choose.
+    pub(crate) compress: Option<bool>,
+    /// How long a push to another gateway may wait for more messages, to save bytes on a metered
+    /// line. The default is 0.
+    pub(crate) max_delay: Option<Time<0, { 600 * SECOND }>>,
     /// The number of messages at which a queue, or one durable subscription, is full. The default
     /// is 100,000.
     pub(crate) max_messages: Option<Count<1, 10_000_000>>,
@@ -97,6 +113,7 @@ pub(crate) enum SinkPattern {
     /// The gateway pushes to the puller at the URL.
     Push,
     /// The gateway sends requests to the replier at the URL, and returns the replies to the source.
+    /// With a path, they go to the site that has connected to reply there.
     Request,
     /// The gateway stores the messages in a queue at its path, and gives each to one consumer.
     Queue,
@@ -121,7 +138,12 @@ impl SourceConfig {
 
     /// Returns the path that the source binds, if it binds one.
     pub(crate) fn path(&self) -> Option<&str> {
-        matches!(self.pattern(), SourcePattern::Pull | SourcePattern::Reply).then_some(&self.weida)
+        let binds = match self.pattern() {
+            SourcePattern::Pull => self.weida != SITE_EVENTS,
+            SourcePattern::Reply => !is_url(&self.weida),
+            SourcePattern::Subscribe | SourcePattern::Queue => false,
+        };
+        binds.then_some(&self.weida)
     }
 
     /// Returns the valid filters, or `#` if there are none.
@@ -156,7 +178,7 @@ impl SourceConfig {
 
     pub(crate) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
         let Some(topics) = &self.topic else { return };
-        if self.path().is_some() {
+        if matches!(self.pattern(), SourcePattern::Pull | SourcePattern::Reply) {
             return report!(out, error "E031" at section.key("topic"),
                 "`topic` has no effect: peers choose what they send to a path";
                 help: "remove `topic`, and give each kind of message its own path");
@@ -208,7 +230,46 @@ impl SinkConfig {
 
     /// Returns the path that the sink binds, if it binds one.
     pub(crate) fn path(&self) -> Option<&str> {
-        (self.pattern() == SinkPattern::Publish || self.is_queue()).then_some(&self.weida)
+        let binds = match self.pattern() {
+            SinkPattern::Publish | SinkPattern::Queue | SinkPattern::Subscriptions => true,
+            SinkPattern::Request => !is_url(&self.weida),
+            SinkPattern::Push => false,
+        };
+        binds.then_some(&self.weida)
+    }
+
+    pub(crate) fn compresses(&self) -> bool {
+        self.compress != Some(false)
+    }
+
+    pub(crate) fn max_delay(&self) -> Duration {
+        self.max_delay.map_or(Duration::ZERO, |delay| delay.get())
+    }
+
+    /// Validates `weida`, and returns its node in the route graph.
+    pub(crate) fn check_address(
+        &mut self,
+        cx: &EndContext<'_, impl Adapter>,
+        out: &mut Diagnostics,
+    ) -> GraphNode {
+        let binds = self.path().is_some();
+        let is_per_peer =
+            binds && matches!(self.pattern(), SinkPattern::Queue | SinkPattern::Request);
+        let (true, Some(path)) = (is_per_peer, PeerPath::parse(&self.weida)) else {
+            return check_address(&mut self.weida, binds, cx, out);
+        };
+        if let Some(source) = cx.scope.source {
+            let no_filter = source.filters.is_empty().then_some("");
+            let mut filters = source.filters.iter().map(String::as_str).chain(no_filter);
+            if let Some(error) =
+                filters.find_map(|filter| path.selector.check_source(source.syntax, filter).err())
+            {
+                report!(out, error "E036" at cx.section.value("weida"), "{error}";
+                    help: "give the source's filter a single-level wildcard for the peer's name");
+            }
+        }
+        check_address(&mut path.of("NAME"), binds, cx, out);
+        GraphNode::Unknown
     }
 
     /// Returns whether the gateway stores the messages for consumers.
@@ -220,6 +281,9 @@ impl SinkConfig {
     }
 
     pub(crate) fn check_queue_keys(&self, section: &Section, out: &mut Diagnostics) {
+        if self.pattern() != SinkPattern::Push {
+            section.reject(&["max_delay"], "this pattern", out);
+        }
         let keys = [
             "max_subscriptions",
             "subscription_expiry",
@@ -267,7 +331,11 @@ pub(crate) fn check_address(
     let location = cx.section.value("weida");
     if address.contains(['{', '}']) {
         report!(out, error "E036" at location, "a weida path cannot be a template";
-            help: "write a fixed path, and put the template in the destination's `topic`");
+            help: "write a fixed path, and put the template in the destination's `topic`; only \
+                   a queue or requests can have a path per peer, such as \"/down/{{1}}\"");
+    } else if address == link::PATH {
+        report!(out, error "E032" at location, "{address} is reserved for links between gateways";
+            help: "choose another path");
     } else if binds && is_url(address) {
         report!(out, error "E032" at location,
             "pattern \"{pattern}\" serves a path of this gateway, not a URL";

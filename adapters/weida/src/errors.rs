@@ -1,17 +1,18 @@
 //! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
-//! `docs/decisions/0046-between-gateways.md#reports` lists the codes.
+//! `docs/wire-protocol.md#refusal-codes` lists the codes.
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_broker::ReadError;
-use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal};
+use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal, RequestFailure};
 
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
 // to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).
 const TOO_LARGE: u64 = ReadError::TooLarge.code();
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;
-const EXPIRED: u64 = 67;
+pub(crate) const EXPIRED: u64 = 67;
 pub(crate) const NOT_AUTHORIZED: u64 = 68;
+const NO_REPLY: u64 = 69;
 
 /// A failed attempt to send a message.
 #[derive(Debug, PartialEq)]
@@ -59,11 +60,9 @@ impl SendFailure {
             codes::SHUTDOWN => Self::Draining,
             codes::REJECTED => Self::refused(Refusal::Rejected, "the peer rejected the message"),
             codes::UNKNOWN_ENDPOINT => unavailable("the peer has no route at this path"),
-            NOT_AUTHORIZED => Self::refused(
-                Refusal::NotAuthorized,
-                "the peer has no ACL rule that lets this gateway's key publish to this path; add one \
-                 there, then run `routes dead replay`",
-            ),
+            NOT_AUTHORIZED => {
+                unavailable("the peer does not allow this gateway's key at this path")
+            }
             codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),
             TOO_LARGE => Self::refused(Refusal::TooLarge, "the payload is too large for the peer"),
             BAD_NAME => Self::refused(Refusal::BadName, "the peer cannot use the topic"),
@@ -76,6 +75,24 @@ impl SendFailure {
                 unavailable("the peer cannot take messages now")
             }
             _ => Self::Uncertain(format!("the peer refused the message with code {code}")),
+        }
+    }
+
+    /// Classifies the code with which a gateway has failed a request.
+    pub(crate) fn from_request_code(code: u64) -> Self {
+        match code {
+            codes::UNKNOWN_ENDPOINT => Self::refused(
+                Refusal::UnknownEndpoint,
+                "there is no responder behind the peer",
+            ),
+            codes::UNSUPPORTED => Self::refused(
+                Refusal::Unsupported,
+                "the responder does not support the request",
+            ),
+            NO_REPLY | EXPIRED => {
+                Self::Final(Outcome::Indeterminate, "the peer got no reply".into())
+            }
+            code => Self::from_code(code),
         }
     }
 
@@ -118,6 +135,29 @@ pub(crate) fn rejection_code(outcome: &Outcome) -> u64 {
     }
 }
 
+/// Returns the code for a request that got no reply.
+pub(crate) fn request_code(outcome: &Outcome) -> u64 {
+    match RequestFailure::of(outcome) {
+        _ if *outcome == Outcome::Refused(Refusal::Unsupported) => codes::UNSUPPORTED,
+        RequestFailure::UnknownEndpoint => codes::UNKNOWN_ENDPOINT,
+        RequestFailure::Rejected => codes::REJECTED,
+        RequestFailure::TooLarge => TOO_LARGE,
+        RequestFailure::NoReply | RequestFailure::Indeterminate => NO_REPLY,
+    }
+}
+
+/// Describes why a hub has closed a stream. The text follows the hub's URL.
+pub(crate) const fn describe_close(code: u64) -> &'static str {
+    match code {
+        codes::UNKNOWN_ENDPOINT => "has no route at this path",
+        codes::UNSUPPORTED => "serves this path with another pattern",
+        codes::SHUTDOWN => "is shutting down",
+        codes::LIMIT_EXCEEDED => "accepts no more routes from this gateway",
+        codes::REJECTED => "has refused the subscription; its log has the reason",
+        codes::CANCELED => "has given the queue to another consumer with this key, or deleted it",
+        _ => "is reconnecting the route",
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

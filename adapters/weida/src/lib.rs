@@ -8,9 +8,14 @@
 //! | to: publish | path | binds one publisher per path and listener, which routes share |
 //! | to: push, request | URL | connects, and stays connected |
 //! | to: queue, subscriptions | path | stores the messages, and serves them on every listener |
+//! | to: request | path | sends the requests to a site that has connected to reply |
+//! | from: reply | URL | connects to a hub, and takes its requests |
 //! | from: queue | URL | connects, and consumes |
 //! | from: subscribe | URL | connects; routes with the same URL share the connection |
 //! | from: pull, reply | path | binds the path on every weida listener |
+//!
+//! A *plain* peer gets one transfer per message. Another gateway gets a *link*: one connection,
+//! with one compressed stream per route.
 //!
 //! One component serves all weida listeners, sources and sinks, and applies every reload without
 //! restarting. Each listener is a separate namespace with its own ACL.
@@ -19,15 +24,22 @@ mod adapter;
 mod client;
 mod config;
 mod errors;
+mod link;
 mod listener;
 pub mod metrics;
+mod origin;
+mod peer_path;
 mod routes;
 mod runtime;
+mod sites;
 
 use weida_engine::adapter::AnyAdapter;
 
 #[doc(hidden)]
 pub use self::adapter::Inspector;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub use self::link::{fuzzing::link_stream, simulated_site::simulate_site};
 
 /// The version of the weida wire protocol.
 pub const VERSION: u64 = weida::VERSION;

@@ -6,7 +6,7 @@
 mod access;
 pub(crate) mod acl;
 mod acl_query;
-pub(crate) mod resync;
+mod tcp;
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -22,15 +22,16 @@ use tracing::{error, info};
 use weida::{Acceptor, Admission, Binding, ClientTrust, Publisher, Puller, Replier, ServerTls};
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{ComponentError, InheritedSocket, Instance, RouteStats};
-use weida_engine::config::{Bind, Size};
+use weida_engine::config::{Bind, NamedPeer, Size};
 use weida_engine::metrics::{MetricsScope, RefusedCause, label};
 use weida_engine::{BoxFuture, ComponentContext, RouteId};
 
 use self::access::ListenerAccess;
 use self::acl::ListenerAcl;
 use self::acl_query::AclQueryServer;
-use self::resync::PublishingSinks;
+use self::tcp::TcpFallback;
 use crate::config::{SourcePattern, WeidaConfig};
+use crate::link;
 use crate::metrics::BindingMetrics;
 use crate::runtime::RuntimeContext;
 
@@ -57,7 +58,7 @@ struct Namespace {
     endpoints: Mutex<HashMap<String, Endpoint>>,
     /// The paths at which routes publish.
     publish_paths: Arc<ArcSwap<Vec<String>>>,
-    publishing_sinks: Arc<PublishingSinks>,
+
     /// The `acl_query_path`. It is taken when its server starts.
     query_path: Mutex<Option<String>>,
     metrics: MetricsScope,
@@ -83,6 +84,9 @@ struct Port {
     /// The socket and TLS settings, until the port is opened.
     unopened: Mutex<Option<(Option<UdpSocket>, ServerTls)>>,
     binding: OnceLock<(Arc<Binding>, BindingMetrics)>,
+    /// The binding for the sites that connect over TCP.
+    tunnels: OnceLock<(Arc<Binding>, BindingMetrics)>,
+    closed: CancellationToken,
 }
 
 pub(crate) fn max_message_bytes(instance: &Instance<impl WeidaConfig>) -> usize {
@@ -131,6 +135,8 @@ impl Port {
             local_address: socket.as_ref().map_or(Ok(address), UdpSocket::local_addr)?,
             unopened: Mutex::new(Some((socket, tls))),
             binding: OnceLock::new(),
+            tunnels: OnceLock::new(),
+            closed: CancellationToken::new(),
         })
     }
 }
@@ -170,7 +176,7 @@ impl Listener {
         };
         let new_namespace = || {
             let metrics = cx.metrics.child().with_label(label::LISTENER, &**name);
-            let acl = ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes));
+            let acl = ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes), cx.shared());
             let query_path = instance.options.acl_query_path.clone();
             let access = Arc::new(ListenerAccess::new(acl.clone(), query_path.clone(), cx));
             let policy = Arc::<ListenerAccess>::clone(&access);
@@ -181,7 +187,7 @@ impl Listener {
                 access,
                 endpoints: Mutex::default(),
                 publish_paths: Arc::default(),
-                publishing_sinks: Arc::default(),
+
                 query_path: Mutex::new(query_path),
                 metrics,
                 removed: context.stop_sources.child_token(),
@@ -218,27 +224,57 @@ impl Listener {
     }
 
     pub(crate) fn refresh_metrics(&self) {
-        if let Some((binding, metrics)) = self.port.binding.get() {
-            metrics.refresh(binding);
+        let bindings = || {
+            self.port
+                .binding
+                .get()
+                .into_iter()
+                .chain(self.port.tunnels.get())
+        };
+        let sessions = bindings()
+            .map(|(binding, _)| binding.connection_count())
+            .sum();
+        for (binding, metrics) in bindings() {
+            metrics.refresh(binding, sessions);
         }
     }
 
-    /// Starts accepting connections, unless the listener is already open.
-    pub(crate) async fn open(&self) -> Result<(), ComponentError> {
+    /// Starts accepting connections, unless the listener is already open. Returns the task that
+    /// serves TCP.
+    pub(crate) async fn open(
+        &self,
+        context: &RuntimeContext,
+    ) -> Result<Option<BoxFuture<'static, ()>>, ComponentError> {
         let namespace = &self.namespace;
         let address = self.port.configured;
         let Some((socket, tls)) = self.port.unopened.lock().take() else {
-            return Ok(());
+            return Ok(None);
         };
         let binding = match socket {
-            Some(socket) => namespace.paths.bind_quic_socket(socket, tls).await,
-            None => namespace.paths.bind_quic(address, tls).await,
+            Some(socket) => namespace.paths.bind_quic_socket(socket, tls.clone()).await,
+            None => namespace.paths.bind_quic(address, tls.clone()).await,
         };
         let binding = Arc::new(binding.map_err(|error| bind_error(self.name(), address, error))?);
         info!(listener = self.name(), addr = %binding.local_addr(), "listening");
         let metrics = BindingMetrics::new(&namespace.metrics, &binding);
+        let address = binding.local_addr();
         self.port.binding.get_or_init(|| (binding, metrics));
-        Ok(())
+        if !context.link.tcp_fallback {
+            return Ok(None);
+        }
+        let binding = Arc::new(namespace.paths.bind_tunnels(tls)?);
+        let metrics = BindingMetrics::without_handshakes(&namespace.metrics);
+        self.port
+            .tunnels
+            .get_or_init(|| (Arc::clone(&binding), metrics));
+        let tcp = TcpFallback {
+            name: Arc::clone(&namespace.name),
+            address,
+            binding,
+            access: Arc::clone(&namespace.access),
+            stop: self.port.closed.clone(),
+        };
+        Ok(Some(Box::pin(tcp.run())))
     }
 
     /// Stops the parts of this listener that none of the `next` listeners reuses. Returns a task
@@ -251,17 +287,23 @@ impl Listener {
             None => self.namespace.removed.cancel(),
         }
         let binding = Arc::clone(&self.port.binding.get()?.0);
+        self.port.closed.cancel();
         Some(Box::pin(async move { binding.close().await }))
     }
 
     /// Updates the list of publish paths, and applies the ACL rules, including to existing
     /// subscriptions.
-    pub(crate) fn configure(&self, rules: &[AclRule], publish_paths: &[String]) {
+    pub(crate) fn configure(
+        &self,
+        rules: &[AclRule],
+        peers: &[NamedPeer],
+        publish_paths: &[String],
+    ) {
         let namespace = &self.namespace;
         namespace
             .publish_paths
             .store(Arc::new(publish_paths.to_vec()));
-        if !namespace.acl.set_rules(rules) {
+        if !namespace.acl.set_rules(rules, peers) {
             return;
         }
         for endpoint in namespace.endpoints.lock().values() {
@@ -273,18 +315,13 @@ impl Listener {
         }
     }
 
-    pub(crate) fn publishing_sinks(&self) -> &PublishingSinks {
-        &self.namespace.publishing_sinks
-    }
-
     /// Applies the ACL to a publisher's current and future subscriptions.
     fn enforce_acl(&self, publisher: &Publisher, stats: &Arc<RouteStats>) {
         let acl = self.acl().clone();
         let stats = Arc::clone(stats);
-        let sinks = Arc::clone(&self.namespace.publishing_sinks);
+
         publisher.set_admission(move |request| {
             if acl.may_subscribe(request) {
-                sinks.on_subscription(request);
                 return Admission::Record;
             }
             stats.record_rejection(RefusedCause::NotAuthorized);
@@ -307,6 +344,13 @@ impl Listener {
         Some(Box::pin(
             context.phases.track(queries.run(namespace.removed.clone())),
         ))
+    }
+
+    /// Binds the path of link streams, unless it is bound already. The token is cancelled when the
+    /// listener stops taking messages.
+    pub(crate) fn bind_links(&self) -> Option<(Replier, CancellationToken)> {
+        let replier = self.namespace.paths.replier(link::PATH).ok()?;
+        Some((replier, self.namespace.removed.clone()))
     }
 
     /// Checks that the `path` of a route is not bound by an endpoint with another pattern.

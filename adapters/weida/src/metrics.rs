@@ -1,11 +1,12 @@
-//! The metrics of queues, and the export of the runtime's listener and connection statistics. The
-//! metrics of a path with durable subscriptions cover all of them.
+//! The metrics of queues and sites, and the export of the runtime's listener and connection
+//! statistics. The metrics of a path with durable subscriptions cover all of them.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::info;
-use weida::{Binding, BindingStats, DirectionTotals, LiveConnection, Runtime};
+use weida::{Binding, BindingStats, ConnectionId, DirectionTotals, LiveConnection, Runtime};
 use weida_engine::adapter::{PeerConnection, WatchedCounter};
 use weida_engine::metrics::{
     self, Counter, Gauge, LatencyCounts, Metric, MetricsScope, RefusedCause, RefusedOp,
@@ -29,6 +30,13 @@ weida_engine::metrics! {
     EXPIRED: Counter "queue_expired_total" ["queue"] "Messages that expired in the queue.";
     DROPPED: Counter "queue_dropped_total" ["queue"]
         "Messages lost because a subscription was full or expired, or a row was damaged.";
+    SITE_ONLINE: Gauge "site_online" ["site"] "1 if the site is connected, else 0.";
+    SITE_LAST_SEEN: Gauge "site_last_seen_seconds" ["site"] "Time since the site's last packet.";
+    SITE_RTT: Gauge "site_rtt_seconds" ["site"] "Round-trip time to the site.";
+    SITE_BYTES: Counter "site_bytes_total" ["site", "direction"]
+        "QUIC bytes `sent` to the site, or `received` from it.";
+    SITE_BACKLOG: Gauge "site_backlog_messages" ["site", "end"]
+        "Messages that wait at the `site`, or for it at the `hub`.";
 }
 
 const fn connect_refused(cause: RefusedCause) -> [(&'static str, &'static str); 2] {
@@ -112,6 +120,11 @@ impl BindingMetrics {
                 LatencyCounts::new(times.counts, times.sum)
             })
         });
+        Self::without_handshakes(scope)
+    }
+
+    /// Creates the counters for a further socket of the same listener.
+    pub(crate) fn without_handshakes(scope: &MetricsScope) -> Self {
         let total = |metric, labels: &[_], read| {
             MirroredCounter::<BindingStats>::new(scope, &metric, labels, read)
         };
@@ -134,9 +147,8 @@ impl BindingMetrics {
         }
     }
 
-    pub(crate) fn refresh(&self, binding: &Binding) {
-        self.sessions
-            .set(binding.connection_count().try_into().unwrap_or(i64::MAX));
+    pub(crate) fn refresh(&self, binding: &Binding, sessions: usize) {
+        self.sessions.set(sessions.try_into().unwrap_or(i64::MAX));
         let stats = binding.stats();
         self.totals.iter().for_each(|total| total.refresh(&stats));
     }
@@ -203,13 +215,18 @@ impl RuntimeMetrics {
     }
 }
 
-pub(crate) fn peer_connections(runtime: &Runtime) -> Vec<PeerConnection> {
+/// `link_filters` has the subscriptions of other gateways, which the runtime does not see.
+pub(crate) fn peer_connections(
+    runtime: &Runtime,
+    link_filters: &HashMap<ConnectionId, usize>,
+) -> Vec<PeerConnection> {
     let describe = |connection: LiveConnection| {
         let transport = connection.transport.as_ref();
         PeerConnection {
             peer: connection.peer.map(|peer| peer.to_string()),
             is_outgoing: connection.is_dialed,
-            subscriptions: connection.subscriptions,
+            subscriptions: connection.subscriptions
+                + link_filters.get(&connection.id).unwrap_or(&0),
             age: connection.age,
             bytes_sent: transport.map_or(0, |stats| stats.tx.bytes),
             bytes_received: transport.map_or(0, |stats| stats.rx.bytes),

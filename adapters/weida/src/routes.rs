@@ -2,40 +2,48 @@
 //! survive a reload.
 
 mod headers;
-mod origin;
+mod linked;
+mod outgoing;
 mod queue;
-mod reply_list;
+
 mod resync;
 mod route;
 mod sink;
+mod site_events;
 mod source;
 mod topic;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
-use tokio::sync::Notify;
+use futures_util::FutureExt;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida::{Pusher, Requester, Subscriber};
-use weida_engine::adapter::{ComponentError, ComponentSpec, Incident, RouteStats};
+use weida::{ConnectionId, Fingerprint};
+use weida_engine::adapter::{ComponentError, ComponentSpec, HubInfo, Incident};
+use weida_engine::config::NamedPeer;
 use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
 use self::queue::{ActiveQueues, QueueChanges};
-use self::resync::{forward_requests, receive_requests};
+use self::resync::forward_requests;
 use self::route::WeidaRoute;
-use self::sink::{PublishSink, Publishers, PushSink, RequestSink};
-use self::source::demand::FilterDemand;
-pub(crate) use self::source::demand::MAX_FILTERS;
-use self::source::{
-    PullEndpoint, PullSource, QueueSource, ReplySource, SubscribeSource, SubscribedRoute,
-};
-use crate::client::{ClientEndpoint, LinkState, keep_connected};
-use crate::config::{SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig, is_inlet};
-use crate::listener::Listener;
-use crate::runtime::RuntimeContext;
+use self::sink::{PublishSink, Publishers};
 
-type Tasks = Vec<BoxFuture<'static, ()>>;
+use self::linked::responders::Responders;
+use self::linked::server::LinkServer;
+use self::linked::services::{Service, Services};
+use self::linked::source::LinkSource;
+use self::linked::subscribers::Subscribers;
+use self::outgoing::{Destination, Remotes, Starter, Subscription, Tasks};
+use self::source::{PullEndpoint, PullSource, QueueSource, ReplySource, SubscribedRoute};
+
+use crate::config::{
+    SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig, is_inlet,
+};
+use crate::listener::Listener;
+use crate::peer_path;
+use crate::runtime::RuntimeContext;
+use crate::sites::Sites;
 
 /// The weida sources and sinks that the next configuration adds or replaces.
 #[derive(Default)]
@@ -45,6 +53,10 @@ pub(crate) struct RouteChanges {
     sources: Vec<(Arc<WeidaRoute>, SourceConfig)>,
     sinks: Vec<(Arc<WeidaRoute>, SinkConfig, SinkHandle)>,
     publish_paths: Vec<String>,
+    /// The paths at which a route publishes without compression.
+    uncompressed: HashSet<String>,
+    peers: Vec<NamedPeer>,
+    sites: Arc<Sites>,
     queues: Option<QueueChanges>,
 }
 
@@ -61,6 +73,8 @@ impl RouteChanges {
                 .cloned()
                 .collect(),
             queues: Some(QueueChanges::prepare(spec, rebuilt_routes, cx)?),
+            peers: spec.settings.peers.clone(),
+            sites: cx.shared(),
             ..Self::default()
         };
         for source in &spec.sources {
@@ -71,9 +85,12 @@ impl RouteChanges {
         }
         for sink in spec.sinks.iter().filter(|sink| !sink.config.is_queue()) {
             let route = WeidaRoute::new(&sink.spec, cx)?;
-            changes
-                .publish_paths
-                .extend(sink.config.path().map(str::to_owned));
+            if sink.config.pattern() == SinkPattern::Publish {
+                changes.publish_paths.push(sink.config.weida.clone());
+                if !sink.config.compresses() {
+                    changes.uncompressed.insert(sink.config.weida.clone());
+                }
+            }
             if rebuilt_routes.contains(route.id()) {
                 let handle = cx.sink(route.id())?;
                 changes.sinks.push((route, sink.config.clone(), handle));
@@ -98,34 +115,14 @@ pub(crate) struct ActiveRoutes {
     /// The connections to remote publishers, by URL.
     subscriptions: HashMap<Arc<str>, Subscription>,
     queues: ActiveQueues,
-}
-
-/// The connection to a remote puller or replier. It keeps reconnecting until the last sink that
-/// uses it has ended.
-struct Destination {
-    url: Arc<str>,
-    route: Arc<RouteStats>,
-    endpoint: ClientSocket,
-    link: LinkState,
-    _connected: DropGuard,
-}
-
-enum ClientSocket {
-    Pusher(Arc<Pusher>),
-    Requester(Arc<Requester>),
-}
-
-/// The connection to a publisher, which all routes from its URL share.
-struct Subscription {
-    subscriber: Arc<Subscriber>,
-    demand: Arc<FilterDemand>,
-    link: LinkState,
-    routes: Vec<Arc<SubscribedRoute>>,
-    /// The counters of the subscribed routes.
-    stats: Arc<ArcSwap<Vec<Arc<RouteStats>>>>,
-    /// Stops the task that feeds `routes` when dropped.
-    source_guard: Option<DropGuard>,
-    _connected: DropGuard,
+    remotes: Remotes,
+    /// The routes that receive at a path, with that path.
+    inbound: HashMap<RouteId, (String, Arc<WeidaRoute>)>,
+    subscribers: HashMap<String, Arc<Subscribers>>,
+    responders: HashMap<RouteId, Arc<Responders>>,
+    services: watch::Sender<Services>,
+    /// The services of a configuration whose routes are not active yet.
+    next_services: Option<Services>,
 }
 
 impl ActiveRoutes {
@@ -147,112 +144,263 @@ impl ActiveRoutes {
         context: &RuntimeContext,
         tasks: &mut Tasks,
     ) {
-        let is_unchanged = |id: &RouteId| changes.unchanged.contains(id);
+        let RouteChanges {
+            unchanged,
+            sources,
+            sinks,
+            publish_paths,
+            uncompressed,
+            peers,
+            sites,
+            queues,
+        } = changes;
+        let mut starter = Starter {
+            table,
+            listeners,
+            context,
+            sites: &sites,
+            unchanged: &unchanged,
+            tasks,
+        };
+        self.subscribers
+            .retain(|path, _| publish_paths.contains(path));
+        self.start_sources(sources, &mut starter);
+        if let Some(queues) = queues {
+            self.queues
+                .apply(queues, table, listeners, context, starter.tasks);
+        }
+        self.start_sinks(sinks, &mut starter);
+        for listener in listeners {
+            tasks.extend(LinkServer::start(
+                listener,
+                self.services.subscribe(),
+                Arc::clone(&sites),
+                context,
+            ));
+        }
+        self.next_services = Some(self.collect_services(listeners, &peers, &uncompressed));
+    }
+
+    /// Offers the applied routes to other gateways.
+    pub(crate) fn commit(&mut self) {
+        if let Some(services) = self.next_services.take() {
+            self.services.send_replace(services);
+        }
+    }
+
+    /// Lets the queues end with their sinks.
+    pub(crate) fn release(&mut self) {
+        self.queues.release();
+        self.services.send_replace(Services::default());
+    }
+
+    /// Returns the number of filters to which other gateways subscribe, by connection.
+    pub(crate) fn link_filters(&self) -> HashMap<ConnectionId, usize> {
+        let mut counts = HashMap::new();
+        for subscribers in self.subscribers.values() {
+            subscribers.count_filters(&mut counts);
+        }
+        counts
+    }
+
+    pub(crate) fn hubs(&self) -> Vec<HubInfo> {
+        self.remotes.hubs()
+    }
+
+    /// Returns the number of messages that wait in queues for each site.
+    pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
+        self.queues.backlogs()
+    }
+
+    fn start_sources(
+        &mut self,
+        sources: Vec<(Arc<WeidaRoute>, SourceConfig)>,
+        starter: &mut Starter<'_>,
+    ) {
         // The old sources keep their paths bound until the new ones have taken them over.
         let old_guards: Vec<_> = self
             .source_guards
-            .extract_if(|id, _| !is_unchanged(id))
+            .extract_if(|id, _| !starter.unchanged.contains(id))
             .collect();
-        let mut added_routes = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
-        for (route, config) in changes.sources {
-            if let Some(path) = config.path() {
-                let stop = context.stop_sources.child_token();
-                let per_listener = listeners.iter();
-                tasks.extend(per_listener.filter_map(|listener| {
-                    source_task(
-                        &route,
-                        path,
-                        config.pattern(),
-                        listener,
-                        context,
-                        stop.clone(),
-                    )
-                }));
-                self.source_guards
-                    .insert(route.id().clone(), stop.drop_guard());
-            } else if config.pattern() == SourcePattern::Queue {
-                let stop = context.stop_sources.child_token();
-                self.source_guards
-                    .insert(route.id().clone(), stop.clone().drop_guard());
-                let runtime = context.runtime.clone();
-                let tls = context.client_tls();
-                let source = QueueSource::new(route, &config).run(runtime, tls, stop);
-                tasks.push(Box::pin(context.phases.track(source)));
-            } else {
+        self.inbound.retain(|id, _| starter.unchanged.contains(id));
+        let mut added = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
+        for (route, config) in sources {
+            if config.pattern() == SourcePattern::Subscribe {
                 let subscribed = Arc::new(SubscribedRoute::new(route, config.filters()));
-                added_routes
+                added
                     .entry(config.weida.into())
                     .or_default()
                     .push(subscribed);
+            } else {
+                self.start_source(route, &config, starter);
             }
         }
-        drop(old_guards);
-        if let Some(queues) = changes.queues {
-            self.queues.apply(queues, table, listeners, context, tasks);
-        }
-
-        for url in added_routes.keys() {
-            let connect = || Subscription::connect(url, context, tasks);
+        for url in added.keys() {
+            let remote = self.remotes.get(url, starter.context, starter.tasks);
+            let connect = || Subscription::connect(url, remote, starter.context, starter.tasks);
             self.subscriptions
                 .entry(Arc::clone(url))
                 .or_insert_with(connect);
         }
+        drop(old_guards);
         self.subscriptions.retain(|url, subscription| {
-            let added = added_routes.remove(url).unwrap_or_default();
-            let before = subscription.routes.len();
-            subscription
-                .routes
-                .retain(|subscribed| is_unchanged(subscribed.route.id()));
-            let is_changed = subscription.routes.len() < before || !added.is_empty();
-            for subscribed in &added {
-                let demand = Arc::<FilterDemand>::downgrade(&subscription.demand);
-                table.set_upstream(subscribed.route.id(), demand);
-            }
-            subscription.routes.extend(added);
-            if is_changed && !subscription.routes.is_empty() {
-                tasks.push(subscription.restart_source(context));
-            }
-            !subscription.routes.is_empty()
+            subscription.update(url, added.remove(url).unwrap_or_default(), starter)
         });
+    }
 
+    fn start_source(
+        &mut self,
+        route: Arc<WeidaRoute>,
+        config: &SourceConfig,
+        starter: &mut Starter<'_>,
+    ) {
+        let Starter { context, tasks, .. } = starter;
+        let stop = context.stop_sources.child_token();
+        self.source_guards
+            .insert(route.id().clone(), stop.clone().drop_guard());
+        if config.weida == SITE_EVENTS {
+            let events = site_events::run(Arc::clone(starter.sites), route.source());
+            tasks.push(Box::pin(stop.run_until_cancelled_owned(events).map(drop)));
+        } else if let Some(path) = config.path() {
+            for listener in starter.listeners {
+                tasks.extend(source_task(
+                    &route,
+                    path,
+                    config.pattern(),
+                    listener,
+                    context,
+                    stop.clone(),
+                ));
+            }
+            self.inbound
+                .insert(route.id().clone(), (path.to_owned(), route));
+        } else {
+            let remote = self.remotes.get(&config.weida, context, tasks);
+            if config.pattern() == SourcePattern::Queue {
+                let plain = QueueSource::new(Arc::clone(&route), config, Arc::clone(&remote));
+                let plain = plain.run(context.runtime.clone(), context.client_tls(), stop.clone());
+                tasks.push(Box::pin(context.phases.track(plain)));
+            }
+            tasks.push(Box::pin(LinkSource::new(route, config, remote).run(stop)));
+        }
+    }
+
+    fn start_sinks(
+        &mut self,
+        sinks: Vec<(Arc<WeidaRoute>, SinkConfig, SinkHandle)>,
+        starter: &mut Starter<'_>,
+    ) {
+        let context = starter.context;
         let mut old: HashMap<_, _> = self
             .destinations
-            .extract_if(|id, _| !is_unchanged(id))
+            .extract_if(|id, _| !starter.unchanged.contains(id))
             .collect();
-        for (route, config, sink) in changes.sinks {
+        self.responders
+            .retain(|id, _| starter.unchanged.contains(id));
+        for (route, config, sink) in sinks {
+            let id = route.id().clone();
             let stop = context.stop_sinks.clone();
-            if let Some(path) = config.path() {
-                let publishers = listeners.iter();
-                let publishers =
-                    publishers.filter_map(|listener| listener.publisher(path, route.stats()));
-                let publishers = Arc::new(Publishers(publishers.collect()));
-                table.set_fan_out(route.id(), Arc::<Publishers>::downgrade(&publishers));
-                let completer = sink.completer();
-                let requested = Arc::new(Notify::new());
-                for listener in listeners {
-                    listener.publishing_sinks().add(path, &requested);
-                }
-                let publish = PublishSink {
+            if config.pattern() == SinkPattern::Publish {
+                self.start_publisher(route, &config.weida, sink, starter);
+            } else if config.path().is_some() {
+                let responders = Responders::new(route, config, &sink);
+                self.responders.insert(id, Arc::clone(&responders));
+                starter.tasks.push(Box::pin(
+                    stop.run_until_cancelled_owned(responders.run(sink))
+                        .map(drop),
+                ));
+            } else {
+                let remote = self.remotes.get(&config.weida, context, starter.tasks);
+                let destination = old
+                    .remove(&id)
+                    .filter(|old| old.serves(&route, &config))
+                    .unwrap_or_else(|| {
+                        Destination::connect(&route, &config, remote, context, starter.tasks)
+                    });
+                self.destinations.insert(id, Arc::clone(&destination));
+                starter.tasks.push(Box::pin(destination.deliver(
                     route,
-                    publishers,
+                    config,
                     sink,
-                };
-                tasks.push(Box::pin(async move {
-                    tokio::select! {
-                        biased;
-                        () = publish.run(stop) => {}
-                        () = forward_requests(&requested, &completer) => {}
-                    }
-                }));
-                continue;
+                    context.stop_sources.clone(),
+                    stop,
+                )));
             }
-            let destination = old
-                .remove(route.id())
-                .filter(|old| *old.url == *config.weida && Arc::ptr_eq(&old.route, route.stats()))
-                .unwrap_or_else(|| Destination::connect(&route, &config, context, tasks));
-            self.destinations
-                .insert(route.id().clone(), Arc::clone(&destination));
-            tasks.push(Box::pin(destination.deliver(route, sink, stop)));
+        }
+    }
+
+    fn start_publisher(
+        &mut self,
+        route: Arc<WeidaRoute>,
+        path: &str,
+        sink: SinkHandle,
+        starter: &mut Starter<'_>,
+    ) {
+        let publishers = Arc::new(Publishers {
+            plain: starter
+                .listeners
+                .iter()
+                .filter_map(|listener| listener.publisher(path, route.stats()))
+                .collect(),
+            gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
+        });
+        starter
+            .table
+            .set_fan_out(route.id(), Arc::<Publishers>::downgrade(&publishers));
+        let completer = sink.completer();
+        let requested = Arc::new(Notify::new());
+        publishers.gateways.add_route(&requested);
+        let publish = PublishSink {
+            route,
+            publishers,
+            sink,
+        }
+        .run(starter.context.stop_sinks.clone());
+        starter.tasks.push(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = publish => {}
+                () = forward_requests(&requested, &completer) => {}
+            }
+        }));
+    }
+
+    fn collect_services(
+        &self,
+        listeners: &[Listener],
+        peers: &[NamedPeer],
+        uncompressed: &HashSet<String>,
+    ) -> Services {
+        let mut paths = HashMap::new();
+        for (path, route) in self.inbound.values() {
+            paths.insert(path.clone(), Service::Route(Arc::clone(route)));
+        }
+        for queue in &self.queues.served {
+            paths.insert(
+                queue.lease.queue.path().to_owned(),
+                Service::Queue(queue.clone()),
+            );
+        }
+        for (path, subscribers) in &self.subscribers {
+            paths.insert(
+                path.clone(),
+                Service::Publisher {
+                    subscribers: Arc::clone(subscribers),
+                    compress: !uncompressed.contains(path),
+                },
+            );
+        }
+        for responders in self.responders.values() {
+            for (path, key) in peer_path::expand(&responders.config.weida, peers) {
+                paths.insert(path, Service::Requests(Arc::clone(responders), key));
+            }
+        }
+        let limits = listeners
+            .iter()
+            .map(|listener| (listener.name().to_owned(), listener.max_message_bytes));
+        Services {
+            paths,
+            max_message_bytes: limits.collect(),
         }
     }
 }
@@ -291,162 +439,4 @@ fn source_task(
         source,
     };
     Some(Box::pin(context.phases.track(task.run(stop))))
-}
-
-impl Destination {
-    fn connect(
-        route: &WeidaRoute,
-        config: &SinkConfig,
-        context: &RuntimeContext,
-        tasks: &mut Tasks,
-    ) -> Arc<Self> {
-        let url: Arc<str> = config.weida.as_str().into();
-        let link = LinkState::new();
-        let stop = context.stop_sinks.child_token();
-        let endpoint = match config.pattern() {
-            SinkPattern::Request => {
-                ClientSocket::Requester(Arc::new(context.runtime.requester(context.client_tls())))
-            }
-            SinkPattern::Push
-            | SinkPattern::Publish
-            | SinkPattern::Queue
-            | SinkPattern::Subscriptions => {
-                ClientSocket::Pusher(Arc::new(context.runtime.pusher(context.client_tls())))
-            }
-        };
-        tasks.push(match &endpoint {
-            ClientSocket::Pusher(pusher) => {
-                connection_task(Arc::clone(pusher), &url, &link, route, &stop)
-            }
-            ClientSocket::Requester(requester) => {
-                connection_task(Arc::clone(requester), &url, &link, route, &stop)
-            }
-        });
-        Arc::new(Self {
-            url,
-            route: Arc::clone(route.stats()),
-            endpoint,
-            link,
-            _connected: stop.drop_guard(),
-        })
-    }
-
-    async fn deliver(
-        self: Arc<Self>,
-        route: Arc<WeidaRoute>,
-        sink: SinkHandle,
-        stop: CancellationToken,
-    ) {
-        let url = Arc::clone(&self.url);
-        let link = self.link.clone();
-        match &self.endpoint {
-            ClientSocket::Pusher(pusher) => {
-                let requests = receive_requests(pusher, &self.link, sink.completer());
-                let push = PushSink {
-                    route,
-                    pusher: Arc::clone(pusher),
-                    url,
-                    link,
-                    sink,
-                };
-                tokio::select! {
-                    () = push.run(stop) => {}
-                    () = requests => {}
-                }
-            }
-            ClientSocket::Requester(requester) => {
-                let requester = Arc::clone(requester);
-                RequestSink {
-                    route,
-                    requester,
-                    url,
-                    link,
-                    sink,
-                }
-                .run(stop)
-                .await;
-            }
-        }
-    }
-}
-
-fn connection_task(
-    endpoint: impl ClientEndpoint,
-    url: &Arc<str>,
-    link: &LinkState,
-    route: &WeidaRoute,
-    stop: &CancellationToken,
-) -> BoxFuture<'static, ()> {
-    let stats = Arc::clone(route.stats());
-    let record_connect = move || stats.record_connect();
-    Box::pin(keep_connected(
-        endpoint,
-        Arc::clone(url),
-        link.clone(),
-        record_connect,
-        stop.clone(),
-    ))
-}
-
-impl Subscription {
-    fn connect(url: &Arc<str>, context: &RuntimeContext, tasks: &mut Tasks) -> Self {
-        let stop = context.stop_sinks.child_token();
-        let subscription = Self {
-            subscriber: Arc::new(context.runtime.subscriber(context.client_tls())),
-            demand: Arc::new(FilterDemand::new([])),
-            link: LinkState::new(),
-            routes: Vec::new(),
-            stats: Arc::default(),
-            source_guard: None,
-            _connected: stop.clone().drop_guard(),
-        };
-        let subscriber = Arc::clone(&subscription.subscriber);
-        let demand = Arc::clone(&subscription.demand);
-        let url = Arc::clone(url);
-        let link = subscription.link.clone();
-        let stats = Arc::clone(&subscription.stats);
-        tasks.push(Box::pin(async move {
-            // The runtime remembers the filters, and sends them on every connection.
-            let mut subscribed_filters = demand.subscribe_initial(&subscriber).await;
-            let record_connect =
-                move || stats.load().iter().for_each(|stats| stats.record_connect());
-            tokio::join!(
-                keep_connected(
-                    Arc::clone(&subscriber),
-                    url,
-                    link,
-                    record_connect,
-                    stop.clone()
-                ),
-                stop.run_until_cancelled(demand.maintain(&subscriber, &mut subscribed_filters)),
-            );
-        }));
-        subscription
-    }
-
-    /// Updates the subscribed filters after `routes` has changed, stops the previous source task,
-    /// and returns the new one.
-    fn restart_source(&mut self, context: &RuntimeContext) -> BoxFuture<'static, ()> {
-        let stats = self
-            .routes
-            .iter()
-            .map(|subscribed| Arc::clone(subscribed.route.stats()));
-        self.stats.store(Arc::new(stats.collect()));
-        self.demand.set_routes(self.routes.iter().map(|subscribed| {
-            let reports_interest = subscribed.route.spec().sink.reports_interest;
-            (
-                subscribed.route.id().clone(),
-                subscribed.filters.clone(),
-                reports_interest,
-            )
-        }));
-        let task = SubscribeSource {
-            subscriber: Arc::clone(&self.subscriber),
-            routes: self.routes.clone(),
-            link: self.link.clone(),
-        };
-        let stop = context.stop_sources.child_token();
-        self.source_guard = Some(stop.clone().drop_guard());
-        Box::pin(context.phases.track(task.run(stop)))
-    }
 }

@@ -1,22 +1,28 @@
 //! The weida runtime, with the gateway's identity and trust list.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
+use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
-use weida_engine::adapter::{ComponentError, DrainPhases};
+use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings};
 use weida_engine::config::files::read_small;
-use weida_engine::config::{IdentitySettings, MIB, TrustEntry};
+use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
 
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.
-const CAPABILITY: u64 = 0x7767_0001;
+const CAPABILITY: u64 = 0x7767_0002;
+
+/// The most connections at a listener: thousands of sites, and room for them to reconnect.
+pub(crate) const MAX_CONNECTIONS: usize = 4096;
 
 /// The runtime and the state that all configurations of the component share.
 pub(crate) struct RuntimeContext {
     pub(crate) runtime: Runtime,
     pub(crate) identity: Identity,
+    pub(crate) key: Fingerprint,
+    pub(crate) link: LinkSettings,
     pub(crate) trust: TrustSource,
     pub(crate) phases: Arc<DrainPhases>,
     /// Stops the sources.
@@ -27,10 +33,27 @@ pub(crate) struct RuntimeContext {
 
 impl RuntimeContext {
     pub(crate) fn new(
-        settings: &IdentitySettings,
+        settings: &GatewaySettings,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
-        let phases = cx.shared::<DrainPhases>();
+        let identity = match cx.shared::<OnceLock<Identity>>().get() {
+            Some(identity) => identity.clone(),
+            None => load_identity(&settings.identity)?,
+        };
+        Self::with_identity(
+            identity,
+            trust(&settings.identity),
+            settings.link.clone(),
+            cx.shared(),
+        )
+    }
+
+    pub(crate) fn with_identity(
+        identity: Identity,
+        trust: Trust,
+        link: LinkSettings,
+        phases: Arc<DrainPhases>,
+    ) -> Result<Self, ComponentError> {
         Ok(Self {
             runtime: Runtime::new(RuntimeConfig {
                 // Send transport receipts (QUIC's acknowledgements of streams) without delay. A
@@ -38,13 +61,14 @@ impl RuntimeContext {
                 // the next message waits for it too.
                 prompt_receipts: true,
                 private_capability: Some(CAPABILITY),
+                capability_idle_timeout: Some(link_timeout(Duration::MAX)),
+                max_connections: MAX_CONNECTIONS,
                 ..RuntimeConfig::default()
             })?,
-            identity: match cx.shared::<OnceLock<Identity>>().get() {
-                Some(identity) => identity.clone(),
-                None => load_identity(settings)?,
-            },
-            trust: TrustSource::external(trust(settings)),
+            key: identity.fingerprint()?,
+            identity,
+            link,
+            trust: TrustSource::external(trust),
             stop_sources: phases.sources_token(),
             stop_sinks: CancellationToken::new(),
             phases,
@@ -76,4 +100,9 @@ pub(crate) fn trust(settings: &IdentitySettings) -> Trust {
             Err(_) => trust.and_anchor_file(file),
         },
     })
+}
+
+/// Returns the time without a packet after which a link with this keep-alive is lost.
+pub(crate) fn link_timeout(keep_alive: Duration) -> Duration {
+    3 * keep_alive.min(LinkSettings::MAX_KEEP_ALIVE)
 }

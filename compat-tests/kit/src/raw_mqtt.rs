@@ -52,9 +52,13 @@ impl Client {
         let mut header = [0; 2];
         let read = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut header));
         read.await.expect("a message in time").unwrap();
+        let mut length = usize::from(header[1] & 0x7f);
+        if header[1] > 0x7f {
+            length += usize::from(self.0.read_u8().await.unwrap()) << 7;
+        }
         self.expect_bytes(&encode_string(topic)).await;
         let id = self.0.read_u16().await.unwrap();
-        let mut payload = vec![0; usize::from(header[1]) - topic.len() - 4];
+        let mut payload = vec![0; length - topic.len() - 4];
         self.0.read_exact(&mut payload).await.unwrap();
         self.send(&puback(id)).await;
         String::from_utf8(payload).unwrap()

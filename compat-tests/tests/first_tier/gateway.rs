@@ -20,5 +20,6 @@ mod pairs;
 mod peer_loss;
 mod queues;
 mod signals;
+mod sites;
 mod status;
 mod zmq_fidelity;

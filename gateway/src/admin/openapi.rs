@@ -57,6 +57,7 @@ use super::problem::Problem;
         queues::purge,
         queues::delete,
         peers::list,
+        peers::sites,
         sessions::list,
         sessions::get,
         sessions::subscriptions,

@@ -185,6 +185,7 @@ fn render(detail: &Value) -> String {
         };
         line("broker", &format!("{name} {state}{address}{reason}"));
     }
+    render_links(status, &mut line);
     for route in as_array(&status["routes"]) {
         let reason = route_reason(route);
         let dropped: u64 = route["dropped"]
@@ -219,6 +220,64 @@ fn render(detail: &Value) -> String {
         line("hint", &unmatched_hint(route).unwrap_or_default());
     }
     out
+}
+
+fn render_links(status: &Value, mut line: impl FnMut(&str, &str)) {
+    let connection = |peer: &Value| {
+        let millis = peer["rtt_seconds"].as_f64().unwrap_or_default() * 1000.0;
+        format!(
+            "over {}, round trip {millis:.0} ms",
+            sanitize(&peer["transport"])
+        )
+    };
+    for hub in as_array(&status["hubs"]) {
+        line(
+            "hub",
+            &format!("{} {}", sanitize(&hub["address"]), connection(hub)),
+        );
+    }
+    if status["site_count"].as_u64() > Some(0) {
+        line(
+            "sites",
+            &format!(
+                "{} of {} online",
+                status["sites_online"], status["site_count"]
+            ),
+        );
+    }
+    for site in as_array(&status["sites"]) {
+        let state = match site["last_seen_seconds"].as_u64() {
+            _ if site["online"] == true => format!("online {}", connection(site)),
+            Some(seconds) => format!(
+                "offline, last seen {} ago",
+                humantime::format_duration(Duration::from_secs(seconds))
+            ),
+            None => "never seen".to_owned(),
+        };
+        let size = |key: &str| approximate_size(site[key].as_u64().unwrap_or_default());
+        line(
+            "site",
+            &format!(
+                "{} {state}, received {}, sent {}, backlog {} there and {} here",
+                sanitize(&site["name"]),
+                size("bytes_received"),
+                size("bytes_sent"),
+                site["site_backlog"],
+                site["hub_backlog"]
+            ),
+        );
+    }
+    for denied in as_array(&status["denied_peers"]) {
+        line(
+            "denied",
+            &format!(
+                "peer:{} has no ACL rule with {} = [\"{}\"]",
+                sanitize(&denied["key"]),
+                sanitize(&denied["operation"]),
+                sanitize(&denied["path"])
+            ),
+        );
+    }
 }
 
 /// Formats the size of the spool and the number of stored dead letters, unless they are zero.

@@ -131,7 +131,8 @@ fn check_patterns(
             if let Some(name) = unknown_variable(pattern) {
                 report!(out, warning "W015" at location.clone(),
                     "`{{{name}}}` is not a variable, so it matches only that text";
-                    help: "write `{{user}}`, `{{client_id}}`, `{{tenant}}` or `{{claim.NAME}}`");
+                    help: "write `{{user}}`, `{{client_id}}`, `{{tenant}}`, `{{peer}}` or \
+                           `{{claim.NAME}}`");
             }
             let check = |adapter: &&AnyAdapter| (adapter.check_acl_pattern)(pattern).err();
             let errors: Option<Vec<_>> = rule_adapters.iter().map(check).collect();

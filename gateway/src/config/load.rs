@@ -17,7 +17,7 @@ use super::cluster_table;
 use super::settings::Settings;
 use super::{
     Config, RouteConfig, StoreEngine, SyncMode, acl, admin, budget, instances, limits, machine,
-    process, route, schema, telemetry,
+    peers, process, route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -35,16 +35,25 @@ const ENVIRONMENT_ERRORS: [&str; 10] = [
     "E012", "E013", "E025", "E026", "E027", "E046", "E052", "E060", "E070", "E071",
 ];
 
-const TABLES: [&str; 7] = [
+const TABLES: [&str; 8] = [
     "gateway",
     "admin",
     "store",
     "limits",
     "telemetry",
     "identity",
+    "link",
     "cluster",
 ];
-const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "tenant"];
+const ARRAYS: [&str; 7] = [
+    "broker",
+    "route",
+    "listener",
+    "acl",
+    "credential",
+    "peer",
+    "tenant",
+];
 
 /// The inputs from which a configuration is loaded.
 #[derive(Clone, Default)]
@@ -233,6 +242,8 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         store_syncs: cluster_lease.is_some() || store.sync != SyncMode::Off,
         tenant_store_bytes: tenants.iter().filter_map(store_bytes).collect(),
         identity: process::identity(&root, &gateway.data_dir, out),
+        link: peers::link(&root, out),
+        peers: peers::read(&root, out),
     });
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{AnyAdapter, RoleKind};
 use weida_engine::config::schema::{self, KnownKey};
-use weida_engine::config::{BrokerConfig, Limits, ListenerConfig, ordered_schema};
+use weida_engine::config::{BrokerConfig, Limits, LinkSettings, ListenerConfig, ordered_schema};
 use weida_login::CredentialConfig;
 
 use super::admin::AdminTable;
@@ -13,6 +13,7 @@ use super::cluster_table::ClusterConfig;
 use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
 use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
+use super::peers::PeerTable;
 use super::process::{GatewayTable, IdentityTable, StoreTable};
 use super::route::{EndTarget, RouteOptions};
 use super::telemetry::TelemetryTable;
@@ -85,6 +86,8 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         table("telemetry", false, ordered_schema::<TelemetryTable>()),
         table("limits", false, limits),
         table("identity", false, ordered_schema::<IdentityTable>()),
+        table("peer", true, ordered_schema::<PeerTable>()),
+        table("link", false, ordered_schema::<LinkSettings>()),
         #[cfg(feature = "cluster")]
         table("cluster", false, ordered_schema::<ClusterConfig>()),
         table("tenant", true, with_name_key(&ordered_schema::<Tenant>())),

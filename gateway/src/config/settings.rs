@@ -28,6 +28,7 @@ const RESTART_KEYS: &[&str] = &[
     "store.path",
     "store.sync",
     "cluster.",
+    "link.",
     "admin.bind",
     "admin.cert_file",
     "admin.client_ca_file",

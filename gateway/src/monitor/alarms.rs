@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 use utoipa::ToSchema;
 use weida_engine::RouteId;
-use weida_engine::adapter::Incident;
 use weida_engine::adapter::pressure::PressureLevel;
+use weida_engine::adapter::{Incident, SiteInfo};
 use weida_engine::metrics::{RefusedCause, RouteState, STORE_ERRORS};
 use weida_login::Credentials;
 
@@ -264,10 +264,33 @@ fn topology_alarms(
             current.push(alarm("dead_letters_evicted", name, message.to_owned()));
         }
     }
+    current.extend(site_alarms(&state.peers().links().sites));
     for (name, message) in state.orphans() {
         current.push(alarm("spool_orphaned", &name, message));
     }
     current
+}
+
+/// Returns an alarm for each site that is gone, or one for all of them if they are many.
+fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
+    const MAX_NAMED: usize = 5;
+
+    let gone: Vec<&str> = sites
+        .iter()
+        .filter(|site| site.gone)
+        .map(|site| site.name.as_str())
+        .collect();
+    if gone.len() <= MAX_NAMED {
+        let offline = |name| alarm("site_offline", name, "the site is offline".to_owned());
+        return gone.into_iter().map(offline).collect();
+    }
+    let message = format!(
+        "{} of {} sites are offline, among them {}",
+        gone.len(),
+        sites.len(),
+        gone[..MAX_NAMED].join(", ")
+    );
+    vec![alarm("site_offline", "sites", message)]
 }
 
 /// Returns the alarms of the process as a whole.

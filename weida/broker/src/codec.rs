@@ -1,7 +1,6 @@
 //! The type of a queue's messages, and its conversion from and to weida transfers.
 
 use std::borrow::Cow;
-use std::hash::RandomState;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -28,20 +27,11 @@ pub trait Codec: 'static {
     /// Creates a message without a payload from the header of a transfer.
     fn decode(meta: &IncomingMeta, now: Instant) -> Self::Message;
 
-    /// Completes a message with the `bytes` of its transfer, and returns the size of its payload.
-    /// Returns `None` if the bytes are malformed.
-    fn set_payload(message: &mut Self::Message, meta: &IncomingMeta, bytes: Bytes)
-    -> Option<usize>;
+    /// Completes a message with its payload.
+    fn set_payload(message: &mut Self::Message, payload: Bytes);
 
     /// Encodes a message for a consumer, or returns `None` to dead-letter it.
-    ///
-    /// `has_capability` is [`weida::Consumer::has_capability`]. `hasher` is the same for all
-    /// messages of the consumer, and serves to derive ordering keys.
-    fn encode(
-        message: &Self::Message,
-        has_capability: bool,
-        hasher: &RandomState,
-    ) -> Option<Outgoing>;
+    fn encode(message: &Self::Message) -> Option<Outgoing>;
 
     /// Returns when the message must be discarded instead of being delivered.
     fn expires_at(_message: &Self::Message) -> Option<Instant> {
@@ -64,22 +54,6 @@ pub trait Codec: 'static {
         false
     }
 
-    /// Returns how many bytes of metadata may precede the payload of a transfer.
-    fn max_prefix_bytes(_meta: &IncomingMeta) -> usize {
-        0
-    }
-
-    /// Returns the key within which the transfers of one connection keep their order. Those without
-    /// a key share one.
-    fn ordering_key(_meta: &IncomingMeta) -> Option<u64> {
-        None
-    }
-
-    /// Returns the position of a transfer, if its sender numbers them.
-    fn sequence(_meta: &IncomingMeta) -> Option<Sequence> {
-        None
-    }
-
     /// Interprets the code with which a consumer has refused a message.
     fn refusal_action(code: u64) -> RefusalAction {
         match code {
@@ -94,8 +68,7 @@ pub trait Codec: 'static {
 pub struct Outgoing {
     /// The header. The queue sets its length and its report.
     pub meta: TransferMeta,
-    /// The bytes to write before the payload.
-    pub prefix: Option<Bytes>,
+
     /// The payload.
     pub payload: Bytes,
 }
@@ -109,15 +82,6 @@ pub enum RefusalAction {
     Discard,
     /// Delivers the message again, without counting an attempt.
     Release,
-}
-
-/// The position of a transfer among those of one sender and ordering key.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Sequence {
-    /// Identifies the sender and the ordering key.
-    pub id: u64,
-    /// Counts from 0, and restarts when the ordering key has no unconfirmed transfer.
-    pub number: u64,
 }
 
 /// The number that a producer gave a message. See [`TransferMeta::with_producer_sequence`].
@@ -147,7 +111,7 @@ impl ProducerSequence {
 pub enum ReadError {
     /// The payload exceeds the size limit.
     TooLarge,
-    /// [`Codec::set_payload`] has rejected the bytes.
+    /// The receiver cannot decode the message.
     Malformed,
     /// The sender reset the stream, or the connection ended.
     Incomplete,
@@ -234,12 +198,11 @@ impl Codec for RawCodec {
         }
     }
 
-    fn set_payload(message: &mut Message, _: &IncomingMeta, bytes: Bytes) -> Option<usize> {
-        message.payload = bytes;
-        Some(message.payload.len())
+    fn set_payload(message: &mut Message, payload: Bytes) {
+        message.payload = payload;
     }
 
-    fn encode(message: &Message, _: bool, _: &RandomState) -> Option<Outgoing> {
+    fn encode(message: &Message) -> Option<Outgoing> {
         let content_type_bytes = message.content_type.as_ref().map_or(0, String::len);
         let fits = message.topic.len().max(content_type_bytes) <= MAX_TOPIC_BYTES;
         fits.then(|| Outgoing {
@@ -249,7 +212,7 @@ impl Codec for RawCodec {
                 producer: message.producer,
                 ..TransferMeta::default()
             },
-            prefix: None,
+
             payload: message.payload.clone(),
         })
     }

@@ -4,6 +4,7 @@
 
 mod consumer;
 mod host;
+mod local;
 mod producers;
 mod registration;
 
@@ -21,19 +22,20 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::{info, warn};
 use weida::{
     Acceptor, Consumer, ConsumerId, CreditGrant, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode,
     Incoming, IncomingMeta, IncomingRequest, SUBSCRIPTION_CONTENT_TYPE, codes,
 };
 
-use self::consumer::ConsumerTask;
+pub use self::consumer::LocalDelivery;
+use self::consumer::{ConsumerTask, Outlet, log_takeover};
 pub use self::host::{Host, Inlet, InletResult};
+pub use self::local::{ConsumeError, LocalConsumer};
 use self::producers::Producers;
 pub use self::registration::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use crate::codec::Codec;
 use crate::queue::Queue;
-use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, Takeover, subscription_path};
+use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
 use crate::transfer::{FairQueue, SenderKey};
 
 /// Maximum number of events that are handled before the reads and confirmations get a turn.
@@ -63,8 +65,8 @@ impl Subscriber {
         let Some((key, credit)) = self.key.zip(self.credit.as_ref()) else {
             return;
         };
-        // A subscription has one consumer, and so has a gateway's key at a queue.
-        let is_exclusive = queue.has_subscriptions || self.consumer.has_capability();
+        // A subscription has one consumer.
+        let is_exclusive = queue.has_subscriptions;
         let instance = if is_exclusive {
             None
         } else {
@@ -81,19 +83,12 @@ impl Subscriber {
             state.grant(key, credit.limit);
             takeover
         });
-        let path = &*queue.path;
-        let consumed = self.consumer.path();
-        match takeover.zip(peer) {
-            Some((Takeover::Replaced, peer)) => info!(
-                code = "QUE008", path, consumed, %peer, ?instance,
-                "a consumer replaced an earlier connection with the same key and name"
-            ),
-            Some((Takeover::Standby, peer)) => warn!(
-                code = "QUE009", path, consumed, %peer, ?instance,
-                "two running consumers share a key and name; the earlier one is on standby"
-            ),
-            None => {}
-        }
+        log_takeover(
+            &queue.path,
+            self.consumer.path(),
+            takeover.zip(peer),
+            instance,
+        );
     }
 }
 
@@ -356,7 +351,7 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             self.attached.insert(key, consumer.clone());
             let task = ConsumerTask {
                 queue: Arc::clone(&self.queue),
-                consumer,
+                outlet: Outlet::Peer(consumer),
                 key,
                 group,
                 wake,

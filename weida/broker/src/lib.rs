@@ -27,10 +27,11 @@ mod store;
 pub mod transfer;
 
 pub use self::codec::{
-    Codec, Message, Outgoing, ProducerSequence, RawCodec, ReadError, RefusalAction, Sequence,
+    Codec, Message, Outgoing, ProducerSequence, RawCodec, ReadError, RefusalAction,
 };
 pub use self::endpoint::{
-    Host, Inlet, InletResult, MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name,
+    ConsumeError, Host, Inlet, InletResult, LocalConsumer, LocalDelivery,
+    MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name,
 };
 pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind};
 pub use self::state::{OfferError, QueueLimits, QueueStats, SubscriptionInfo};

@@ -143,9 +143,7 @@ impl<C: Codec> Queue<C> {
     /// If the future is dropped, the message may still be added.
     pub async fn enqueue(&self, message: C::Message) -> Result<(), OfferError> {
         self.loaded().await;
-        let Commit(mut commit) = self.offer(Arc::new(message))?;
-        let result = commit.wait_for(Option::is_some).await;
-        if result.is_ok_and(|is_stored| *is_stored == Some(true)) {
+        if self.offer(Arc::new(message))?.is_stored().await {
             Ok(())
         } else {
             Err(OfferError::StoreFull)
@@ -219,6 +217,14 @@ impl<C: Codec> fmt::Debug for Queue<C> {
 // The value becomes `Some(true)` when the message is synced, or `Some(false)` if that failed.
 #[derive(Debug)]
 pub struct Commit(watch::Receiver<Option<bool>>);
+
+impl Commit {
+    /// Waits for the write, and returns whether it has succeeded.
+    pub async fn is_stored(mut self) -> bool {
+        let result = self.0.wait_for(Option::is_some).await;
+        result.is_ok_and(|is_stored| *is_stored == Some(true))
+    }
+}
 
 /// The messages that wait for their commits, in the order in which they were offered.
 #[derive(Debug, SmartDefault)]

@@ -38,14 +38,6 @@ pub trait AccessPolicy: Send + Sync + 'static {
     /// [`Publisher::set_admission`](crate::Publisher::set_admission).
     fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool;
 
-    /// Returns the code that a peer with the same
-    /// [`private_capability`](crate::RuntimeConfig::private_capability) gets in the report of a
-    /// transfer to a path that is not visible. Such a peer's stream is stopped with REJECTED,
-    /// likewise whether the path exists or not.
-    fn denial_code(&self) -> u64 {
-        codes::REJECTED
-    }
-
     /// Reports an operation at a path that is not visible, if no endpoint gets to see it.
     fn on_denied(&self, denied: &DeniedAccess<'_>);
 }
@@ -206,10 +198,6 @@ impl AcceptedConnection {
         } else {
             max.min(RESTRICTED_SUBSCRIPTIONS)
         }
-    }
-
-    pub(crate) fn denial_code(&self) -> u64 {
-        self.0.binding.policy.denial_code()
     }
 
     /// Returns whether `path` is hidden from the peer, and if so reports that to the policy.

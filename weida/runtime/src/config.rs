@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_core::{Congestion, GuaranteeSet, Limits, Result};
+use weida_core::{GuaranteeSet, Limits, Result};
 
 use crate::network::Network;
 use crate::reconnect::{OutboxFull, ReconnectPolicy};
@@ -71,11 +71,9 @@ pub struct RuntimeConfig {
     /// instances of the same application can detect each other. `None` by default. Other peers
     /// ignore it. Choose a random number above 2^16, because the protocol reserves the small ones.
     ///
-    /// If both ends of a QUIC connection list the same code, the connection can carry transfers
-    /// that set [`TransferMeta::needs_capability`](crate::TransferMeta::needs_capability), and
-    /// one-way transfers reach their endpoint in the order in which they were opened. If the header
-    /// of one transfer is delayed, later transfers wait for it for at most
-    /// [`Limits::header_timeout_ms`].
+    /// If both ends of a QUIC connection list the same code, one-way transfers reach their endpoint
+    /// in the order in which they were opened. If the header of one transfer is delayed, later
+    /// transfers wait for it as long as [`Limits::header_timeout_ms`] allows.
     pub private_capability: Option<u64>,
     /// The longest idle timeout that a client with the same `private_capability` can get from a
     /// binding. With `None`, the default, [`Limits::idle_timeout`] applies as to any other client.
@@ -150,6 +148,4 @@ pub struct DialOptions {
     pub keep_alive: Duration,
     /// Replaces [`Limits::idle_timeout`].
     pub idle_timeout: Duration,
-    /// Replaces [`Limits::congestion`].
-    pub congestion: Congestion,
 }

@@ -255,15 +255,6 @@ impl Connection {
         self.0.has_queue_consumer.store(true, Ordering::Release);
     }
 
-    /// Fails with [`Error::Unsupported`] if `needed` is set and the peer did not list this
-    /// runtime's capability code.
-    pub(crate) fn check_capability(&self, needed: bool) -> Result<()> {
-        if needed && !self.shares_capability() {
-            return Err(Error::Unsupported);
-        }
-        Ok(())
-    }
-
     /// Returns the flow table, if datagrams were negotiated.
     pub(crate) fn flows(&self) -> Option<&FlowTable> {
         self.0.flows.get().map(|flows| &**flows)

@@ -77,14 +77,11 @@ impl ServedConnection {
     }
 
     /// Returns the endpoint that receives the peer's transfers and flows at `path`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the policy's denial code if the access policy hides the path from the peer.
-    fn endpoint(&self, path: &str) -> Result<Option<EndpointHandler>, u64> {
+    /// A path that the access policy hides has none.
+    fn endpoint(&self, path: &str) -> Option<EndpointHandler> {
         match self.access() {
-            Some(access) if access.denies(path, false) => Err(access.denial_code()),
-            Some(_) | None => Ok(self.table().get(path)),
+            Some(access) if access.denies(path, false) => None,
+            Some(_) | None => self.table().get(path),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Selects between system UDP sockets, tunnels and a simulated network.
 //!
-//! Every QUIC endpoint has a [`NetworkSocket`]. The simulated network needs the `test-util` feature.
+//! Every QUIC endpoint has a [`NetworkSocket`]. The simulated network needs the `test-util`
+//! feature.
 
 use std::io;
 use std::net::SocketAddr;

@@ -248,9 +248,6 @@ async fn write(
     meta: &TransferMeta,
     body: &[u8],
 ) -> Result<(), StartError> {
-    connection
-        .check_capability(meta.needs_capability)
-        .map_err(StartError::Failed)?;
     let report = RequestedReport::untracked(connection, &meta.report);
     let head = slot.head(meta, &report).map_err(StartError::Failed)?;
     let stream = start_stream(connection, slot.path(), head, Some(body)).await?;

@@ -9,7 +9,6 @@ use quinn::{
 };
 use weida_core::{Congestion, Limits};
 
-use crate::config::DialOptions;
 use crate::reset::ResetKey;
 
 /// Builds the transport configuration of a dialed connection.
@@ -18,17 +17,6 @@ pub(crate) fn client(limits: &Limits, prompt_receipts: bool) -> Arc<TransportCon
     config.keep_alive_interval(Some(limits.keep_alive));
     config.ack_frequency_config(prompt_receipts.then(ack_every_packet));
     Arc::new(config)
-}
-
-/// Like [`client`], for a connection with timers of its own.
-pub(crate) fn raw_client(limits: &Limits, options: &DialOptions) -> Arc<TransportConfig> {
-    let limits = Limits {
-        keep_alive: options.keep_alive,
-        idle_timeout: options.idle_timeout,
-        congestion: options.congestion,
-        ..limits.clone()
-    };
-    client(&limits, false)
 }
 
 /// Builds the transport configuration of an accepted connection, which sends no keep-alives.

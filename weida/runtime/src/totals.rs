@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use weida_core::{LossCause, PeerIdentity};
 
-use crate::connection::Connection;
+use crate::connection::{Connection, ConnectionId};
 use crate::link::Link;
 use crate::stats::{TransportStats, UdpCounts};
 
@@ -70,6 +70,8 @@ impl TransportTotals {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LiveConnection {
+    /// The ID of the connection.
+    pub id: ConnectionId,
     /// The authenticated peer, or `None` if it is anonymous.
     pub peer: Option<PeerIdentity>,
     /// Whether this runtime dialed the connection.
@@ -85,6 +87,7 @@ pub struct LiveConnection {
 impl LiveConnection {
     pub(crate) fn new(connection: &Connection, subscriptions: usize) -> Self {
         Self {
+            id: connection.id(),
             peer: connection.peer(),
             is_dialed: is_dialed(connection.link()),
             age: connection.exec().now() - connection.established(),

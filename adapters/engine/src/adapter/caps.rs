@@ -168,6 +168,8 @@ pub struct SourceCaps {
     /// Whether messages carry the sender's user name, which the `{user}` template placeholder
     /// needs.
     pub has_user_names: bool,
+    /// Whether messages come from weida peers, which the `{peer}` placeholder needs.
+    pub has_peer_names: bool,
     /// The unit in which messages keep their order, unless the route sets `ordering_key`.
     pub ordering_unit: &'static str,
     /// Describes when messages can arrive out of order, such as `across the members of a group`.
@@ -225,6 +227,7 @@ impl SourceCaps {
             native_dead_letters: NativeDeadLetters::No,
             dead_letter_overflow: DeadLetterOverflow::Refuse,
             has_user_names: false,
+            has_peer_names: false,
             ordering_unit: "topic",
             out_of_order_reason: None,
             buffer: (4096, 16 << 20),

@@ -1,9 +1,11 @@
 //! The connections to peers, as the admin API shows them.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::Serialize;
 
 /// One connection to a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,24 +28,103 @@ pub struct PeerConnection {
     pub rtt: Option<Duration>,
 }
 
+/// A gateway that connects to this one, and has a `[[peer]]` entry or an ACL rule of its own.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SiteInfo {
+    /// The `[[peer]]` name, or else the key.
+    pub name: String,
+    /// The fingerprint of its key.
+    pub key: String,
+    /// Its groups.
+    pub groups: Vec<String>,
+    /// Whether it is connected.
+    pub online: bool,
+    /// Whether it has been offline for so long that it raises an alarm.
+    pub gone: bool,
+    /// The time since its last packet. Absent if it has never connected.
+    pub last_seen_seconds: Option<u64>,
+    /// `udp` or `tcp`, while it is online.
+    pub transport: Option<String>,
+    /// The round-trip time, while it is online.
+    pub rtt_seconds: Option<f64>,
+    /// QUIC bytes sent to it since this gateway started.
+    pub bytes_sent: u64,
+    /// QUIC bytes received from it since this gateway started.
+    pub bytes_received: u64,
+    /// The messages that wait at the site, as it last reported.
+    pub site_backlog: u64,
+    /// The messages that wait for it in this gateway's queues.
+    pub hub_backlog: u64,
+}
+
+/// A gateway to which this one has connected.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HubInfo {
+    /// Its URL, without the key.
+    pub address: String,
+    /// `udp` or `tcp`.
+    pub transport: String,
+    /// The round-trip time.
+    pub rtt_seconds: f64,
+}
+
+/// An operation of a peer that no ACL rule allows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DeniedPeer {
+    /// The fingerprint of its key.
+    pub key: String,
+    /// `publish` or `subscribe`.
+    pub operation: String,
+    /// The path, which the peer chose.
+    pub path: String,
+}
+
+/// The links of a gateway.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Links {
+    /// The sites, by name.
+    pub sites: Vec<SiteInfo>,
+    /// The connected hubs.
+    pub hubs: Vec<HubInfo>,
+    /// The latest denials of the last two minutes.
+    pub denied: Vec<DeniedPeer>,
+}
+
 type ListFn = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
 
 /// The list of connections to peers. A component gets this value from
 /// [`Process::shared`](super::Process::shared), and installs its function with [`set`](Self::set).
 #[derive(Default)]
-pub struct Peers(Mutex<Option<ListFn>>);
+pub struct Peers {
+    connections: Mutex<Option<ListFn>>,
+    links: Mutex<Arc<Links>>,
+}
 
 impl Peers {
     /// Returns the open connections.
     #[must_use]
     pub fn connections(&self) -> Vec<PeerConnection> {
-        let list = self.0.lock();
+        let list = self.connections.lock();
         list.as_ref().map_or_else(Vec::new, |list| list())
+    }
+
+    /// Returns the latest sample of the links. It is at most a second old.
+    #[must_use]
+    pub fn links(&self) -> Arc<Links> {
+        Arc::clone(&self.links.lock())
+    }
+
+    /// Replaces that sample.
+    pub fn set_links(&self, links: Links) {
+        *self.links.lock() = Arc::new(links);
     }
 
     /// Replaces the function that lists the connections.
     pub fn set(&self, list: impl Fn() -> Vec<PeerConnection> + Send + 'static) {
-        *self.0.lock() = Some(Box::new(list));
+        *self.connections.lock() = Some(Box::new(list));
     }
 }
 

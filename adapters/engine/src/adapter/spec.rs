@@ -12,7 +12,8 @@ use std::time::Duration;
 use super::{Adapter, SinkCaps, SourceCaps};
 use crate::access::acl::AclRule;
 use crate::config::{
-    Bind, BrokerConfig, Config, IdentitySettings, Limits, ListenerConfig, Section,
+    Bind, BrokerConfig, Config, IdentitySettings, Limits, LinkSettings, ListenerConfig, NamedPeer,
+    Section,
 };
 use crate::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use crate::{AckOn, DeliveryClass, Level, Route, RouteId};
@@ -76,6 +77,10 @@ pub struct GatewaySettings {
     pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// `[identity]`.
     pub identity: IdentitySettings,
+    /// `[link]`.
+    pub link: LinkSettings,
+    /// `[[peer]]`.
+    pub peers: Vec<NamedPeer>,
 }
 
 /// One `[[broker]]` or `[[listener]]` table.

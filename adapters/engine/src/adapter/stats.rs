@@ -1,5 +1,6 @@
 //! Counters of a route that its engine does not keep.
 
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use parking_lot::Mutex;
@@ -41,6 +42,7 @@ pub struct RouteStats {
     rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
     reports: DeliveryReports,
+    tokens: RandomState,
     /// Samples the topics of the route's messages.
     pub received_topics: TopicSampler,
     /// Samples the topics that match no route of the route's listener. A listener uses the sampler
@@ -49,6 +51,12 @@ pub struct RouteStats {
 }
 
 impl RouteStats {
+    /// Returns a number that repeats for the same `value` until the route starts again.
+    #[must_use]
+    pub fn token(&self, value: impl Hash) -> u64 {
+        self.tokens.hash_one(value)
+    }
+
     /// Counts a message that was stopped as a loop.
     pub fn record_loop(&self, kind: LoopKind) {
         self.loops[kind as usize].fetch_add(1, Relaxed);

@@ -4,7 +4,10 @@ use std::fmt;
 use std::net::{AddrParseError, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::units::SECOND;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
@@ -245,6 +248,43 @@ pub struct IdentitySettings {
     pub cert_file: Option<PathBuf>,
     /// The trusted peers. If empty, listeners accept any key, and URLs must name their peer's key.
     pub trust: Vec<TrustEntry>,
+}
+
+/// The connections between this gateway and others.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct LinkSettings {
+    /// How often an idle link to a hub sends a packet. The hub counts the site as offline after
+    /// three of these. Many NAT routers forget a connection after 30 s, and messages for the site
+    /// then wait for its next packet.
+    #[default(Time::new(25 * SECOND))]
+    pub keep_alive: Time<SECOND, MAX_KEEP_ALIVE>,
+    /// Uses TCP where UDP gets no answer, and serves TCP at the port of each weida listener.
+    #[default(true)]
+    pub tcp_fallback: bool,
+    /// An HTTP proxy for those TCP connections, as `"http://HOST:PORT"` or
+    /// `"http://USER@HOST:PORT"`.
+    pub proxy: Option<String>,
+    /// The password of the user in `proxy`.
+    pub proxy_password: Option<Secret>,
+}
+
+const MAX_KEEP_ALIVE: u64 = 1800 * SECOND;
+
+impl LinkSettings {
+    /// The longest `keep_alive`.
+    pub const MAX_KEEP_ALIVE: Duration = Duration::from_millis(MAX_KEEP_ALIVE);
+}
+
+/// A `[[peer]]` table: the operator's name for a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedPeer {
+    /// The name. It has no separator or wildcard of any protocol.
+    pub name: Arc<str>,
+    /// The key, which remains the peer's identity.
+    pub key: Fingerprint,
+    /// The groups that ACL rules can name.
+    pub groups: Vec<String>,
 }
 
 /// One entry of `identity.trust`.

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::time::Instant;
 
+use super::counters::Counters;
 use crate::engine::{ConnectionState, End, RouteEnds};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
@@ -106,10 +107,7 @@ impl std::ops::Deref for SinkHandle {
 
 impl Drop for SinkHandle {
     fn drop(&mut self) {
-        let ends = &self.completer.ends;
-        ends.engine().update(|shared, now| {
-            shared.core.abandon_deliveries(ends.epoch(), now);
-        });
+        self.interrupt_all();
     }
 }
 
@@ -146,6 +144,13 @@ impl Completer {
             for id in ids {
                 shared.core.interrupt(id, now);
             }
+        });
+    }
+
+    /// Like [`interrupt`](Self::interrupt), for every delivery that has no outcome yet.
+    pub fn interrupt_all(&self) {
+        self.ends.engine().update(|shared, now| {
+            shared.core.abandon_deliveries(self.ends.epoch(), now);
         });
     }
 
@@ -228,6 +233,19 @@ impl Completer {
     /// messages of a slow key then wait in the route's buffer, where they do not delay other keys.
     pub fn limit_to_one_per_key(&self) {
         self.ends.edit_sink(|sink| sink.is_one_per_key = true);
+    }
+
+    /// Sets whether the sink takes only as much as its line holds. If so, the route's whole buffer
+    /// may be in flight, and not only `max_in_flight` messages.
+    pub fn set_has_own_window(&self, has_own_window: bool) {
+        self.ends
+            .edit_sink(|sink| sink.has_own_window = has_own_window);
+    }
+
+    /// Returns the route's counters.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.ends.engine().counters()
     }
 
     /// Dead-letters a message that the sink took responsibility for and cannot deliver after all.

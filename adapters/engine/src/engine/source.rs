@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use crate::engine::Counters;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -312,6 +313,12 @@ impl SourceHandle {
     #[must_use]
     pub fn resync_requests(&self) -> ResyncRequests {
         self.ends.engine().0.resync.subscribe()
+    }
+
+    /// Returns the counters of the route.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.ends.engine().counters()
     }
 
     /// Reports the state of the connection to the source.

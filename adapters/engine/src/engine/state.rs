@@ -154,6 +154,8 @@ pub(crate) struct SinkState {
     pub(crate) has_consumers: Option<bool>,
     pub(crate) preserves_order: bool,
     pub(crate) is_one_per_key: bool,
+    /// Whether the sink limits what is in flight by itself.
+    pub(crate) has_own_window: bool,
 }
 
 impl Default for SinkState {
@@ -163,6 +165,7 @@ impl Default for SinkState {
             has_consumers: None,
             preserves_order: true,
             is_one_per_key: false,
+            has_own_window: false,
         }
     }
 }
@@ -202,6 +205,7 @@ impl PendingMessage {
             size: envelope.payload.len()
                 + envelope.topic.as_str().len()
                 + envelope.headers.bytes()
+                + envelope.content_type.as_deref().map_or(0, str::len)
                 + envelope.name_values.bytes()
                 + envelope.original.parts().map_or(0, |parts| parts.bytes()),
             envelope,

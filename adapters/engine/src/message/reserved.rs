@@ -27,6 +27,13 @@ pub const QUEUE_HEADER: &str = "gateway.queue";
 /// The header that marks a dead letter with the path of the durable subscription that gave it up.
 pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
 
+/// The header with the `[[peer]]` name that the sender's key had when the message arrived.
+pub const PEER_NAME_HEADER: &str = "gateway.peer-name";
+
+/// The header that marks a resent value. Like a protocol-specific field, it is kept in the spool
+/// and between gateways, and is neither accepted from nor written to other protocols.
+pub(crate) const RESENT_HEADER: &str = "weida.resent";
+
 /// Prefixes that are reserved in both directions.
 const GATEWAY_PREFIXES: [&str; 4] = ["weida-", "x-weida-", "x_weida_", "gateway."];
 /// Prefixes of protocol-specific fields.
@@ -52,7 +59,7 @@ pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
 /// restores.
 #[must_use]
 pub fn is_protocol_field(name: &str) -> bool {
-    starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == crate::message::resync::HEADER
+    starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == RESENT_HEADER
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {

@@ -17,12 +17,9 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::watch;
 use tokio_util::sync::ReusableBoxFuture;
 
+use super::reserved::RESENT_HEADER;
 use crate::message::envelope::Envelope;
 use crate::message::headers::HeadersError;
-
-/// The header that marks a resent value. Like a protocol-specific field, it is kept in the spool
-/// and between gateways, and is neither accepted from nor written to other protocols.
-pub(crate) const HEADER: &str = "weida.resent";
 
 /// The mark of a message that repeats a stored value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,10 +35,13 @@ impl Resent {
     /// Returns the mark of a message, or `None` for a live message.
     #[must_use]
     pub fn of(envelope: &Envelope) -> Option<Self> {
-        envelope.headers.get(HEADER).map(|value| match value {
-            "origin" => Self::ToOrigin,
-            _ => Self::Value,
-        })
+        envelope
+            .headers
+            .get(RESENT_HEADER)
+            .map(|value| match value {
+                "origin" => Self::ToOrigin,
+                _ => Self::Value,
+            })
     }
 
     /// Sets the mark of a message. One whose headers are at their size limit stays unmarked.
@@ -50,8 +50,8 @@ impl Resent {
             Self::Value => "value",
             Self::ToOrigin => "origin",
         };
-        envelope.headers.retain(|name, _| name != HEADER);
-        let _: Result<(), HeadersError> = envelope.headers.push(HEADER, value);
+        envelope.headers.retain(|name, _| name != RESENT_HEADER);
+        let _: Result<(), HeadersError> = envelope.headers.push(RESENT_HEADER, value);
     }
 }
 

@@ -15,9 +15,10 @@ use tracing::{error, info};
 use weida::Trust;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    ComponentError, Incident, Peers, PreparedReload, Reload, ReloadPlan, Task,
+    ComponentError, Incident, Links, Peers, PreparedReload, Process, Reload, ReloadPlan, Task,
 };
-use weida_engine::config::{Bind, Limits};
+use weida_engine::config::{Bind, Limits, NamedPeer};
+use weida_engine::metrics::MetricsScope;
 use weida_engine::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
 
 use super::{Spec, WeidaAdapter, bound_ends};
@@ -25,13 +26,14 @@ use crate::listener::{Listener, max_message_bytes};
 use crate::metrics::{RuntimeMetrics, peer_connections};
 use crate::routes::{ActiveRoutes, RouteChanges};
 use crate::runtime::{RuntimeContext, trust};
+use crate::sites::Sites;
 
 /// How long the task of a removed component may take to finish its last transfers.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between checks for connections whose key is no longer trusted, or whose certificate has
-/// expired.
-const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// expired, and between samples of the sites.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The handle to the weida runtime.
 pub(crate) struct WeidaComponent(Arc<ComponentState>);
@@ -43,6 +45,11 @@ struct ComponentState {
     queued: Mutex<Vec<BoxFuture<'static, ()>>>,
     has_queued: Notify,
     metrics: RuntimeMetrics,
+    /// The TCP ports. They stay open until the runtime has closed its connections.
+    ports: Mutex<JoinSet<()>>,
+    sites: Arc<Sites>,
+    process: Arc<Process>,
+    site_metrics: MetricsScope,
 }
 
 #[derive(Default)]
@@ -57,11 +64,15 @@ impl WeidaComponent {
         cx: &ComponentContext,
     ) -> Result<(Self, Task), ComponentError> {
         let shared = Arc::new(ComponentState {
-            context: RuntimeContext::new(&spec.settings.identity, cx)?,
+            context: RuntimeContext::new(&spec.settings, cx)?,
             active: Mutex::default(),
             queued: Mutex::default(),
             has_queued: Notify::new(),
             metrics: RuntimeMetrics::new(&cx.metrics),
+            ports: Mutex::default(),
+            sites: cx.shared(),
+            process: Arc::clone(&cx.process),
+            site_metrics: cx.metrics.clone(),
         });
         // Apply the first configuration right away. No peer can observe it yet, because the
         // listeners open only when the task starts.
@@ -78,7 +89,10 @@ impl WeidaComponent {
             let weak = Arc::downgrade(&shared);
             peers.set(move || {
                 let shared = weak.upgrade();
-                shared.map_or_else(Vec::new, |shared| peer_connections(&shared.context.runtime))
+                shared.map_or_else(Vec::new, |shared| {
+                    let link_filters = shared.active.lock().routes.link_filters();
+                    peer_connections(&shared.context.runtime, &link_filters)
+                })
             });
             Ok(Task::new(|shutdown| shared.run(shutdown)))
         });
@@ -93,9 +107,27 @@ impl ComponentState {
 
     async fn open_listeners(&self) -> Result<(), ComponentError> {
         for listener in self.listeners() {
-            listener.open().await?;
+            self.open(&listener).await?;
         }
         Ok(())
+    }
+
+    async fn open(&self, listener: &Listener) -> Result<(), ComponentError> {
+        if let Some(port) = listener.open(&self.context).await? {
+            let mut ports = self.ports.lock();
+            while ports.try_join_next().is_some() {}
+            ports.spawn(port);
+        }
+        Ok(())
+    }
+
+    fn sample_links(&self) {
+        let routes = &self.active.lock().routes;
+        self.process.shared::<Peers>().set_links(Links {
+            sites: self.sites.sample(&routes.backlogs(), &self.site_metrics),
+            hubs: routes.hubs(),
+            denied: self.sites.denials(),
+        });
     }
 
     fn disconnect_untrusted(&self) {
@@ -109,14 +141,22 @@ impl ComponentState {
     }
 
     fn queue_tasks(&self, tasks: Vec<BoxFuture<'static, ()>>) {
+        self.active.lock().routes.commit();
         self.queued.lock().extend(tasks);
         self.has_queued.notify_one();
     }
 
     async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), ComponentError> {
         let mut tasks = JoinSet::new();
-        let mut trust_check = interval(TRUST_CHECK_INTERVAL);
-        trust_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        if let Some(store) = self.process.store.clone() {
+            let sites = Arc::clone(&self.sites);
+            let stop = self.context.stop_sources.clone();
+            tasks.spawn(async move {
+                stop.run_until_cancelled(sites.keep_in(&*store)).await;
+            });
+        }
+        let mut checks = interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             for task in std::mem::take(&mut *self.queued.lock()) {
                 tasks.spawn(task);
@@ -127,7 +167,10 @@ impl ComponentState {
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 () = self.has_queued.notified() => {}
-                _ = trust_check.tick() => self.disconnect_untrusted(),
+                _ = checks.tick() => {
+                    self.disconnect_untrusted();
+                    self.sample_links();
+                }
                 Some(ended) = tasks.join_next() => {
                     if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
                         resume_unwind(panic);
@@ -138,12 +181,15 @@ impl ComponentState {
         let context = &self.context;
         context.stop_sources.cancel();
         context.stop_sinks.cancel();
+        self.active.lock().routes.release();
         let deadline = context.phases.deadline();
         let deadline = deadline.unwrap_or_else(|| Instant::now() + REMOVAL_TIMEOUT);
         let finished = async { while tasks.join_next().await.is_some() {} };
         let _: Result<(), _> = timeout_at(deadline, finished).await;
         let remaining = deadline.saturating_duration_since(Instant::now());
         let _: weida::Drained = context.runtime.clone().drain(remaining).await;
+        self.ports.lock().abort_all();
+        self.process.shared::<Peers>().set_links(Links::default());
         Ok(())
     }
 }
@@ -272,6 +318,7 @@ struct PreparedUpdate {
     shared: Arc<ComponentState>,
     listeners: Vec<Listener>,
     acl: Vec<AclRule>,
+    peers: Vec<NamedPeer>,
     limits: Limits,
     trust: Trust,
     routes: RouteChanges,
@@ -296,12 +343,13 @@ impl PreparedUpdate {
         for end in bound_ends(spec) {
             listeners
                 .iter()
-                .try_for_each(|listener| listener.check_path(end.route, end.path, end.pattern))?;
+                .try_for_each(|listener| listener.check_path(end.route, &end.path, end.pattern))?;
         }
         Ok(Self {
             shared: Arc::clone(shared),
             listeners,
             acl: spec.acl.clone(),
+            peers: spec.settings.peers.clone(),
             limits: spec.settings.limits.clone(),
             trust: trust(&spec.settings.identity),
             routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
@@ -319,8 +367,9 @@ impl PreparedUpdate {
         let context = &self.shared.context;
         let tasks = &mut self.tasks;
         context.trust.update(self.trust.clone());
+        self.shared.sites.configure(&self.peers, &self.acl);
         for listener in &self.listeners {
-            listener.configure(&self.acl, self.routes.publish_paths());
+            listener.configure(&self.acl, &self.peers, self.routes.publish_paths());
             listener.access().reload(&self.limits);
             tasks.extend(listener.serve_acl_queries(context));
         }
@@ -354,7 +403,7 @@ impl PreparedReload for PreparedUpdate {
         shared.queue_tasks(tasks);
         Box::pin(async move {
             for listener in listeners {
-                if let Err(error) = listener.open().await {
+                if let Err(error) = shared.open(&listener).await {
                     error!(
                         code = "WEI008", name = listener.name(), err = %error,
                         "failed to apply a reload"

@@ -1,30 +1,31 @@
 //! Connects a weida listener to the admission, bans and client registry that all listeners share,
 //! and hides paths from peers without permission.
 //!
-//! A peer that may neither publish nor subscribe at a path gets UNKNOWN_ENDPOINT there, and a
-//! gateway gets [`NOT_AUTHORIZED`]. The runtime sends that without looking the path up, so the
-//! answer does not depend on the routes.
+//! A peer that may neither publish nor subscribe at a path gets UNKNOWN_ENDPOINT there. The runtime
+//! sends that without looking the path up, so the answer does not depend on the routes.
 //!
 //! Connections are closed with REJECTED, also at a limit. These limits are temporary, and a
 //! subscriber does not reconnect after LIMIT_EXCEEDED.
 
 use std::collections::HashMap;
 use std::future::ready;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
-use weida_engine::access::auth::{Admission, ClientInfo, Identity, Revocation, Security};
+use weida_engine::access::auth::{Admission, ClientInfo, Identity, Permit, Revocation, Security};
 use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, ComponentContext, Principal, SessionRef};
 
-use crate::errors::NOT_AUTHORIZED;
+use crate::link;
 use crate::listener::acl::ListenerAcl;
 
 /// The access policy of one listener.
@@ -39,6 +40,8 @@ pub(crate) struct ListenerAccess {
     acl_changed: watch::Sender<()>,
     /// The counters of the routes that receive at each path.
     sources: RwLock<HashMap<String, Weak<RouteStats>>>,
+    /// The TCP streams without a connection yet. Either end cancels the token when it closes.
+    tunnels: Mutex<HashMap<SocketAddr, (Permit, CancellationToken)>>,
 }
 
 impl ListenerAccess {
@@ -51,6 +54,7 @@ impl ListenerAccess {
             clients: cx.client_registry(),
             acl_changed: watch::Sender::default(),
             sources: RwLock::default(),
+            tunnels: Mutex::default(),
         }
     }
 
@@ -65,6 +69,54 @@ impl ListenerAccess {
         let mut sources = self.sources.write();
         sources.retain(|_, stats| stats.strong_count() > 0);
         sources.insert(path.to_owned(), Arc::downgrade(stats));
+    }
+
+    pub(super) fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
+    /// Counts a TCP stream as a pending connection, and returns the signal of its eviction.
+    pub(super) fn admit_tunnel(
+        &self,
+        address: SocketAddr,
+        ended: CancellationToken,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let Ok(permit) = self.admission.admit(Some(address.ip())) else {
+            self.acl
+                .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
+            return None;
+        };
+        let evicted = permit.evicted();
+        self.tunnels.lock().insert(address, (permit, ended));
+        Some(evicted)
+    }
+
+    /// Returns whether the stream from `address` was still without a connection.
+    pub(super) fn forget_tunnel(&self, address: SocketAddr) -> bool {
+        self.tunnels.lock().remove(&address).is_some()
+    }
+
+    /// Counts a connection. One in a tunnel takes over the permit of its stream.
+    fn permit(
+        &self,
+        connection: &AcceptedConnection,
+    ) -> Result<(Permit, CancellationToken), Refusal> {
+        let address = connection.remote_address();
+        let admitted = if connection.is_tunneled() {
+            self.tunnels
+                .lock()
+                .remove(&address)
+                .ok_or_else(|| "the tunnel already has a connection".to_owned())
+        } else {
+            self.admission
+                .admit(Some(address.ip()))
+                .map(|permit| (permit, CancellationToken::new()))
+                .map_err(|error| error.to_string())
+        };
+        admitted.map_err(|reason| Refusal {
+            cause: RefusedCause::Limit,
+            reason,
+        })
     }
 
     /// Registers a connection and returns the future that supervises it, or else the reason for
@@ -88,13 +140,8 @@ impl ListenerAccess {
             cause: RefusedCause::NotAuthorized,
             reason: why.reason().to_owned(),
         })?;
-        let permit = self
-            .admission
-            .admit(client.address)
-            .map_err(|error| Refusal {
-                cause: RefusedCause::Limit,
-                reason: error.to_string(),
-            })?;
+        let (permit, tunnel) = self.permit(connection)?;
+        let tunnel_guard = tunnel.clone().drop_guard();
         let listed = self.clients.register(Arc::new(PeerClient {
             session: SessionRef {
                 adapter: "weida",
@@ -122,7 +169,7 @@ impl ListenerAccess {
         };
         authorize();
         Ok(Box::pin(async move {
-            let _guards = (registration, listed);
+            let _guards = (registration, listed, tunnel_guard);
             let follow_acl = async {
                 while acl_changed.changed().await.is_ok() {
                     authorize();
@@ -130,6 +177,7 @@ impl ListenerAccess {
             };
             tokio::select! {
                 () = follow_acl => {}
+                () = tunnel.cancelled() => connection.close(codes::SHUTDOWN, "tunnel ended"),
                 () = evicted => {
                     let reason = "too many connections without a permission";
                     connection.close(codes::REJECTED, reason);
@@ -155,11 +203,10 @@ impl AccessPolicy for ListenerAccess {
     }
 
     fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
-        self.acl.is_visible(peer, path) || self.query_path.as_deref() == Some(path)
-    }
-
-    fn denial_code(&self) -> u64 {
-        NOT_AUTHORIZED
+        // Each link stream is checked for the path in its first frame.
+        path == link::PATH
+            || self.acl.is_visible(peer, path)
+            || self.query_path.as_deref() == Some(path)
     }
 
     fn on_denied(&self, denied: &DeniedAccess<'_>) {

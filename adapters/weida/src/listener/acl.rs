@@ -12,6 +12,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -20,8 +21,12 @@ use weida::{IncomingTransfer, SubscriptionRequest};
 use weida_core::{Fingerprint, PeerIdentity};
 use weida_engine::access::acl::{AclClient, AclRule, Coverage, Pattern, Permissions};
 use weida_engine::access::auth::Identity;
+use weida_engine::config::NamedPeer;
 use weida_engine::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
 use weida_engine::{Rejection, RouteTable, Untrusted};
+
+use crate::sites;
+use crate::sites::Sites;
 
 /// The ACL of one listener. Clones share the rules, which a reload replaces.
 #[derive(Clone)]
@@ -33,6 +38,7 @@ struct AclState {
     /// Counters of rejections, indexed by operation and then by cause.
     rejections: Vec<Vec<Counter>>,
     route_table: Arc<dyn RouteTable>,
+    sites: Arc<Sites>,
 }
 
 /// A whole path, or `*` for all paths.
@@ -79,13 +85,13 @@ struct NotAPath;
 #[derive(Default, PartialEq)]
 struct PeerPermissions {
     anonymous: Permissions<PathPattern>,
-    /// The keys that a rule names.
+    /// The keys that a rule or a `[[peer]]` names.
     named_keys: HashMap<Fingerprint, Permissions<PathPattern>>,
     other_keys: Permissions<PathPattern>,
 }
 
 impl PeerPermissions {
-    fn new(rules: &[AclRule], listener: &str) -> Self {
+    fn new(rules: &[AclRule], peers: &[NamedPeer], listener: &str) -> Self {
         let resolve = |identity: Identity| {
             let client = AclClient {
                 listener,
@@ -95,14 +101,22 @@ impl PeerPermissions {
             };
             Permissions::from_rules(rules, &client)
         };
-        let peer = |key: &str| resolve(Identity::new(weida_engine::Principal::key("peer", key)));
-        let principals = rules.iter().flat_map(|rule| &rule.principals);
-        let keys = principals.filter_map(|principal| principal.parts().0.strip_prefix("peer:"));
+        let identity = |key: &str| Identity::new(weida_engine::Principal::key("peer", key));
+        let literal = sites::literal_keys(rules).map(|key| (key, identity(&key.to_string())));
+        let named = peers.iter().map(|peer| {
+            (
+                peer.key,
+                identity(&peer.key.to_string()).with_peer_name(&peer.name, &peer.groups),
+            )
+        });
         Self {
             anonymous: resolve(Identity::anonymous()),
-            named_keys: (keys.filter_map(|key| Some((key.parse().ok()?, peer(key))))).collect(),
+            named_keys: literal
+                .chain(named)
+                .map(|(key, identity)| (key, resolve(identity)))
+                .collect(),
             // Only `peer:*` matches the empty key.
-            other_keys: peer(""),
+            other_keys: resolve(identity("")),
         }
     }
 
@@ -121,6 +135,7 @@ impl ListenerAcl {
         listener: &Arc<str>,
         metrics: &MetricsScope,
         route_table: Arc<dyn RouteTable>,
+        sites: Arc<Sites>,
     ) -> Self {
         let counters = |op: &RefusedOp| {
             let counter = |cause: &RefusedCause| {
@@ -134,6 +149,7 @@ impl ListenerAcl {
             rules: ArcSwap::default(),
             rejections: RefusedOp::ALL.iter().map(counters).collect(),
             route_table,
+            sites,
         }))
     }
 
@@ -143,8 +159,8 @@ impl ListenerAcl {
 
     /// Replaces the rules with those of `rules` that apply to this listener. Returns whether they
     /// changed.
-    pub(crate) fn set_rules(&self, rules: &[AclRule]) -> bool {
-        let rules = Arc::new(PeerPermissions::new(rules, self.listener()));
+    pub(crate) fn set_rules(&self, rules: &[AclRule], peers: &[NamedPeer]) -> bool {
+        let rules = Arc::new(PeerPermissions::new(rules, peers, self.listener()));
         self.0.rules.swap(Arc::clone(&rules)) != rules
     }
 
@@ -238,15 +254,49 @@ impl ListenerAcl {
         } else {
             RefusedOp::Publish
         };
-        let principal = Principal::of(denied.peer);
-        self.record_denial(op, principal, Some(denied.address.to_string()), denied.path);
+        self.log_denial(
+            op,
+            Principal::of(denied.peer),
+            Some(denied.address),
+            denied.path,
+        );
+    }
+
+    /// Returns whether a gateway may use a link stream at `path`. A denial is logged and counted.
+    pub(crate) fn may_open(
+        &self,
+        op: RefusedOp,
+        principal: Principal,
+        address: Option<SocketAddr>,
+        path: &str,
+    ) -> bool {
+        let allowed = self.allows(op, principal, path);
+        if !allowed {
+            self.log_denial(op, principal, address, path);
+        }
+        allowed
+    }
+
+    fn log_denial(
+        &self,
+        op: RefusedOp,
+        principal: Principal,
+        address: Option<SocketAddr>,
+        path: &str,
+    ) {
+        self.record_denial(
+            op,
+            principal,
+            address.map(|address| address.to_string()),
+            path,
+        );
         info!(
             code = "GRT001",
             listener = self.listener(),
             op = op.as_str(),
-            path = ?Untrusted(denied.path),
+            path = ?Untrusted(path),
             peer = %principal,
-            addr = %denied.address,
+            addr = address.map(tracing::field::display),
             "access denied: no matching ACL rule"
         );
     }
@@ -260,6 +310,9 @@ impl ListenerAcl {
     ) {
         let cause = RefusedCause::NotAuthorized;
         self.count_rejection(op, cause);
+        if let Principal::Key(key) = principal {
+            self.0.sites.record_denial(key, op, path);
+        }
         self.0.route_table.record_rejection(&Rejection {
             principal: Some(principal.to_string()),
             address,
@@ -316,8 +369,13 @@ mod tests {
             section(&text).parse(&mut Diagnostics::default()).unwrap()
         };
         let route_table = Arc::new(MemoryRouteTable::default());
-        let acl = ListenerAcl::new(&"own".into(), &MetricsScope::default(), route_table);
-        acl.set_rules(&rules.iter().map(parse).collect::<Vec<_>>());
+        let acl = ListenerAcl::new(
+            &"own".into(),
+            &MetricsScope::default(),
+            route_table,
+            Arc::default(),
+        );
+        acl.set_rules(&rules.iter().map(parse).collect::<Vec<_>>(), &[]);
         acl
     }
 

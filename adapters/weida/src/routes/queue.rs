@@ -13,16 +13,18 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use weida::Fingerprint;
 use weida_broker::{QueueKind, QueueLimits};
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, Incident, QueueControl, QueueStorage, Queues,
 };
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
+use weida_engine::{BoxFuture, ComponentContext, Outcome, RouteId, RouteTable};
 
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
@@ -30,24 +32,55 @@ use self::sink::QueueSink;
 use self::store::GatewayStore;
 use crate::config::{SinkConfig, SinkPattern, WeidaConfig, is_inlet};
 use crate::listener::Listener;
+use crate::peer_path;
+use crate::peer_path::PeerPath;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
 use crate::runtime::RuntimeContext;
 
-type Queue = weida_broker::Queue<EnvelopeCodec>;
+pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
 
 /// Keeps a queue running. Its sinks and endpoints each hold one.
-struct QueueLease {
-    queue: Arc<Queue>,
+pub(super) struct QueueLease {
+    pub(super) queue: Arc<Queue>,
+    /// The site that the queue is for, or that has consumed it first.
+    pub(super) site: Mutex<Option<Fingerprint>>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
 }
 
+impl QueueLease {
+    /// Returns the outcome of a message that the queue has committed.
+    pub(super) fn stored(&self) -> Outcome {
+        if self.store.storage.is_durable() {
+            Outcome::Stored
+        } else {
+            Outcome::Accepted
+        }
+    }
+}
+
+/// A queue as other gateways reach it.
+#[derive(Clone)]
+pub(super) struct ServedQueue {
+    pub(super) lease: Arc<QueueLease>,
+    /// The route that counts the messages that cannot be read.
+    pub(super) route: Arc<WeidaRoute>,
+    pub(super) has_inlet: bool,
+    pub(super) compress: bool,
+}
+
+/// The queues of one route, by path. A route with a queue per peer follows the `[[peer]]` tables.
+type RouteQueues = Arc<ArcSwap<HashMap<Arc<str>, Arc<QueueLease>>>>;
+
 /// The queues of the next configuration.
 pub(crate) struct QueueChanges {
     /// By the name of their spool.
     queues: BTreeMap<RouteId, QueueConfig>,
+    /// The sinks of the routes that are new or changed.
+    sinks: Vec<QueueSink>,
+    routes: HashSet<RouteId>,
     metrics: MetricsScope,
     listed: Arc<Queues>,
 }
@@ -58,8 +91,7 @@ struct QueueConfig {
     /// The routes that fill the queue, in file order. There is at least one.
     routes: Vec<(Arc<WeidaRoute>, SinkConfig)>,
     inlet: Option<Arc<WeidaRoute>>,
-    /// The sinks of the routes that are new or changed.
-    sinks: Vec<(Arc<WeidaRoute>, SinkHandle)>,
+    site: Option<Fingerprint>,
 }
 
 impl QueueChanges {
@@ -69,8 +101,9 @@ impl QueueChanges {
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let mut queues = BTreeMap::new();
+        let mut sinks = Vec::new();
+        let mut routes = HashSet::new();
         for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
-            let path = &sink.config.weida;
             let route = &WeidaRoute::new(&sink.spec, cx)?;
             // The two patterns interpret stored messages differently, so they never share a spool.
             let (kind, prefix) = if sink.config.pattern() == SinkPattern::Subscriptions {
@@ -78,20 +111,31 @@ impl QueueChanges {
             } else {
                 (QueueKind::Shared, "queue")
             };
-            let config = queues.entry(RouteId::new(&format!("{prefix}:{path}")));
-            let config = config.or_insert_with(|| QueueConfig {
-                path: path.as_str().into(),
-                kind,
-                routes: Vec::new(),
-                inlet: None,
-                sinks: Vec::new(),
-            });
-            config.routes.push((Arc::clone(route), sink.config.clone()));
-            if is_inlet(spec, route.id()) {
-                config.inlet = Some(Arc::clone(route));
+            let is_inlet = is_inlet(spec, route.id());
+            for (path, site) in peer_path::expand(&sink.config.weida, &spec.settings.peers) {
+                let config = queues.entry(RouteId::new(&format!("{prefix}:{path}")));
+                let config = config.or_insert_with(|| QueueConfig {
+                    path: path.as_str().into(),
+                    kind,
+                    routes: Vec::new(),
+                    inlet: None,
+                    site,
+                });
+                config.routes.push((Arc::clone(route), sink.config.clone()));
+                if is_inlet {
+                    config.inlet = Some(Arc::clone(route));
+                }
             }
+            routes.insert(route.id().clone());
             if rebuilt_routes.contains(route.id()) {
-                config.sinks.push((Arc::clone(route), cx.sink(route.id())?));
+                sinks.push(QueueSink {
+                    queues: RouteQueues::default(),
+                    path: sink.config.weida.clone(),
+                    peer_path: PeerPath::parse(&sink.config.weida),
+                    route: Arc::clone(route),
+                    sink: cx.sink(route.id())?,
+                    is_inlet,
+                });
             }
         }
         if !queues.is_empty() && !cx.routes.can_store_queues() {
@@ -99,6 +143,8 @@ impl QueueChanges {
         }
         Ok(Self {
             queues,
+            sinks,
+            routes,
             metrics: cx.metrics.clone(),
             listed: cx.shared(),
         })
@@ -130,7 +176,11 @@ impl QueueConfig {
 
 /// The queues of the active configuration, and of earlier ones.
 #[derive(Default)]
-pub(crate) struct ActiveQueues(HashMap<RouteId, ActiveQueue>);
+pub(crate) struct ActiveQueues {
+    queues: HashMap<RouteId, ActiveQueue>,
+    by_route: HashMap<RouteId, RouteQueues>,
+    pub(super) served: Vec<ServedQueue>,
+}
 
 struct ActiveQueue {
     lease: Weak<QueueLease>,
@@ -151,7 +201,7 @@ impl ActiveQueues {
         tasks: &mut Vec<BoxFuture<'static, ()>>,
     ) {
         // The removed routes of a queue keep it running until they have drained.
-        self.0.retain(|name, active| {
+        self.queues.retain(|name, active| {
             let has_listener = |name: &str| listeners.iter().any(|new| new.name() == name);
             let is_configured = changes.queues.contains_key(name);
             active
@@ -160,8 +210,13 @@ impl ActiveQueues {
             !active.ended.is_cancelled()
         });
         let mut listed = Vec::new();
+        let mut served = Vec::new();
+        let mut by_route = HashMap::<RouteId, HashMap<_, _>>::new();
         for (name, config) in changes.queues {
-            let running = self.0.get(&name).and_then(|active| active.lease.upgrade());
+            let running = self
+                .queues
+                .get(&name)
+                .and_then(|active| active.lease.upgrade());
             let lease = running.or_else(|| {
                 let storage = table.open_queue(&name)?;
                 Some(self.start(&name, &config, storage, &changes.metrics, tasks))
@@ -176,7 +231,7 @@ impl ActiveQueues {
             *lease.store.routes.lock() =
                 Vec::from_iter(config.routes.iter().map(|(route, _)| Arc::clone(route)));
             listed.push(Arc::downgrade(&lease) as Weak<dyn QueueControl>);
-            let Some(active) = self.0.get_mut(&name) else {
+            let Some(active) = self.queues.get_mut(&name) else {
                 continue;
             };
             for listener in listeners {
@@ -199,22 +254,54 @@ impl ActiveQueues {
                     }));
                 }
             }
-            for (route, sink) in config.sinks {
-                let lease = Arc::clone(&lease);
-                let is_inlet = config
-                    .inlet
-                    .as_ref()
-                    .is_some_and(|inlet| inlet.id() == route.id());
-                let sink = QueueSink {
-                    lease,
-                    route,
-                    sink,
-                    is_inlet,
-                };
-                tasks.push(Box::pin(sink.run(context.stop_sinks.clone())));
+            for (route, _) in &config.routes {
+                by_route
+                    .entry(route.id().clone())
+                    .or_default()
+                    .insert(Arc::clone(&config.path), Arc::clone(&lease));
             }
+            if config.site.is_some() {
+                *lease.site.lock() = config.site;
+            }
+            served.push(ServedQueue {
+                lease,
+                route: Arc::clone(first),
+                has_inlet: config.inlet.is_some(),
+                compress: config.routes.iter().all(|(_, sink)| sink.compresses()),
+            });
         }
         changes.listed.set(listed);
+        self.served = served;
+        self.by_route.retain(|id, _| changes.routes.contains(id));
+        for sink in changes.sinks {
+            self.by_route
+                .insert(sink.route.id().clone(), Arc::clone(&sink.queues));
+            tasks.push(Box::pin(sink.run(context.stop_sinks.clone())));
+        }
+        for (id, queues) in &self.by_route {
+            queues.store(Arc::new(by_route.remove(id).unwrap_or_default()));
+        }
+    }
+
+    /// Lets the queues end with their sinks and endpoints.
+    pub(crate) fn release(&mut self) {
+        self.by_route.clear();
+        self.served.clear();
+    }
+
+    /// Returns the number of messages that wait for each site.
+    pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
+        let mut backlogs = HashMap::new();
+        for ServedQueue { lease, .. } in &self.served {
+            if lease.queue.kind() == QueueKind::Subscriptions {
+                for subscription in lease.queue.subscriptions() {
+                    *backlogs.entry(subscription.owner).or_default() += subscription.stats.messages;
+                }
+            } else if let Some(site) = *lease.site.lock() {
+                *backlogs.entry(site).or_default() += lease.queue.stats().messages;
+            }
+        }
+        backlogs
     }
 
     fn start(
@@ -236,6 +323,7 @@ impl ActiveQueues {
         let queue = Queue::with_codec(&config.path, config.kind, config.limits(), shared_store);
         let lease = Arc::new(QueueLease {
             queue: Arc::clone(&queue),
+            site: Mutex::default(),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),
             _running: stop.clone().drop_guard(),
@@ -245,7 +333,10 @@ impl ActiveQueues {
             ended: ended.clone(),
             endpoints: HashMap::new(),
         };
-        let predecessor = self.0.insert(name.clone(), active).map(|old| old.ended);
+        let predecessor = self
+            .queues
+            .insert(name.clone(), active)
+            .map(|old| old.ended);
         tasks.push(Box::pin(async move {
             let _ended = ended.drop_guard();
             if let Some(ended) = predecessor {
@@ -257,7 +348,10 @@ impl ActiveQueues {
     }
 
     pub(crate) fn incidents(&self) -> Vec<Incident> {
-        let leases = self.0.values().filter_map(|active| active.lease.upgrade());
+        let leases = self
+            .queues
+            .values()
+            .filter_map(|active| active.lease.upgrade());
         let incidents = leases.map(|lease| Incident {
             code: "subscription_full",
             subject: Arc::clone(&lease.store.path),
@@ -269,7 +363,11 @@ impl ActiveQueues {
     }
 
     pub(crate) fn refresh_metrics(&self) {
-        for lease in self.0.values().filter_map(|active| active.lease.upgrade()) {
+        for lease in self
+            .queues
+            .values()
+            .filter_map(|active| active.lease.upgrade())
+        {
             lease.metrics.refresh(&lease.queue);
         }
     }

@@ -4,12 +4,16 @@ use std::sync::Arc;
 
 use weida_engine::adapter::{DeliveryReports, RouteSpec, RouteStats};
 use weida_engine::engine::RouteSettings;
-use weida_engine::{ComponentContext, RouteId, RouteTableError, SourceHandle};
+use weida_engine::{ComponentContext, Envelope, RouteId, RouteTableError, SourceHandle, WEIDA};
+
+use crate::sites::Sites;
 
 /// One configuration of a route with a weida end.
 pub(crate) struct WeidaRoute {
     spec: Arc<RouteSpec>,
     stats: Arc<RouteStats>,
+    sites: Arc<Sites>,
+    streams: Arc<()>,
     /// The handle from which the others are forked. It never carries a message.
     source: SourceHandle,
 }
@@ -23,6 +27,8 @@ impl WeidaRoute {
             source: cx.source(&spec.route.id)?,
             stats: cx.routes.stats(&spec.route.id),
             spec: Arc::clone(spec),
+            sites: cx.shared(),
+            streams: Arc::default(),
         }))
     }
 
@@ -49,6 +55,24 @@ impl WeidaRoute {
 
     pub(crate) fn reports(&self) -> &DeliveryReports {
         self.stats.reports()
+    }
+
+    /// Counts a message that enters the route, and adds the name of its sender.
+    pub(crate) fn admit(&self, envelope: &mut Envelope) {
+        if !WEIDA.is_canonical(envelope.topic.as_str()) {
+            self.stats.record_respelled();
+        }
+        self.sites.add_name(envelope);
+    }
+
+    /// Returns whether both are configurations of the same running route.
+    pub(crate) fn has_engine_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.stats, &other.stats)
+    }
+
+    /// Returns a value whose reference count is the number of link streams to the route, plus 1.
+    pub(crate) fn stream_token(&self) -> Arc<()> {
+        Arc::clone(&self.streams)
     }
 
     pub(crate) fn source(&self) -> SourceHandle {

@@ -9,14 +9,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::Publisher;
-use weida_engine::adapter::{FanOut, TopicDrops};
+use weida_engine::adapter::{FanOut, RouteSpec, TopicDrops};
 use weida_engine::engine::Unroutable;
 use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
 
 pub(crate) use self::push::PushSink;
 pub(crate) use self::request::RequestSink;
+use super::headers::set_arrival;
+use super::linked::subscribers::Subscribers;
+use super::topic::destination_topic;
 use crate::errors::SendFailure;
-use crate::routes::headers::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
+use crate::routes::headers::MetadataEncoder;
 use crate::routes::route::WeidaRoute;
 
 /// Maximum number of deliveries that a sink takes from its route at once.
@@ -26,18 +29,66 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 /// Interval at which a sink checks whether a full subscriber has room again.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The publishers of one path, one for each weida listener.
+/// The subscribers of one path.
 #[derive(Debug)]
-pub(crate) struct Publishers(pub(crate) Vec<Arc<Publisher>>);
+pub(crate) struct Publishers {
+    /// One for each weida listener.
+    pub(crate) plain: Vec<Arc<Publisher>>,
+    pub(crate) gateways: Arc<Subscribers>,
+}
 
 impl Publishers {
     /// Returns whether there are subscribers, and none has room for a payload of this size.
     fn is_full(&self, bytes: usize) -> bool {
-        let publishers = self.0.iter();
-        publishers.clone().any(|publisher| publisher.is_full(bytes))
-            && publishers
-                .clone()
-                .all(|publisher| publisher.subscriber_count() == 0 || publisher.is_full(bytes))
+        let subscribed = self
+            .plain
+            .iter()
+            .filter(|publisher| publisher.subscriber_count() > 0);
+        let mut states = subscribed
+            .map(|publisher| publisher.is_full(bytes))
+            .chain(self.gateways.is_full(bytes))
+            .peekable();
+        states.peek().is_some() && states.all(|is_full| is_full)
+    }
+
+    fn publish(
+        &self,
+        spec: &RouteSpec,
+        encoder: &mut MetadataEncoder<'_>,
+        delivery: &Delivery,
+    ) -> Result<Outcome, SendFailure> {
+        let envelope = &delivery.envelope;
+        let topic = destination_topic(spec, envelope)?;
+        let (mut copies, mut dropped) = self.gateways.publish(delivery, &topic);
+        if self
+            .plain
+            .iter()
+            .all(|publisher| publisher.filter_count() == 0)
+        {
+            return Ok(Outcome::Published { copies, dropped });
+        }
+        let mut meta = match encoder.encode_with_topic(envelope, topic) {
+            Ok(meta) => meta,
+            Err(failure) if copies + dropped == 0 => return Err(failure),
+            Err(_) => {
+                return Ok(Outcome::Published {
+                    copies,
+                    dropped: dropped + 1,
+                });
+            }
+        };
+        set_arrival(&mut meta, envelope);
+        let topic = meta.topic.as_deref().unwrap_or_default();
+        for publisher in &self.plain {
+            let Ok(published) = publisher.publish_with(topic, &meta, envelope.payload.clone())
+            else {
+                let reason = "the message is larger than a subscriber's buffer";
+                return Err(SendFailure::refused(Refusal::TooLarge, reason));
+            };
+            copies += published.copies;
+            dropped += published.dropped;
+        }
+        Ok(Outcome::Published { copies, dropped })
     }
 
     /// Waits until a subscriber has room. Returns `false` if they are all stalled.
@@ -53,11 +104,14 @@ impl Publishers {
 
 impl FanOut for Publishers {
     fn has_subscribers(&self) -> bool {
-        self.0.iter().any(|publisher| publisher.filter_count() > 0)
+        self.plain
+            .iter()
+            .any(|publisher| publisher.filter_count() > 0)
+            || self.gateways.has_filters()
     }
 
     fn topic_drops(&self) -> Vec<TopicDrops> {
-        let topics = self.0.iter().flat_map(|publisher| publisher.drops());
+        let topics = self.plain.iter().flat_map(|publisher| publisher.drops());
         let topics = topics.map(|drops| TopicDrops {
             topic: drops.topic.to_string(),
             subscriber_budget: drops.subscriber_budget,
@@ -65,7 +119,7 @@ impl FanOut for Publishers {
             no_parked_connection: drops.no_parked_connection,
             declined: drops.declined,
         });
-        topics.collect()
+        topics.chain(self.gateways.drops()).collect()
     }
 }
 
@@ -81,7 +135,11 @@ impl PublishSink {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         self.sink.set_state(ConnectionState::Connected);
         let mut encoder = MetadataEncoder::new(self.route.spec());
-        let path = self.publishers.0.first().map_or("", |first| first.path());
+        let path = self
+            .publishers
+            .plain
+            .first()
+            .map_or("", |first| first.path());
         let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
         let mut batch = Vec::new();
         let mut outcomes = Vec::new();
@@ -104,7 +162,10 @@ impl PublishSink {
                     is_stalled = absorbs_bursts
                         && self.publishers.is_full(bytes)
                         && (is_stalled || !self.publishers.wait_for_room(bytes).await);
-                    match publish(&self.publishers.0, &mut encoder, &delivery) {
+                    match self
+                        .publishers
+                        .publish(self.route.spec(), &mut encoder, &delivery)
+                    {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {
                                 0 => Outcome::Published { copies: 0, dropped },
@@ -127,49 +188,4 @@ impl PublishSink {
         };
         stop.run_until_cancelled(publish_all).await;
     }
-}
-
-fn publish(
-    publishers: &[Arc<Publisher>],
-    encoder: &mut MetadataEncoder<'_>,
-    delivery: &Delivery,
-) -> Result<Outcome, SendFailure> {
-    let envelope = &delivery.envelope;
-    let mut encoded = encoder.encode(envelope)?;
-    encoded.set_ordering(delivery.key, None);
-    encoded.set_arrival(envelope);
-    let EncodedMetadata { meta, prefix } = encoded;
-    let topic = meta.topic.as_deref().unwrap_or_default();
-    let payload = match &prefix {
-        Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
-        None => envelope.payload.clone(),
-    };
-    let overflow_count = || -> u64 {
-        let drops = publishers
-            .iter()
-            .filter_map(|publisher| publisher.dropped_on(topic));
-        drops
-            .map(|drops| drops.subscriber_budget + drops.subscriber_queue)
-            .sum()
-    };
-    let overflows_before = prefix.is_some().then(overflow_count);
-    let mut copies = 0;
-    let mut dropped = 0;
-    for publisher in publishers {
-        let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
-            let reason = "the message is larger than a subscriber's buffer";
-            return Err(SendFailure::refused(Refusal::TooLarge, reason));
-        };
-        copies += published.copies;
-        dropped += published.dropped;
-    }
-    // A wrapped message is sent only to subscribers that are gateways. If no subscriber's buffer
-    // overflowed, the copies were dropped because no subscriber is a gateway.
-    if copies == 0
-        && dropped > 0
-        && overflows_before.is_some_and(|before| before == overflow_count())
-    {
-        return Err(gateway_required_failure(envelope));
-    }
-    Ok(Outcome::Published { copies, dropped })
 }

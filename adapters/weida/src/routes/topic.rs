@@ -7,9 +7,7 @@ use weida_engine::adapter::RouteSpec;
 use weida_engine::{DropCause, Envelope, ReservedNames};
 
 use crate::errors::SendFailure;
-
-/// MQTT's longest topic, with every byte escaped.
-pub(crate) const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
+use crate::link::message::MAX_LINK_TOPIC_BYTES;
 
 /// Returns the topic that a route gives a message at its weida destination.
 pub(crate) fn destination_topic(
@@ -20,7 +18,7 @@ pub(crate) fn destination_topic(
     let topic = route
         .destination_name(envelope, &ReservedNames::NONE)
         .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
-    let limit = MAX_WRAPPED_TOPIC_BYTES;
+    let limit = MAX_LINK_TOPIC_BYTES;
     if topic.len() > limit {
         let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
         return Err(SendFailure::dropped(DropCause::NameTooLong, reason));
@@ -28,7 +26,7 @@ pub(crate) fn destination_topic(
     Ok(topic)
 }
 
-/// Shortens a topic to fit the frame header, where a publisher matches it against its subscribers'
+/// Shortens a topic for the index of a queue, which matches it against its consumers'
 /// filters. Segments that do not fit are replaced by `%`, so that wildcards still match them.
 pub(crate) fn shorten(topic: &str) -> Cow<'_, str> {
     if topic.len() <= MAX_TOPIC_BYTES {

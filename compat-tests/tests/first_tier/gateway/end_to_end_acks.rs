@@ -159,7 +159,7 @@ async fn messages_that_the_hub_holds_survive_its_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stored_messages_that_the_hub_rejects_are_dead_lettered() {
+async fn stored_messages_wait_until_the_hub_allows_the_key() {
     let folder = tempfile::tempdir().unwrap();
     let other_key = format!("peer:sha256:{}", "0".repeat(64));
     let remote = Gateway::run_in(
@@ -176,8 +176,14 @@ async fn stored_messages_that_the_hub_rejects_are_dead_lettered() {
             .await;
         publisher.expect_bytes(&puback(number.into())).await;
     }
-    let dead = r#"weida_gateway_route_dead_lettered_total{route="up",cause="not_authorized"}"#;
-    local.wait_for_metric(dead, 5.0).await;
+    local
+        .wait_for_page("/api/v1/status", "no ACL rule", TIMEOUT)
+        .await;
+    remote.reload_with(&other_key, "peer:*").await;
+    let has_arrived = || async { (remote.sum("route_received_total").await >= 5.0).then_some(()) };
+    weida_testkit::eventually_some(has_arrived, TIMEOUT)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The only adapter that may depend on the runtime.
     (
         "weida-native",
-        &["weida-core", "weida", "weida-engine", "weida-broker"],
+        &[
+            "weida-core",
+            "weida",
+            "weida-engine",
+            "weida-broker",
+            "weida-net",
+        ],
     ),
     (
         "weida-gateway",

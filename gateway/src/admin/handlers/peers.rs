@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use utoipa::ToSchema;
-use weida_engine::adapter::PeerConnection;
+use weida_engine::adapter::{PeerConnection, SiteInfo};
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::monitor::GatewayState;
@@ -69,4 +69,16 @@ pub(in crate::admin) async fn list(
         info.add(&connection);
     }
     Json(paging.page(peers.into_values().collect(), |info| info.peer.clone()))
+}
+
+/// Lists the sites, online or not.
+#[utoipa::path(get, path = "/api/v1/sites", tag = "peers", operation_id = "list_sites",
+    params(Paging), responses((status = 200, body = Page<SiteInfo>)))]
+pub(in crate::admin) async fn sites(
+    State(state): State<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Json<Page<SiteInfo>> {
+    Json(paging.page(state.peers().links().sites.clone(), |site| {
+        site.name.clone()
+    }))
 }

@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_engine::adapter::{DeniedPeer, HubInfo, SiteInfo};
 use weida_engine::config::Diagnostic;
 
 use super::brokers::{BrokerInfo, broker_infos};
@@ -29,6 +30,8 @@ use crate::monitor::{
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
 
+/// Maximum number of sites in the status.
+const MAX_SITES: usize = 20;
 /// Timeout for a requested reload or configuration check.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Limits concurrent configuration checks. Each occupies a thread, which can hang on a file system.
@@ -41,8 +44,8 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
-    /// `starting`, `standby`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
-    /// `/readyz` for the reason), `retiring` or `draining`.
+    /// `starting`, `standby`, `ready`, `degraded` (ready, but a route is failing or broken, or a
+    /// site is gone), `unready` (see `/readyz` for the reason), `retiring` or `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
@@ -71,13 +74,27 @@ pub(crate) struct Status {
     listeners: Vec<BoundView>,
     brokers: Vec<BrokerInfo>,
     routes: Vec<RouteView>,
+    /// The number of sites.
+    site_count: usize,
+    /// The number of sites that are online.
+    sites_online: usize,
+    /// Up to 20 sites, those that are offline first. `/api/v1/sites` lists all.
+    sites: Vec<SiteInfo>,
+    /// The gateways to which this one is connected.
+    hubs: Vec<HubInfo>,
+    /// What weida peers have recently tried without an ACL rule.
+    denied_peers: Vec<DeniedPeer>,
 }
 
 impl Status {
     pub(crate) fn new(state: &GatewayState) -> Self {
         let now = Instant::now();
         let routes = state.routes();
-        let is_degraded = routes.iter().any(|route| route.engine().is_degraded(now));
+        let links = state.peers().links();
+        let mut sites: Vec<&SiteInfo> = links.sites.iter().collect();
+        sites.sort_by_key(|site| (!site.gone, site.online));
+        let is_degraded = routes.iter().any(|route| route.engine().is_degraded(now))
+            || sites.iter().any(|site| site.gone);
         let state_name = if state.is_draining() {
             "draining"
         } else if state.is_retiring() {
@@ -111,6 +128,11 @@ impl Status {
             listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
             brokers: broker_infos(state),
             routes: RouteView::all(state, now),
+            site_count: sites.len(),
+            sites_online: sites.iter().filter(|site| site.online).count(),
+            sites: sites.into_iter().take(MAX_SITES).cloned().collect(),
+            hubs: links.hubs.clone(),
+            denied_peers: links.denied.clone(),
         }
     }
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_engine::adapter::{PeerConnection, QueueControl, QueueInfo};
+use weida_engine::adapter::{
+    DeniedPeer, HubInfo, Links, PeerConnection, QueueControl, QueueInfo, SiteInfo,
+};
 use weida_engine::engine::RouteStore as _;
 use weida_engine::metrics::RefusedOp;
 use weida_engine::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
@@ -108,6 +110,11 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     state.bans().add(clients, None, None).await.unwrap();
     state.reloads().record_file_check(false);
     state.peers().set(|| vec![PeerConnection::default()]);
+    state.peers().set_links(Links {
+        sites: vec![SiteInfo::default()],
+        hubs: vec![HubInfo::default()],
+        denied: vec![DeniedPeer::default()],
+    });
     let audit = AuditSettings {
         to: AuditDestination::File(folder.join("audit")),
         rotate_bytes: 1 << 20,

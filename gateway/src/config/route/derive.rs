@@ -491,7 +491,7 @@ fn parse_template(
             error.to_string(),
             correction.as_deref().unwrap_or(
                 "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}`, \
-                 `{meta.NAME}` and expressions such as `{json.id}`",
+                 `{peer}`, `{meta.NAME}` and expressions such as `{json.id}`",
             ),
         ),
         Ok(template) if template.uses_tenant() => (
@@ -501,6 +501,10 @@ fn parse_template(
         Ok(template) if template.uses_user() && !source.has_user_names => (
             "messages from this source carry no user name".to_owned(),
             "remove `{user}`; it needs a listener at which clients log in",
+        ),
+        Ok(template) if template.uses_peer() && !source.has_peer_names => (
+            "messages from this source come from no weida peer".to_owned(),
+            "remove `{peer}`; it needs a source with `weida`",
         ),
         Ok(template) => match find_filter_mismatch(&template) {
             None => {

@@ -140,6 +140,7 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
     };
     let mut gateway = TestTopology::start(&route("'a.#'")).await;
     wait_for("one filter", || publisher.filter_count() == 1).await;
+    let connections = binding.stats().accepted;
     gateway.reload(&route("['a.#', 'b.*']")).await;
     wait_for("two filters", || publisher.filter_count() == 2).await;
     let mut sink = gateway.sink("r");
@@ -147,5 +148,5 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
         assert_eq!(publisher.publish(topic, topic).unwrap(), 1);
         assert_eq!(sink.accept().await.payload, topic);
     }
-    assert_eq!(binding.stats().accepted, 1);
+    assert_eq!(binding.stats().accepted, connections);
 }

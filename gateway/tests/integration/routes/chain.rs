@@ -135,19 +135,17 @@ async fn missing_route_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_acl_rule_rejects_messages_until_it_is_added() {
+async fn missing_acl_rule_is_an_outage_until_it_is_added() {
     let mut hub = TestTopology::start(&hub_route("other", "")).await;
     let site = start_site(&hub).await;
+    let sent = site.offer("r", numbered(20));
     // The site cannot tell whether the hub has a route at its path.
     for route in ["other", "r"] {
         hub.reload(&hub_route(route, "")).await;
-        let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
-        assert_eq!(site.offer("r", numbered(20)).await, denied);
-        assert!(site.state("r").1.contains("no ACL rule"));
+        wait_for("the reason", || site.state("r").1.contains("no ACL rule")).await;
     }
     let mut sink = hub.sink("r");
     hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
-    let sent = site.offer("r", numbered(20));
     assert_received_in_order(&mut sink, 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }

@@ -1,15 +1,13 @@
 //! Tests that topics and headers cross two gateways unchanged, and of what happens when they do not
 //! fit in a weida frame header.
 //!
-//! Between gateways, oversized metadata is wrapped into the payload. A plain peer, which is a weida
-//! peer that is not a gateway, does not receive such a message.
+//! A plain peer, which is a weida peer that is not a gateway, does not receive such a message.
 
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use weida::{Acknowledgement, ExtensionValue, TransferMeta};
+use weida::Acknowledgement;
 use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
-use weida_testkit::wait_for;
 
 use crate::routes::chain::{assert_received_in_order, hub_route, numbered, site_route};
 use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
@@ -136,10 +134,47 @@ delivery = "at-most-once"
 {ANY_PEER}"#
     ))
     .await;
-    let mut sink = hub.sink("r");
     let route = site_route(&hub, "r", "delivery = \"at-most-once\"");
     let site = TestTopology::start(&route.replace("push", "request")).await;
-    site.wait_connected("r").await;
+    assert_requests_unchanged(&site, &hub).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hub_sends_requests_over_the_connection_of_a_site() {
+    let hub = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+         to = {{ weida = '/r', pattern = 'request' }}{ANY_PEER}"
+    ))
+    .await;
+    let outcome = hub.send("r", samples()[0].1.clone()).await;
+    assert_eq!(
+        outcome,
+        Outcome::Refused(weida_engine::Refusal::UnknownEndpoint)
+    );
+    let site = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ weida = '{}', pattern = 'reply' }}
+         to.listener = 'mqtt'",
+        hub.url("/r")
+    ))
+    .await;
+    assert_requests_unchanged(&hub, &site).await;
+}
+
+async fn assert_requests_unchanged(requester: &TestTopology, responder: &TestTopology) {
+    let mut sink = responder.sink("r");
+    // Requests fail until the site has connected.
+    let probe = async {
+        while !matches!(
+            requester.send("r", samples()[0].1.clone()).await,
+            Outcome::Reply(_)
+        ) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::join!(probe, async {
+        let request = with_timeout("the probe", sink.next()).await;
+        request.settle(Outcome::Reply(Box::default()));
+    });
     for sample in samples() {
         let respond = async {
             let request = with_timeout("the request", sink.next()).await;
@@ -150,7 +185,7 @@ delivery = "at-most-once"
                 ..Reply::default()
             })));
         };
-        let (outcome, ()) = tokio::join!(site.send("r", sample.1.clone()), respond);
+        let (outcome, ()) = tokio::join!(requester.send("r", sample.1.clone()), respond);
         let Outcome::Reply(reply) = outcome else {
             panic!("{outcome:?}");
         };
@@ -187,31 +222,4 @@ to = {{ weida = "{}", pattern = "push" }}
     assert_eq!(outcomes[1..], causes.map(Outcome::Dropped));
     assert!(gateway.state("up").1.contains("only a current gateway"));
     assert!(puller.recv().now_or_never().is_none());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn malformed_wrapped_message_is_not_delivered() {
-    let hub = TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await;
-    let mut sink = hub.sink("r");
-    let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client_tls(&hub));
-    with_timeout("connect", pusher.connect(&hub.url("/r")))
-        .await
-        .unwrap();
-    let valid = b"\0\0\0\x01t\0\0\0\0\0\0\0\0\0payload";
-    let huge_declared_length = b"\0\0\0\x01t\0\0\0\0\0\xff\xff\xff\xff";
-    for (version, bytes) in [
-        (2, &valid[..]),
-        (1, &valid[..12]),
-        (1, huge_declared_length),
-        (1, valid),
-    ] {
-        let meta = TransferMeta::default().with_extension(72, &ExtensionValue::from(version));
-        pusher.send_with(meta.unwrap(), bytes).await.unwrap();
-    }
-    assert_eq!(sink.accept().await.payload, "payload");
-    wait_for("the count", || {
-        hub.counters("r").dropped.of(DropCause::BadPayload) == 3
-    })
-    .await;
 }

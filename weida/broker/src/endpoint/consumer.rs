@@ -1,6 +1,5 @@
 //! The task that delivers a queue's messages to one consumer, and reads its reports.
 
-use std::hash::RandomState;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,16 +8,17 @@ use std::time::Duration;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
 use weida::extension_keys::{MISSED, REDELIVERED};
 use weida::{Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, ReportMode, codes};
+use weida_core::Fingerprint;
 
 use crate::codec::{Codec, Outgoing, RefusalAction};
 use crate::queue::Queue;
-use crate::state::{ConsumerKey, GroupId, Notice, Verdict, Work};
+use crate::state::{ConsumerKey, GroupId, Notice, Takeover, Verdict, Work};
 use crate::store::DeadLetterCause;
-use crate::transfer::write_payload;
 
 /// Maximum number of deliveries on their way from the writer to the reader of reports.
 const HANDOFF: usize = 256;
@@ -30,16 +30,33 @@ const EVICTION_GRACE: Duration = Duration::from_secs(2);
 /// A consumer that is attached to its queue. Dropping it requeues its messages.
 pub(super) struct ConsumerTask<C: Codec> {
     pub(super) queue: Arc<Queue<C>>,
-    pub(super) consumer: Consumer,
+    pub(super) outlet: Outlet<C::Message>,
     pub(super) key: ConsumerKey,
     pub(super) group: GroupId,
     pub(super) wake: Arc<Notify>,
+}
+
+/// The way to a consumer.
+pub(super) enum Outlet<M> {
+    Peer(Consumer),
+    Local(mpsc::Sender<LocalDelivery<M>>),
+}
+
+/// A message for a [`LocalConsumer`](crate::LocalConsumer).
+#[derive(Debug)]
+pub struct LocalDelivery<M> {
+    /// The message.
+    pub message: Arc<M>,
+    /// Acknowledges the message, or refuses it with a code for [`Codec::refusal_action`]. Dropping
+    /// this returns the message without counting an attempt.
+    pub result: oneshot::Sender<Result<(), u64>>,
 }
 
 /// A delivery that has been written, or has ended before that.
 enum Sent {
     /// Holds the report and the size of the transfer.
     Written(Cursors, u64),
+    Local(oneshot::Receiver<Result<(), u64>>),
     Ended(Ending),
 }
 
@@ -56,8 +73,11 @@ impl<C: Codec> ConsumerTask<C> {
         let evicted = async {
             self.wait_for(|| self.queue.state.lock().is_evicted(self.key).then_some(()))
                 .await;
+            let Outlet::Peer(consumer) = &self.outlet else {
+                return;
+            };
             let reason = "another consumer has taken over, or the subscription was deleted";
-            self.consumer.close(codes::CANCELED, reason);
+            consumer.close(codes::CANCELED, reason);
             // Closing ends the reports. They must count as losses, or a message that crashes its
             // consumer would never be dead-lettered.
             sleep(EVICTION_GRACE).await;
@@ -82,7 +102,6 @@ impl<C: Codec> ConsumerTask<C> {
 
     /// Writes the assigned messages in order, until the consumer has unsubscribed or is gone.
     async fn write_all(&self, sent: mpsc::Sender<(u64, Sent)>) {
-        let hasher = RandomState::new();
         let next_batch = || match self.queue.state.lock().take_work(self.key) {
             Work::Deliver(batch, notices) => Some(Some((batch, notices))),
             Work::Finish => Some(None),
@@ -94,10 +113,10 @@ impl<C: Codec> ConsumerTask<C> {
             }
             for ((seq, message), notice) in batch.into_iter().zip(notices) {
                 let result = match message {
-                    Some(message) => self.write(&message, notice, &hasher).await,
+                    Some(message) => self.write(&message, notice).await,
                     None => self.unsent(Ending::Settled(Verdict::Damaged)),
                 };
-                if sent.send((seq, result)).await.is_err() || self.consumer.is_connection_lost() {
+                if sent.send((seq, result)).await.is_err() || self.is_gone() {
                     return;
                 }
             }
@@ -110,19 +129,35 @@ impl<C: Codec> ConsumerTask<C> {
         Sent::Ended(ending)
     }
 
-    async fn write(&self, message: &C::Message, notice: Notice, hasher: &RandomState) -> Sent {
+    async fn write(&self, message: &Arc<C::Message>, notice: Notice) -> Sent {
         if C::expires_at(message).is_some_and(|at| at <= Instant::now()) {
             self.queue.counters.expired.fetch_add(1, Relaxed);
             return self.unsent(Ending::Settled(Verdict::Skipped));
         }
-        let Some(outgoing) = C::encode(message, self.consumer.has_capability(), hasher) else {
+        match &self.outlet {
+            Outlet::Peer(consumer) => self.transfer(consumer, message, notice).await,
+            Outlet::Local(deliveries) => {
+                let (result, settled) = oneshot::channel();
+                let message = Arc::clone(message);
+                // A failure drops the delivery, which returns it.
+                drop(deliveries.send(LocalDelivery { message, result }).await);
+                Sent::Local(settled)
+            }
+        }
+    }
+
+    fn is_gone(&self) -> bool {
+        match &self.outlet {
+            Outlet::Peer(consumer) => consumer.is_connection_lost(),
+            Outlet::Local(deliveries) => deliveries.is_closed(),
+        }
+    }
+
+    async fn transfer(&self, consumer: &Consumer, message: &C::Message, notice: Notice) -> Sent {
+        let Some(outgoing) = C::encode(message) else {
             return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
         };
-        let Outgoing {
-            mut meta,
-            prefix,
-            payload,
-        } = outgoing;
+        let Outgoing { mut meta, payload } = outgoing;
         for (key, value) in [
             (REDELIVERED, notice.is_redelivery.into()),
             (MISSED, notice.missed),
@@ -132,12 +167,12 @@ impl<C: Codec> ConsumerTask<C> {
                 let _: Result<(), _> = meta.extensions.insert(key, &u64::into(value));
             }
         }
-        let bytes = (prefix.as_ref().map_or(0, |prefix| prefix.len()) + payload.len()) as u64;
+        let bytes = payload.len() as u64;
         let meta = meta
             .with_content_len(bytes)
             .with_report([Acknowledgement::Processed.into(), REFUSED_LEVEL])
             .with_report_mode(ReportMode::FinalOnly);
-        let mut transfer = match self.consumer.open(meta).await {
+        let mut transfer = match consumer.open(meta).await {
             Ok(transfer) => transfer,
             // Usually the header is too large for this consumer. Another one may accept it.
             Err(Error::LimitExceeded(None)) if C::has_headers(message) => {
@@ -146,7 +181,7 @@ impl<C: Codec> ConsumerTask<C> {
             Err(_) => return self.unsent(Ending::Settled(Verdict::Released)),
         };
         let cursors = transfer.cursors();
-        let written = write_payload(&mut transfer, prefix, payload).await;
+        let written = transfer.write_chunk(payload).await;
         match (written.and_then(|()| transfer.finish()), cursors) {
             (Ok(_receipt), Some(cursors)) => Sent::Written(cursors, bytes),
             // A consumer that stops the stream may still report why.
@@ -162,6 +197,7 @@ impl<C: Codec> ConsumerTask<C> {
     async fn report(&self, sent: Sent) -> Ending {
         let (mut cursors, bytes) = match sent {
             Sent::Written(cursors, bytes) => (cursors, bytes),
+            Sent::Local(settled) => return self.local_ending(settled.await.ok()),
             Sent::Ended(ending) => return ending,
         };
         while cursors.offset(Acknowledgement::Processed.into()) < Some(bytes) {
@@ -173,19 +209,26 @@ impl<C: Codec> ConsumerTask<C> {
         Ending::Settled(Verdict::Done)
     }
 
+    fn local_ending(&self, result: Option<Result<(), u64>>) -> Ending {
+        // A local consumer has a fixed prefetch count, and grants no credit.
+        self.queue.state.lock().refund(self.key);
+        let counters = &self.queue.counters;
+        let (counter, ending) = match result {
+            Some(Ok(())) => (&counters.acknowledged, Ending::Settled(Verdict::Done)),
+            Some(Err(code)) => (&counters.returned, refusal::<C>(code)),
+            None => (&counters.returned, Ending::Settled(Verdict::Interrupted)),
+        };
+        counter.fetch_add(1, Relaxed);
+        ending
+    }
+
     /// Interprets a report that did not cover the payload.
     fn ending(&self, cursors: &Cursors) -> Ending {
         self.queue.counters.returned.fetch_add(1, Relaxed);
         match cursors.offset(REFUSED_LEVEL) {
-            Some(code) => match C::refusal_action(code) {
-                RefusalAction::DeadLetter => Ending::Rejected(DeadLetterCause::Rejected(code)),
-                RefusalAction::Discard => Ending::Settled(Verdict::Done),
-                RefusalAction::Release => Ending::Settled(Verdict::Released),
-            },
-            None if !self.consumer.is_connection_lost() => Ending::Settled(Verdict::Requeued),
-            // A peer with the runtime's capability, such as a gateway, never closes a connection
-            // because of a message. An unstable link must not make its messages look like poison.
-            None if self.consumer.has_capability() => Ending::Settled(Verdict::Interrupted),
+            Some(code) => refusal::<C>(code),
+            None if !self.is_gone() => Ending::Settled(Verdict::Requeued),
+
             None => Ending::Settled(Verdict::Lost),
         }
     }
@@ -263,6 +306,14 @@ impl<C: Codec> ConsumerTask<C> {
     }
 }
 
+fn refusal<C: Codec>(code: u64) -> Ending {
+    match C::refusal_action(code) {
+        RefusalAction::DeadLetter => Ending::Rejected(DeadLetterCause::Rejected(code)),
+        RefusalAction::Discard => Ending::Settled(Verdict::Done),
+        RefusalAction::Release => Ending::Settled(Verdict::Released),
+    }
+}
+
 fn poison(verdict: Verdict, attempts: u32) -> DeadLetterCause {
     if verdict == Verdict::Lost {
         DeadLetterCause::ConnectionsLost(attempts)
@@ -295,5 +346,24 @@ impl<C: Codec> Queue<C> {
             }
         }
         true
+    }
+}
+
+pub(super) fn log_takeover(
+    path: &str,
+    consumed: &str,
+    takeover: Option<(Takeover, Fingerprint)>,
+    instance: Option<&str>,
+) {
+    match takeover {
+        Some((Takeover::Replaced, peer)) => info!(
+            code = "QUE008", path, consumed, %peer, ?instance,
+            "a consumer replaced an earlier connection with the same key and name"
+        ),
+        Some((Takeover::Standby, peer)) => warn!(
+            code = "QUE009", path, consumed, %peer, ?instance,
+            "two running consumers share a key and name; the earlier one is on standby"
+        ),
+        None => {}
     }
 }

@@ -18,16 +18,15 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
 use weida::{
-    Acknowledgement, ConnectionId, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode, IncomingRequest,
+    Acknowledgement, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode, IncomingRequest,
     IncomingTransfer, Reporter, SUBSCRIPTION_CONTENT_TYPE, TransferMeta, codes,
 };
 
 use super::host::{Host, Inlet, InletResult};
-use crate::codec::{Codec, ReadError};
+use crate::codec::Codec;
 use crate::queue::{PendingCommits, Queue};
 use crate::transfer::{
     DeliveryReport, FairQueue, PayloadReader, ReadPermit, ReceivedTransfer, ReportQueue, SenderKey,
-    Sequences,
 };
 
 /// Limits of the messages that have been read and are not synced yet.
@@ -41,8 +40,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 struct Responder {
     request: Option<IncomingRequest>,
     reporter: Option<Reporter>,
-    /// The sequence that the producer numbered the message in.
-    sequence: Option<(ConnectionId, u64)>,
+
     bytes: u64,
 }
 
@@ -63,7 +61,7 @@ pub(super) struct Producers<'a, C: Codec, H> {
     /// Pushes whose senders cannot be told of a refusal. They stay unread while the queue is full.
     unread_unconfirmed: Unread,
     reader: PayloadReader<C, (ReadPermit, Responder)>,
-    sequences: Sequences<(ConnectionId, u64)>,
+
     uncommitted: PendingCommits<(Responder, Arc<C::Message>)>,
     uncommitted_bytes: u64,
     /// The messages that are in the inlet.
@@ -83,7 +81,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             unread: FairQueue::new(usize::MAX),
             unread_unconfirmed: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
-            sequences: Sequences::default(),
+
             uncommitted: PendingCommits::default(),
             uncommitted_bytes: 0,
             routed: HashMap::new(),
@@ -110,15 +108,14 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     pub(super) fn accept(&mut self, transfer: IncomingTransfer, request: Option<IncomingRequest>) {
         let meta = transfer.meta();
         let connection = transfer.connection();
-        let sequence = C::sequence(meta);
+
         let responder = Responder {
             request,
             reporter: transfer.reporter(),
-            sequence: sequence.map(|sequence| (connection, sequence.id)),
+
             bytes: 0,
         };
-        let id = responder.sequence;
-        let number = sequence.map(|sequence| sequence.number);
+
         let unread = if responder.can_respond() {
             &mut self.unread
         } else {
@@ -134,11 +131,6 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             codes::REJECTED
         } else if let Err(code) = self.host.authorize_producer(&transfer, &self.queue.path) {
             code
-        } else if id
-            .zip(number)
-            .is_some_and(|(id, number)| !self.sequences.advance(id, number))
-        {
-            codes::CANCELED
         } else if unread.is_full() {
             codes::LIMIT_EXCEEDED
         } else {
@@ -160,8 +152,8 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
             && let Some((permit, (transfer, responder, received_at))) = self.next_unread()
         {
-            // Messages without a key keep the order of their connection.
-            let key = Some(C::ordering_key(transfer.meta()).unwrap_or_default());
+            // All messages keep the order of their connection.
+            let key = Some(0);
             let reader = &mut self.reader;
             let context = (permit, responder);
             if let Some(received) = reader.start(transfer, key, max_bytes, received_at, context) {
@@ -233,12 +225,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
                 .on_read_error(&transfer, error, is_lost.then_some(message));
             return self.refuse(responder, code);
         }
-        if let Some(id) = responder.sequence
-            && (transfer.is_connection_lost() || self.sequences.is_interrupted(id))
-        {
-            // The sender resends it, and it must not overtake the resend of an earlier message.
-            return self.refuse(responder, codes::CANCELED);
-        }
+
         if self.inlet.is_some() && responder.can_respond() && self.is_full() {
             return self.refuse(responder, codes::LIMIT_EXCEEDED);
         }
@@ -317,13 +304,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         if matches!(code, codes::LIMIT_EXCEEDED) {
             self.queue.counters.refused.fetch_add(1, Relaxed);
         }
-        // The sender resends these, so its later messages must wait for that.
-        if let Some(id) = responder.sequence
-            && code != codes::REJECTED
-            && code != ReadError::TooLarge.code()
-        {
-            self.sequences.interrupt(id);
-        }
+
         if let Some(reporter) = responder.reporter {
             self.reports.send(reporter, DeliveryReport::Refused(code));
         }

@@ -9,11 +9,13 @@ use weida::{
     DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode, IncomingRequest, PeerIdentity,
     SUBSCRIPTION_CONTENT_TYPE, TransferMeta,
 };
-use weida_core::filter;
+use weida_core::{Fingerprint, filter};
 
 use crate::codec::Codec;
 use crate::queue::Queue;
-use crate::state::subscription_path;
+use crate::state::{GroupId, subscription_path};
+
+const STORE_FAILED: &str = "the store is full or failing";
 
 /// How long a registration may take, including the requester's part.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,24 +88,36 @@ async fn apply<C: Codec>(
     if !is_subscription_name(name) {
         return Err(format!("the name {name:?} is not valid"));
     }
-    let failed = |_| "the store is full or failing".to_owned();
+
     if let Some(connection) = deleting {
         let deleted = queue.update(|state, _| state.unregister(key, name, connection));
         if let Some((messages, synced)) = deleted {
             queue.subscriptions.send_replace(());
             info!(code = "QUE010", path = &*queue.path, ?name, peer = %key, messages,
                 "a durable subscription was deleted by its owner");
-            synced.await.map_err(failed)?;
+            synced.await.or(Err(STORE_FAILED))?;
         }
         return Ok(String::new());
     }
     let topics = request.meta().topic.as_deref().unwrap_or_default();
+    register(queue, key, name, topics)
+        .await
+        .map(subscription_path)
+}
+
+/// Creates or resumes a subscription, and returns its group once that is synced.
+pub(super) async fn register<C: Codec>(
+    queue: &Queue<C>,
+    key: Fingerprint,
+    name: &str,
+    topics: &str,
+) -> Result<GroupId, String> {
     filter::validate(topics).map_err(|error| format!("the filter is not valid: {error}"))?;
     let registered = queue.update(|state, now| state.register(key, name, topics, now));
     let (id, synced) = registered.map_err(|error| error.to_string())?;
     if let Some(synced) = synced {
         queue.subscriptions.send_replace(());
-        synced.await.map_err(failed)?;
+        synced.await.or(Err(STORE_FAILED))?;
     }
-    Ok(subscription_path(id))
+    Ok(id)
 }

@@ -31,7 +31,7 @@ pub struct ReceivedTransfer<M, T> {
     pub message: M,
     /// The reason why the message is incomplete.
     pub error: Option<ReadError>,
-    /// The size of the transfer, including any prefix.
+    /// The size of the payload.
     pub bytes: u64,
     /// The value that was passed to [`PayloadReader::start`].
     pub context: T,
@@ -72,7 +72,7 @@ impl<C: Codec, T: Send + 'static> PayloadReader<C, T> {
         let key = key.map(|key| (transfer.connection(), key));
         let previous = key.and_then(|key| self.latest.remove(&key));
         let previous = previous.and_then(|mut closed| is_open(&mut closed).then_some(closed));
-        let mut payload = Payload::new::<C>(transfer, max_bytes);
+        let mut payload = Payload::new(transfer, max_bytes);
         let ended = payload.read(usize::MAX).now_or_never();
         if let (Some(result), None) = (ended, &previous) {
             return Some(payload.finish::<C, T>(result, received_at, context));
@@ -91,8 +91,8 @@ impl<C: Codec, T: Send + 'static> PayloadReader<C, T> {
             };
             if let Some(previous) = previous {
                 let has_previous_stalled = previous.await.is_ok();
-                // This transfer must not overtake the resend of the stalled one. A sender that reads
-                // no reports resends neither.
+                // This transfer must not overtake the resend of the stalled one. A sender that
+                // reads no reports resends neither.
                 if has_previous_stalled && !payload.transfer.meta().report.is_empty() {
                     result = Err(ReadError::Stalled);
                 }
@@ -130,17 +130,15 @@ fn is_open(channel: &mut oneshot::Receiver<()>) -> bool {
 struct Payload {
     transfer: IncomingTransfer,
     max_bytes: usize,
-    /// `max_bytes` plus the allowance for a prefix.
-    max_transfer_bytes: usize,
+
     first: Bytes,
     joined: BytesMut,
     is_complete: bool,
 }
 
 impl Payload {
-    fn new<C: Codec>(transfer: IncomingTransfer, max_bytes: usize) -> Self {
+    fn new(transfer: IncomingTransfer, max_bytes: usize) -> Self {
         Self {
-            max_transfer_bytes: max_bytes.saturating_add(C::max_prefix_bytes(transfer.meta())),
             transfer,
             max_bytes,
             first: Bytes::new(),
@@ -157,7 +155,7 @@ impl Payload {
     /// safe.
     async fn read(&mut self, until_bytes: usize) -> Result<(), ReadError> {
         let announced = self.transfer.meta().content_len;
-        if announced.is_some_and(|bytes| bytes > self.max_transfer_bytes as u64) {
+        if announced.is_some_and(|bytes| bytes > self.max_bytes as u64) {
             return Err(ReadError::TooLarge);
         }
         while self.len() < until_bytes {
@@ -166,7 +164,7 @@ impl Payload {
                 self.is_complete = true;
                 break;
             };
-            if self.len() + chunk.len() > self.max_transfer_bytes {
+            if self.len() + chunk.len() > self.max_bytes {
                 return Err(ReadError::TooLarge);
             }
             if self.len() == 0 {
@@ -205,19 +203,14 @@ impl Payload {
         let meta = self.transfer.meta();
         let bytes = self.len() as u64;
         let mut message = C::decode(meta, now);
-        let result = result.and_then(|()| {
-            let bytes = if self.joined.is_empty() {
+        if result.is_ok() {
+            let payload = if self.joined.is_empty() {
                 self.first
             } else {
                 self.joined.freeze()
             };
-            let size = C::set_payload(&mut message, meta, bytes).ok_or(ReadError::Malformed)?;
-            if size > self.max_bytes {
-                Err(ReadError::TooLarge)
-            } else {
-                Ok(())
-            }
-        });
+            C::set_payload(&mut message, payload);
+        }
         ReceivedTransfer {
             transfer: self.transfer,
             message,

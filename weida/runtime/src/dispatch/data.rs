@@ -1,7 +1,7 @@
 //! Dispatches DATA frames: one-way transfers and exchanges.
 
 use bytes::Bytes;
-use weida_core::{ErrorCode, codes};
+use weida_core::codes;
 use weida_protocol::{DataHeader, DecodeError};
 
 use super::ServedConnection;
@@ -12,7 +12,7 @@ use super::sequence::{SequenceScope, Sequencer};
 use super::table::EndpointHandler;
 use crate::connection::Connection;
 use crate::link::SendHalf;
-use crate::transfer::{IncomingMeta, IncomingRequest, IncomingTransfer};
+use crate::transfer::{IncomingMeta, IncomingTransfer};
 
 /// Handles a DATA frame. Returns the delivery if the endpoint's queue is full.
 pub(super) fn handle_data(
@@ -22,10 +22,7 @@ pub(super) fn handle_data(
     rest: Bytes,
 ) -> Result<Option<PendingDelivery>, DecodeError> {
     let path = header.initiating_endpoint()?;
-    let (handler, denial) = match connection.endpoint(path) {
-        Ok(handler) => (handler, None),
-        Err(code) => (None, connection.shares_capability().then_some(code)),
-    };
+    let handler = connection.endpoint(path);
     let is_unix = stream.is_unix;
     let position = stream.position;
     let reply = reply_half(stream.reply, is_unix, handler.as_ref());
@@ -44,19 +41,7 @@ pub(super) fn handle_data(
             number,
             position,
         });
-    if let Some(code) = denial {
-        if let Some(numbered) = numbered
-            && reply.is_none()
-        {
-            numbered.skip(connection);
-        }
-        match reply {
-            Some(reply) => IncomingRequest::new(transfer, reply)
-                .refuse_now(codes::REJECTED, ErrorCode::Rejected),
-            None => transfer.refuse_reporting(codes::REJECTED, code),
-        }
-        return Ok(None);
-    }
+
     if (reply.is_none() || is_unix) && is_stale(connection, header, path, handler.as_ref()) {
         if let Some(numbered) = numbered {
             numbered.skip(connection);

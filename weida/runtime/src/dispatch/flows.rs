@@ -83,7 +83,7 @@ fn accept_flow(
         connection.close_for_violation("unexpected data after a FLOW header");
         return None;
     }
-    let handler = connection.endpoint(header.endpoint).unwrap_or_default();
+    let handler = connection.endpoint(header.endpoint);
     let notify = match &handler {
         Some(EndpointHandler::Raw(_)) => Arc::default(),
         // A dish needs the topic to order segments.

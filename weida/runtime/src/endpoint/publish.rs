@@ -129,8 +129,8 @@ impl Publisher {
 
     /// Like [`Publisher::publish`], with metadata. Also returns the number of dropped copies.
     ///
-    /// Every copy carries the content type, producer, trace and extensions of `meta`, and
-    /// `needs_capability` applies. Other fields are ignored.
+    /// Every copy carries the content type, producer, trace and extensions of `meta`.
+    /// Other fields are ignored.
     ///
     /// # Errors
     ///
@@ -147,7 +147,6 @@ impl Publisher {
             content_type: meta.content_type.as_deref(),
             producer: meta.producer.map(|key| *key.as_bytes()),
             extensions: meta.extensions.as_extensions(),
-            needs_capability: meta.needs_capability,
         };
         let path = self.state.attachment.path();
         path.publish(topic, payload.into(), &headers, &self.state.drops)

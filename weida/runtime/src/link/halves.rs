@@ -92,8 +92,9 @@ impl SendHalf {
             SendKind::Quic(stream) => {
                 let bytes = chunks.iter().map(Bytes::len).sum();
                 if let Some(priority) = next_priority(&mut self.priority, bytes) {
-                    // quinn sends one more packet at the priority with which it has queued a stream.
-                    // Writing first thus keeps the frame heads in the order of their streams.
+                    // quinn sends one more packet at the priority with which it has queued a
+                    // stream. Writing first thus keeps the frame heads in the order of their
+                    // streams.
                     let first = poll_once(stream.write_all_chunks(chunks));
                     drop(stream.set_priority(priority));
                     if let Poll::Ready(written) = first {

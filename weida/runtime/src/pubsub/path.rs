@@ -12,7 +12,7 @@ use weida_protocol::{DataHeader, Extensions, FrameKind, encode_frame};
 use super::NewFilter;
 use super::admission::{AdmissionDecision, AdmissionHook, SubscriptionRequest};
 use super::budget::ByteBudget;
-use super::drops::{DropCause, DropTable};
+use super::drops::DropTable;
 use super::index::FilterEntry;
 use super::options::FilterOptions;
 use super::writer::{MessageCopy, reserve};
@@ -74,9 +74,6 @@ pub(crate) struct PublishMeta<'a> {
     pub(crate) content_type: Option<&'a str>,
     pub(crate) producer: Option<[u8; 32]>,
     pub(crate) extensions: Extensions<'a>,
-    /// Whether only subscribers that listed this runtime's `RuntimeConfig::private_capability` code
-    /// get a copy.
-    pub(crate) needs_capability: bool,
 }
 
 /// The result of publishing one message.
@@ -366,11 +363,6 @@ impl PathSubscriptions {
                 continue;
             };
             let sent = match member.drop_cause(header_bytes) {
-                None if meta.needs_capability
-                    && !member.writer.connection().shares_capability() =>
-                {
-                    Err(DropCause::TooLarge)
-                }
                 None => member.writer.push(&copy),
                 Some(cause) => Err(cause),
             };

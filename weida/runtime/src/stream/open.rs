@@ -20,7 +20,6 @@ pub(crate) async fn open_uni(dialer: &Dialer, meta: &TransferMeta) -> Result<Out
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta.needs_capability)?;
         connection.enable_reports(&meta.report).await;
         let report = RequestedReport::tracked(&connection, &meta.report)?;
         let head = slot.head(meta, &report)?;
@@ -45,7 +44,6 @@ pub(crate) async fn open_bi(
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta.needs_capability)?;
         connection.enable_reports(&meta.report).await;
         let report = RequestedReport::tracked(&connection, &meta.report)?;
         let head = slot.head(meta, &report)?;
@@ -71,7 +69,6 @@ pub(crate) async fn request(
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta.needs_capability)?;
         // The caller gets no handle with which to read a report.
         let head = slot.head(meta, &RequestedReport::untracked(&connection, &meta.report))?;
         connection.check_header(head.header_bytes())?;

@@ -39,7 +39,12 @@ impl RawConnection {
         tunnel: Option<&quinn::Endpoint>,
     ) -> Result<Self> {
         runtime.shared.check_open()?;
-        let transport = quic_config::raw_client(&runtime.shared.config.limits, options);
+        let limits = weida_core::Limits {
+            keep_alive: options.keep_alive,
+            idle_timeout: options.idle_timeout,
+            ..runtime.shared.config.limits.clone()
+        };
+        let transport = quic_config::client(&limits, false);
         let connection = runtime
             .pool
             .connector
@@ -70,7 +75,9 @@ impl RawConnection {
         let dialed = tokio::select! {
             biased;
             dialed = Self::dial(runtime, addr, tls, options, Some(&endpoint)) => dialed?,
-            ended = &mut tunnel => return Err(ended.map_or_else(Error::from, |()| Error::NotConnected)),
+            ended = &mut tunnel => {
+                return Err(ended.map_or_else(Error::from, |()| Error::NotConnected));
+            }
         };
         let connection = dialed.connection.clone();
         runtime.shared.tasks.spawn(async move {

@@ -125,7 +125,6 @@ impl IncomingRequest {
             Some(trace) => (Some(trace), meta.tracestate()),
             None => (self.meta().trace, self.meta().tracestate.as_deref()),
         };
-        self.connection.check_capability(meta.needs_capability)?;
         let report = RequestedReport::tracked(&self.connection, &meta.report)?;
         let frame = meta.reply_frame(trace, state, &report)?;
         self.connection.check_header(frame.header_bytes())?;

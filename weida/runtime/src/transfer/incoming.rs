@@ -218,12 +218,7 @@ impl IncomingTransfer {
     }
 
     /// Stops the stream with `code`, first reporting it if the sender requested `REFUSED_LEVEL`.
-    pub(crate) fn refuse(self, code: u64) {
-        self.refuse_reporting(code, code);
-    }
-
-    /// Like [`refuse`](Self::refuse), but with another code in the report.
-    pub(crate) fn refuse_reporting(mut self, code: u64, reported: u64) {
+    pub(crate) fn refuse(mut self, code: u64) {
         let reporter = self.meta.report.contains(&REFUSED_LEVEL);
         let Some(mut reporter) = reporter.then(|| self.reporter()).flatten() else {
             return self.stop(code);
@@ -231,7 +226,7 @@ impl IncomingTransfer {
         let shared = Arc::clone(self.connection.shared());
         // The stream stays open until the report is sent, so the stream limit bounds these tasks.
         shared.tasks.spawn(async move {
-            drop(reporter.report(REFUSED_LEVEL, reported).await);
+            drop(reporter.report(REFUSED_LEVEL, code).await);
             drop(reporter.finish().await);
             self.stop(code);
         });

@@ -37,12 +37,6 @@ pub struct TransferMeta {
     pub producer: Option<Fingerprint>,
     /// Application-defined header fields, with keys of 64 and above.
     pub extensions: ExtensionsBuf,
-    /// Sends the transfer only to a peer that listed the same
-    /// [`private_capability`](crate::RuntimeConfig::private_capability) code as this runtime. For
-    /// any other peer, a push, request or reply fails with [`Error::Unsupported`] before anything
-    /// is sent, and a pub/sub message is dropped and counted as too large. Other patterns ignore
-    /// this field.
-    pub needs_capability: bool,
 }
 
 impl TransferMeta {

@@ -11,14 +11,14 @@ use crate::config::{Count, GIB, Parsed, Section, Size};
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 pub struct AclRule {
     /// The clients that the rule applies to: `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`,
-    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `claim:NAME=VALUE` or `anonymous`. A trailing
-    /// `*` is a wildcard.
+    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `group:NAME`, `claim:NAME=VALUE` or
+    /// `anonymous`. A trailing `*` is a wildcard.
     #[serde(deserialize_with = "principals")]
     pub principals: Vec<Parsed<PrincipalPattern>>,
     /// The listener that the rule applies to. The default is all of them.
     pub listener: Option<String>,
     /// Where they may publish: MQTT filters, AMQP addresses, ZeroMQ prefixes or weida paths.
-    /// A pattern may contain `{user}`, `{client_id}`, `{tenant}` and `{claim.NAME}`.
+    /// A pattern may contain `{user}`, `{client_id}`, `{tenant}`, `{peer}` and `{claim.NAME}`.
     #[serde(default)]
     pub publish: Vec<String>,
     /// Where they may subscribe, in the same syntax.

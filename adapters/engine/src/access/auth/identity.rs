@@ -18,6 +18,7 @@ struct Inner {
     principal: Principal,
     aliases: Vec<Box<str>>,
     user_name: Option<Box<str>>,
+    peer_name: Option<Arc<str>>,
     claims: Vec<(Box<str>, Box<str>)>,
     expiry: Option<SystemTime>,
     method: Option<AuthMethod>,
@@ -32,6 +33,7 @@ impl Identity {
             principal,
             aliases: Vec::new(),
             user_name: None,
+            peer_name: None,
             claims: Vec::new(),
             expiry: None,
             method: None,
@@ -65,6 +67,23 @@ impl Identity {
     pub fn with_user_name(mut self, name: &str) -> Self {
         Arc::make_mut(&mut self.0).user_name = Some(name.into());
         self
+    }
+
+    /// Adds the name and the groups that the operator has given a weida peer.
+    #[must_use]
+    pub fn with_peer_name(mut self, name: &Arc<str>, groups: &[String]) -> Self {
+        let inner = Arc::make_mut(&mut self.0);
+        inner.peer_name = Some(Arc::clone(name));
+        inner
+            .aliases
+            .extend(groups.iter().map(|group| format!("group:{group}").into()));
+        self
+    }
+
+    /// Returns the value of `{peer}` in ACL patterns.
+    #[must_use]
+    pub fn peer_name(&self) -> Option<&str> {
+        self.0.peer_name.as_deref()
     }
 
     /// Adds values of `{claim.NAME}` in ACL patterns. A repeated name is a list.

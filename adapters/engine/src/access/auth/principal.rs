@@ -94,7 +94,8 @@ impl PrincipalPattern {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
-     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*`, `claim:NAME=VALUE` or `anonymous`"
+     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*`, `group:NAME`, `claim:NAME=VALUE` \
+     or `anonymous`"
 )]
 pub struct InvalidPrincipal;
 
@@ -134,6 +135,7 @@ impl FromStr for PrincipalPattern {
             "cert" if has_len(64) && stem.bytes().all(is_hex) => PrincipalKind::Cert,
             "cert-subject" if name == "*" || is_subject => PrincipalKind::CertSubject,
             "curve-key" if has_len(Z85_LEN) && stem.bytes().all(is_z85) => PrincipalKind::CurveKey,
+            "group" if !name.is_empty() => PrincipalKind::Peer,
             "peer" if name == "*" => PrincipalKind::Peer,
             "peer" => {
                 let key: Fingerprint = name.parse().or(Err(InvalidPrincipal))?;

@@ -83,6 +83,8 @@ impl FromStr for ClientSelector {
             _ if text.len() > MAX_BYTES => None,
             Some(("address", address)) => network(address),
             Some(("client-id", id)) if !id.is_empty() => Some(Self::ClientId(id.into())),
+            // Only the ACL knows the groups of a peer.
+            Some(("group", _)) => None,
             _ => text.parse().ok().map(Self::Principal),
         };
         selector.ok_or(InvalidSelector)

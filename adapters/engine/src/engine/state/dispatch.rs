@@ -70,7 +70,12 @@ impl RouteCore {
     }
 
     fn may_send(&self) -> bool {
-        self.window.is_open(self.settings.max_in_flight)
+        let max_in_flight = if self.sink.has_own_window {
+            usize::MAX
+        } else {
+            self.settings.max_in_flight
+        };
+        self.window.is_open(max_in_flight)
             && !self.halted
             && self.controls.hold.is_none()
             && self.phase != Phase::Closed

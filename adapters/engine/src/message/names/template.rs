@@ -8,6 +8,7 @@ use std::fmt;
 
 use super::{NameError, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
+use crate::message::reserved::PEER_NAME_HEADER;
 
 /// A placeholder is an expression if it contains one of these variables.
 const EXPRESSION_VARIABLES: [&str; 10] = [
@@ -32,6 +33,7 @@ const EXPRESSION_VARIABLES: [&str; 10] = [
 /// | `{rest}` | the zero or more segments that the multi-level wildcard matched |
 /// | `{meta.NAME}` | the first header of that name |
 /// | `{user}` | the authenticated user name |
+/// | `{peer}` | the `[[peer]]` name of the weida peer that sent the message |
 /// | `{tenant}` | the tenant of the session |
 /// | `{json.id}` … | the value of an expression, which the route computes |
 ///
@@ -129,6 +131,7 @@ impl Template {
                 | Part::Header(_)
                 | Part::Expression(_)
                 | Part::User
+                | Part::Peer
                 | Part::Tenant => 0,
             })
             .max()
@@ -149,10 +152,17 @@ impl Template {
         self.parts().any(|part| matches!(part, Part::User))
     }
 
+    /// Returns whether the template uses `{peer}`.
+    #[must_use]
+    pub fn uses_peer(&self) -> bool {
+        self.parts().any(|part| matches!(part, Part::Peer))
+    }
+
     /// Returns whether the template reads a header.
     #[must_use]
     pub fn uses_headers(&self) -> bool {
-        self.parts().any(|part| matches!(part, Part::Header(_)))
+        self.parts()
+            .any(|part| matches!(part, Part::Header(_) | Part::Peer))
     }
 
     /// Returns the name in each `{meta.NAME}`.
@@ -304,7 +314,7 @@ impl Template {
         match part {
             Part::Literal(_) => false,
             Part::Capture(_) => self.syntax.is_http_path,
-            Part::Header(_) | Part::Expression(_) | Part::User | Part::Tenant => {
+            Part::Header(_) | Part::Expression(_) | Part::User | Part::Peer | Part::Tenant => {
                 !self.syntax.escape_empty
             }
         }
@@ -608,6 +618,7 @@ enum Part {
     Header(Box<str>),
     Expression(Box<str>),
     User,
+    Peer,
     Tenant,
 }
 
@@ -626,6 +637,12 @@ impl Part {
                 out.push_str(value.ok_or_else(missing("expression"))?);
             }
             Self::User => out.push_str(captures.user.ok_or_else(missing("user"))?),
+            Self::Peer => {
+                let name = captures
+                    .headers
+                    .and_then(|headers| headers.get(PEER_NAME_HEADER));
+                out.push_str(name.ok_or_else(missing("peer"))?);
+            }
             Self::Tenant => out.push_str(captures.tenant.ok_or_else(missing("tenant"))?),
         }
         Ok(())
@@ -682,6 +699,7 @@ impl Parser<'_> {
             "topic" => RawPart::MultiSegment("topic", Segment::Topic),
             "rest" => RawPart::MultiSegment("rest", Segment::Rest),
             "user" => RawPart::Value(Part::User),
+            "peer" => RawPart::Value(Part::Peer),
             "tenant" => RawPart::Value(Part::Tenant),
             _ => match word.strip_prefix("meta.") {
                 Some(name) if !name.is_empty() && !name.contains('{') => {

@@ -10,7 +10,6 @@ use weida_engine::{Ack, Envelope, SourceHandle};
 
 use crate::errors::NOT_AUTHORIZED;
 use crate::listener::Listener;
-use crate::routes::headers::resync_query;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::has_capacity;
 use crate::routes::source::inbound::{self, ReadErrorExt as _};
@@ -35,9 +34,6 @@ impl Host<Envelope> for QueueHost {
     fn authorize_producer(&self, transfer: &IncomingTransfer, path: &str) -> Result<(), u64> {
         if !self.listener.acl().may_publish(transfer, path) {
             Err(NOT_AUTHORIZED)
-        } else if resync_query(transfer.meta()).is_some() {
-            // A queue holds no state that a source would have to send again.
-            Err(codes::REJECTED)
         } else if self.stop_sources.is_cancelled() {
             Err(codes::SHUTDOWN)
         } else {
@@ -70,6 +66,7 @@ impl Host<Envelope> for QueueHost {
     fn inlet(&self) -> Option<Box<dyn Inlet<Envelope>>> {
         Some(Box::new(RouteInlet {
             source: self.inlet.as_ref()?.source(),
+            route: self.inlet.clone()?,
             acks: Vec::new(),
         }))
     }
@@ -81,6 +78,7 @@ impl Host<Envelope> for QueueHost {
 }
 
 struct RouteInlet {
+    route: Arc<WeidaRoute>,
     source: SourceHandle,
     acks: Vec<Ack>,
 }
@@ -92,6 +90,7 @@ impl Inlet<Envelope> for RouteInlet {
 
     fn push(&mut self, tag: Option<u64>, mut envelope: Envelope) {
         envelope.redeliverable = tag.is_some();
+        self.route.admit(&mut envelope);
         self.source.push(tag, envelope);
     }
 

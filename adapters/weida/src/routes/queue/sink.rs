@@ -1,18 +1,25 @@
-//! Adds a route's messages to a queue.
+//! Adds a route's messages to its queue, or to the queue of the peer that each one names.
 
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 use weida_broker::{OfferError, PendingCommits, QueueKind};
 use weida_engine::engine::Unroutable;
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
-    Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
+    BoxFuture, Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
 
-use super::{Queue, QueueLease};
+use super::{Queue, QueueLease, RouteQueues};
 use crate::errors::SendFailure;
-use crate::routes::origin::{SEQUENCE_HEADER, keep_topic};
+use crate::origin::{SEQUENCE_HEADER, keep_topic};
+use crate::peer_path;
+use crate::peer_path::PeerPath;
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::destination_topic;
 
@@ -20,7 +27,9 @@ use crate::routes::topic::destination_topic;
 const BATCH: usize = 256;
 
 pub(super) struct QueueSink {
-    pub(super) lease: Arc<QueueLease>,
+    pub(super) queues: RouteQueues,
+    pub(super) path: String,
+    pub(super) peer_path: Option<PeerPath>,
     pub(super) route: Arc<WeidaRoute>,
     pub(super) sink: SinkHandle,
     /// Whether the route's source is the queue's own path.
@@ -30,56 +39,88 @@ pub(super) struct QueueSink {
 impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let queue = Arc::clone(&self.lease.queue);
-        let stored = if self.lease.store.storage.is_durable() {
-            Outcome::Stored
-        } else {
-            Outcome::Accepted
-        };
-        let mut room = queue.watch_room();
+        let queues = self.queues.load_full();
+        let mut loading = pin!(async move {
+            for lease in queues.values() {
+                lease.queue.loaded().await;
+            }
+        });
+        if self.peer_path.is_some() {
+            // Other sites can take messages, so those for a full queue have to move to the spool.
+            self.sink.set_has_consumers(true);
+        }
+        let mut is_loaded = false;
+        let mut room = RoomWatch::default();
         let mut batch = Vec::new();
         let mut uncommitted = PendingCommits::default();
         let mut is_closed = false;
         while !is_closed || !uncommitted.is_empty() {
-            let is_loaded = queue.is_loaded();
             let max = if is_loaded { BATCH } else { 0 };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                () = queue.loaded(), if !is_loaded => {}
-                () = uncommitted.ready() => {
-                    let mut failed = Vec::new();
-                    let ended = std::iter::from_fn(|| uncommitted.pop());
-                    self.sink.complete(ended.filter_map(|(id, is_stored)| {
-                        failed.extend((!is_stored).then_some(id));
-                        is_stored.then(|| (id, stored.clone()))
-                    }));
-                    for id in failed {
-                        self.refuse(&queue, id, OfferError::StoreFull);
-                    }
+                () = &mut loading, if !is_loaded => is_loaded = true,
+                () = uncommitted.ready() => self.confirm(&mut uncommitted),
+                Some(path) = room.changes.next() => {
+                    room.paths.remove(&path);
+                    self.sink.retry_now();
                 }
-                Ok(()) = room.changed() => self.sink.retry_now(),
                 taken = self.sink.recv_many(&mut batch, max), if !is_closed => {
                     is_closed = taken.is_none();
-                    self.offer(&queue, batch.drain(..), &mut uncommitted);
+                    self.offer(&mut room, batch.drain(..), &mut uncommitted);
                     tokio::task::coop::consume_budget().await;
                 }
             }
         }
     }
 
+    fn confirm(&self, uncommitted: &mut PendingCommits<(DeliveryId, Outcome)>) {
+        let mut stored = Vec::new();
+        while let Some(((id, outcome), is_stored)) = uncommitted.pop() {
+            if is_stored {
+                stored.push((id, outcome));
+            } else {
+                self.refuse(&self.path, id, OfferError::StoreFull);
+            }
+        }
+        self.sink.complete(stored);
+    }
+
+    fn select(&self, envelope: &Envelope) -> Result<Arc<QueueLease>, SendFailure> {
+        let queues = self.queues.load();
+        let path = match (&self.peer_path, envelope.headers.get(QUEUE_HEADER)) {
+            (None, _) => Cow::Borrowed(self.path.as_str()),
+            // A dead letter of a queue returns there. It no longer has the source's topic.
+            (Some(_), Some(origin)) => Cow::Borrowed(origin),
+            (Some(path), None) => Cow::Owned(path.select(&self.route.spec().route, envelope)?),
+        };
+        queues
+            .get(&*path)
+            .cloned()
+            .ok_or_else(|| peer_path::unknown_peer(&path))
+    }
+
     fn offer(
         &self,
-        queue: &Queue,
+        room: &mut RoomWatch,
         batch: impl Iterator<Item = Delivery>,
-        uncommitted: &mut PendingCommits<DeliveryId>,
+        uncommitted: &mut PendingCommits<(DeliveryId, Outcome)>,
     ) {
         // Keys with a refused message, which later messages must not overtake.
         let mut blocked: Vec<(u64, OfferError)> = Vec::new();
         let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
         for delivery in batch {
+            let lease = match self.select(&delivery.envelope) {
+                Ok(lease) => lease,
+                Err(failure) => {
+                    failure.complete(&self.sink, delivery.id, &self.path);
+                    continue;
+                }
+            };
+            let queue = &*lease.queue;
+            room.watch(queue);
             if let Some((_, error)) = blocked.iter().find(|(key, _)| *key == delivery.key) {
-                self.refuse(queue, delivery.id, *error);
+                self.refuse(queue.path(), delivery.id, *error);
                 continue;
             }
             let envelope = match self.convert(queue, &delivery.envelope) {
@@ -90,14 +131,14 @@ impl QueueSink {
                 }
             };
             match queue.offer(envelope) {
-                Ok(commit) => uncommitted.push(commit, delivery.id),
+                Ok(commit) => uncommitted.push(commit, (delivery.id, lease.stored())),
                 Err(error) => {
                     if error != OfferError::SubscriptionGone
                         && (error != OfferError::NoSubscription || retries_unroutable)
                     {
                         blocked.push((delivery.key, error));
                     }
-                    self.refuse(queue, delivery.id, error);
+                    self.refuse(queue.path(), delivery.id, error);
                 }
             }
         }
@@ -158,7 +199,7 @@ impl QueueSink {
         Ok(Arc::new(envelope))
     }
 
-    fn refuse(&self, queue: &Queue, id: DeliveryId, error: OfferError) {
+    fn refuse(&self, path: &str, id: DeliveryId, error: OfferError) {
         let copies = 0;
         let dropped = 0;
         let outcome = match error {
@@ -167,7 +208,28 @@ impl QueueSink {
             OfferError::NoSubscription => Outcome::Published { copies, dropped },
             OfferError::SubscriptionGone => Outcome::Refused(Refusal::Rejected),
         };
-        self.sink
-            .fail(id, outcome, format!("{}: {error}", queue.path()));
+        self.sink.fail(id, outcome, format!("{path}: {error}"));
+    }
+}
+
+/// Waits until one of the queues that were offered a message has more room.
+#[derive(Default)]
+struct RoomWatch {
+    paths: HashSet<String>,
+    changes: FuturesUnordered<BoxFuture<'static, String>>,
+}
+
+impl RoomWatch {
+    fn watch(&mut self, queue: &Queue) {
+        if self.paths.contains(queue.path()) {
+            return;
+        }
+        let path = queue.path().to_owned();
+        let mut room = queue.watch_room();
+        self.paths.insert(path.clone());
+        self.changes.push(Box::pin(async move {
+            let _: Result<(), _> = room.changed().await;
+            path
+        }));
     }
 }

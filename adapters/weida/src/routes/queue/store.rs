@@ -14,8 +14,8 @@ use weida_engine::store::{Batch, record};
 use weida_engine::{Ack, DropCause, Envelope, Original, Outcome};
 
 use crate::errors::SendFailure;
+use crate::origin::{SEQUENCE_HEADER, parse_sequence, parse_subscription};
 use crate::routes::headers::gateway_required_failure;
-use crate::routes::origin::{SEQUENCE_HEADER, parse_sequence, parse_subscription};
 use crate::routes::route::WeidaRoute;
 use crate::routes::topic::shorten;
 

@@ -1,14 +1,11 @@
-//! Pushes a route's messages to one weida peer.
+//! Pushes a route's messages to one plain weida peer.
 //!
 //! Messages are written one after the other, each on its own stream. They are confirmed
 //! concurrently, either by a transport receipt (`docs/wire-protocol.md#dispatch`) or by a delivery
 //! report from the peer's application (`docs/wire-protocol.md#cursors`). Neither wait has a
 //! timeout: a message is resent only after the peer has rejected it or the connection has ended.
-//!
-//! A peer counts as a gateway only if it announces the gateway capability.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode};
-use weida_broker::Sequence;
-use weida_broker::transfer::write_payload;
+use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode, TransferMeta};
 use weida_engine::{
     AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
 };
@@ -28,32 +23,31 @@ use weida_engine::{
 use super::BATCH;
 use crate::client::LinkState;
 use crate::errors::SendFailure;
-use crate::routes::headers::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
+use crate::routes::headers::MetadataEncoder;
 use crate::routes::route::WeidaRoute;
 
-/// How long to wait for the first delivery report from a peer that is not a gateway, before the
-/// route is marked as failed.
+/// How long to wait for the first delivery report before the route is marked as failed.
 const REPORT_WARNING_DELAY: Duration = Duration::from_secs(3);
-/// Delay before another attempt if a peer that is not a gateway ends the delivery report of a
+/// Delay before another attempt if a peer ends the delivery report of a
 /// resent message without a result. Such a peer may have delivered every attempt, so retrying at
 /// once could flood it with duplicates.
 const RESEND_DELAY: Duration = Duration::from_secs(10);
-/// How long to wait, in addition to two round trips, for a peer that is not a gateway to reject the
+/// How long to wait, in addition to two round trips, for a peer to reject the
 /// path.
 const PATH_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Pushes a route's messages to one address.
-pub(crate) struct PushSink {
+pub(crate) struct PushSink<'a> {
     pub(crate) route: Arc<WeidaRoute>,
     pub(crate) pusher: Arc<Pusher>,
     pub(crate) url: Arc<str>,
     pub(crate) link: LinkState,
-    pub(crate) sink: SinkHandle,
+    pub(crate) sink: &'a mut SinkHandle,
 }
 
-impl PushSink {
+impl PushSink<'_> {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(self, stop: CancellationToken) {
         let config = self.route.spec();
         let mut encoder = MetadataEncoder::new(config);
         let mut state = PushState::new(&self, config.sink_route().ack_on);
@@ -103,7 +97,7 @@ impl PushSink {
                 }
                 Ok(()) = link_states.changed() => {
                     let link_state = link_states.borrow_and_update().clone();
-                    state.link_changed(link_state, pusher.peers_have_capability());
+                    state.link_changed(link_state);
                 }
                 written = &mut writing => {
                     state.record_written(&written);
@@ -138,13 +132,9 @@ struct PushState {
     ack_on: AckOn,
     unsent: VecDeque<Delivery>,
     delivered: Vec<(DeliveryId, Outcome)>,
-    /// The ordering keys that have unconfirmed transfers.
-    keys: HashMap<u64, KeyTransfers>,
-    /// A random ID that distinguishes this sink's sequences from those of other sinks on the same
-    /// connection.
-    sender_id: u64,
+
     is_connected: bool,
-    is_gateway: bool,
+
     /// Whether the peer has had time to reject the path. Reset when the peer connects or fails a
     /// message.
     is_path_checked: bool,
@@ -155,15 +145,8 @@ struct PushState {
     is_closed: bool,
 }
 
-/// The unconfirmed transfers of one ordering key.
-#[derive(Default)]
-struct KeyTransfers {
-    unconfirmed: usize,
-    next_number: u64,
-}
-
 impl PushState {
-    fn new(sink: &PushSink, ack_on: AckOn) -> Self {
+    fn new(sink: &PushSink<'_>, ack_on: AckOn) -> Self {
         Self {
             sink: sink.sink.completer(),
             url: Arc::clone(&sink.url),
@@ -171,10 +154,9 @@ impl PushState {
             ack_on,
             unsent: VecDeque::new(),
             delivered: Vec::new(),
-            keys: HashMap::new(),
-            sender_id: rand::random(),
+
             is_connected: false,
-            is_gateway: false,
+
             is_path_checked: false,
             has_reported: false,
             is_missing_reports: false,
@@ -187,10 +169,7 @@ impl PushState {
     }
 
     const fn expects_first_report(&self) -> bool {
-        report_level(self.ack_on).is_some()
-            && self.is_connected
-            && !self.is_gateway
-            && !self.has_reported
+        report_level(self.ack_on).is_some() && self.is_connected && !self.has_reported
     }
 
     const fn record_written(&mut self, written: &WrittenTransfer) {
@@ -199,14 +178,13 @@ impl PushState {
         self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
     }
 
-    fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
+    fn link_changed(&mut self, state: ConnectionState) {
         self.is_connected = matches!(state, ConnectionState::Connected);
         self.has_reported = false;
         self.is_missing_reports = false;
         self.is_path_checked = false;
         if self.is_connected {
-            self.is_gateway = is_gateway;
-            self.sink.set_preserves_order(is_gateway);
+            self.sink.set_preserves_order(false);
         } else {
             self.return_unsent();
         }
@@ -227,8 +205,8 @@ impl PushState {
     fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
             let delivery = self.unsent.pop_front()?;
-            let mut encoded = match encoder.encode(&delivery.envelope) {
-                Ok(encoded) => encoded,
+            let mut meta = match encoder.encode(&delivery.envelope) {
+                Ok(meta) => meta,
                 Err(failure) => {
                     failure.complete(&self.sink, delivery.id, &self.url);
                     continue;
@@ -241,26 +219,17 @@ impl PushState {
                     level.into(),
                     REFUSED_LEVEL,
                 ];
-                let meta = encoded.meta.with_report(levels);
-                encoded.meta = meta.with_report_mode(ReportMode::FinalOnly);
+                meta = meta
+                    .with_report(levels)
+                    .with_report_mode(ReportMode::FinalOnly);
             }
-            let key = self.keys.entry(delivery.key).or_default();
-            if self.is_gateway {
-                let sequence = Sequence {
-                    id: self.sender_id ^ delivery.key,
-                    number: key.next_number,
-                };
-                encoded.set_ordering(delivery.key, level.map(|_| sequence));
-                encoded.set_arrival(&delivery.envelope);
-                key.next_number += 1;
-            }
-            key.unconfirmed += 1;
-            let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
+
+            let is_checked = self.is_path_checked || self.ack_on == AckOn::Sent;
             return Some(EncodedPush {
                 delivery,
-                encoded,
+                meta,
                 ack_on: self.ack_on,
-                to_gateway: self.is_gateway,
+
                 waits_for_path_check: !is_checked,
             });
         }
@@ -273,12 +242,6 @@ impl PushState {
                 Err(failure) => {
                     self.requeue_successors(key, &failure);
                     failure.complete(&self.sink, id, &self.url);
-                }
-            }
-            if let Entry::Occupied(mut transfers) = self.keys.entry(key) {
-                transfers.get_mut().unconfirmed -= 1;
-                if transfers.get().unconfirmed == 0 {
-                    transfers.remove();
                 }
             }
         }
@@ -337,9 +300,9 @@ const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
 /// A message that is ready to be written.
 struct EncodedPush {
     delivery: Delivery,
-    encoded: EncodedMetadata,
+    meta: TransferMeta,
     ack_on: AckOn,
-    to_gateway: bool,
+
     /// Whether to pause between the header and the payload, so that the peer can reject the path. A
     /// peer does that by stopping the stream, which the sender cannot detect once the transport has
     /// acknowledged the whole transfer.
@@ -348,21 +311,14 @@ struct EncodedPush {
 
 impl EncodedPush {
     async fn write(self, pusher: &Pusher, link: &LinkState) -> WrittenTransfer {
-        let EncodedMetadata { meta, prefix } = self.encoded;
         let envelope = &self.delivery.envelope;
-        let bytes = prefix.as_ref().map_or(0, |prefix| prefix.len()) + envelope.payload.len();
+        let bytes = envelope.payload.len();
         let mut cursors = None;
         let receipt = async {
-            let needs_capability = meta.needs_capability;
-            let mut transfer = match link.while_connected(pusher.open(meta)).await {
+            let mut transfer = match link.while_connected(pusher.open(self.meta)).await {
                 Ok(transfer) => transfer,
-                Err(Error::Unsupported) if needs_capability => {
-                    return Err(gateway_required_failure(envelope));
-                }
-                // Gateways accept every header that the encoder produces.
-                Err(Error::LimitExceeded(None))
-                    if !self.to_gateway && !envelope.headers.is_empty() =>
-                {
+
+                Err(Error::LimitExceeded(None)) if !envelope.headers.is_empty() => {
                     let reason = "the frame header exceeds the peer's limit";
                     return Err(SendFailure::dropped(DropCause::HeadersTooLarge, reason));
                 }
@@ -375,10 +331,10 @@ impl EncodedPush {
                 let rtt = transports.map(|transport| transport.path.rtt).max();
                 Box::pin(sleep(PATH_CHECK_DELAY + 2 * rtt.unwrap_or_default())).await;
             }
-            let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+            let written = transfer.write_chunk(envelope.payload.clone()).await;
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
-            let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
+            let may_be_poison = cursors.is_some() && !envelope.at_most_once;
             finished.map_err(|error| match error {
                 // The peer cannot have received the whole message, but the message may have caused
                 // it to close the connection. Report it as lost, so that it counts toward
@@ -395,7 +351,6 @@ impl EncodedPush {
             key: self.delivery.key,
             is_resend: self.delivery.attempt > 0,
             ack_on: self.ack_on,
-            to_gateway: self.to_gateway,
         }
     }
 }
@@ -409,7 +364,6 @@ struct WrittenTransfer {
     key: u64,
     is_resend: bool,
     ack_on: AckOn,
-    to_gateway: bool,
 }
 
 /// The result of a transfer.
@@ -438,22 +392,14 @@ impl WrittenTransfer {
                     cursors,
                     level,
                     bytes: self.bytes,
-                    from_gateway: self.to_gateway,
+
                     is_resend: self.is_resend,
                 };
                 report.wait_for_result(receipt).await
             }
             None => receipt.await,
         };
-        let result = result.map_err(|failure| match failure {
-            // A gateway holds messages while its own destination is down, and never closes a
-            // connection because of a message. So do not count this toward
-            // `dead_letter.max_attempts`, or an unstable link would dead-letter healthy messages.
-            SendFailure::Lost if self.to_gateway && self.is_resend => {
-                SendFailure::Unavailable("the connection was lost".into())
-            }
-            other => other,
-        });
+
         let id = self.id;
         let key = self.key;
         Confirmation { id, key, result }
@@ -465,7 +411,7 @@ struct PendingReport {
     cursors: Cursors,
     level: Acknowledgement,
     bytes: u64,
-    from_gateway: bool,
+
     is_resend: bool,
 }
 
@@ -482,9 +428,6 @@ impl PendingReport {
                     return self.result_at_end(receipt).await;
                 },
                 received = &mut receipt => match received {
-                    // A gateway stops the stream with the same code for every rejection. Keep
-                    // waiting, because its report has the actual reason.
-                    Err(SendFailure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
                     Err(SendFailure::Lost) | Ok(_) => {}
                     Err(failure) => return Err(failure),
                 },
@@ -503,11 +446,7 @@ impl PendingReport {
         receipt: impl Future<Output = Result<Outcome, SendFailure>>,
     ) -> Result<Outcome, SendFailure> {
         let is_accepted = self.has_reached(Acknowledgement::Accepted);
-        if self.from_gateway && is_accepted {
-            // The receiving gateway has delivered the message with the highest level that its own
-            // destination supports.
-            return Ok(Outcome::Accepted);
-        }
+
         if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
             return Err(SendFailure::from_code(code));
         }

@@ -1,4 +1,4 @@
-//! Sends a route's requests to one weida replier.
+//! Sends a route's requests to one plain weida replier.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,39 +8,32 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
-use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason};
-use weida_broker::transfer::write_payload;
+use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason, TransferMeta};
 use weida_engine::{
-    Completer, ConnectionState, Delivery, DropCause, Envelope, Level, Outcome, Refusal, Reply,
-    ReplyQueues, SinkHandle,
+    Completer, ConnectionState, Delivery, Envelope, Level, Outcome, Refusal, Reply, SinkHandle,
 };
 
 use super::BATCH;
 use crate::client::LinkState;
 use crate::errors::SendFailure;
-use crate::routes::headers::{
-    EncodedMetadata, MetadataEncoder, decode, gateway_required_failure, max_prefix_bytes,
-    set_payload,
-};
-use crate::routes::reply_list;
+use crate::routes::headers::{MetadataEncoder, decode, set_arrival};
 use crate::routes::route::WeidaRoute;
 
 /// Interval at which a pending request checks whether its requester is still waiting.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends a route's requests to one address.
-pub(crate) struct RequestSink {
+pub(crate) struct RequestSink<'a> {
     pub(crate) route: Arc<WeidaRoute>,
     pub(crate) requester: Arc<Requester>,
     pub(crate) url: Arc<str>,
     pub(crate) link: LinkState,
-    pub(crate) sink: SinkHandle,
+    pub(crate) sink: &'a mut SinkHandle,
 }
 
-impl RequestSink {
+impl RequestSink<'_> {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(self, stop: CancellationToken) {
         let mut encoder = MetadataEncoder::new(self.route.spec());
         let context = ExchangeContext {
             requester: &self.requester,
@@ -48,8 +41,6 @@ impl RequestSink {
             url: &self.url,
             sink: self.sink.completer(),
             max_reply_bytes: self.route.max_message_bytes(),
-            reply_queues: ReplyQueues::default(),
-            closed: CancellationToken::new(),
         };
         let mut link_states = self.link.subscribe();
         let mut stopped = pin!(stop.cancelled());
@@ -69,19 +60,13 @@ impl RequestSink {
                 }
                 taken = self.sink.recv_many(&mut batch, capacity), if !is_closed => {
                     is_closed = taken.is_none();
-                    if is_closed {
-                        context.closed.cancel();
-                    }
                     for delivery in batch.drain(..) {
                         match encoder.encode(&delivery.envelope) {
-                            Ok(mut encoded) => {
-                                if delivery.envelope.ordering_key.is_some() {
-                                    encoded.set_ordering(delivery.key, None);
-                                }
-                                encoded.set_arrival(&delivery.envelope);
-                                exchanges.push(context.run(delivery, encoded));
+                            Ok(mut meta) => {
+                                set_arrival(&mut meta, &delivery.envelope);
+                                exchanges.push(context.run(delivery, meta));
                             }
-                            Err(failure) => failure.complete(&self.sink, delivery.id, &self.url),
+                            Err(failure) => failure.complete(self.sink, delivery.id, &self.url),
                         }
                     }
                 }
@@ -90,9 +75,6 @@ impl RequestSink {
     }
 }
 
-/// The first reply to a request, and the transfer if it is a list that may hold more.
-type FirstReply = (Box<Reply>, Option<Box<IncomingTransfer>>);
-
 /// The state that the exchanges of one sink share.
 struct ExchangeContext<'a> {
     requester: &'a Requester,
@@ -100,15 +82,12 @@ struct ExchangeContext<'a> {
     url: &'a str,
     sink: Completer,
     max_reply_bytes: usize,
-    reply_queues: ReplyQueues,
-    /// Cancelled when the sink is closed, which ends the wait for additional replies.
-    closed: CancellationToken,
 }
 
 impl ExchangeContext<'_> {
     /// Sends one request and completes its delivery. Dropping the future cancels the request at the
     /// replier.
-    async fn run(&self, delivery: Delivery, encoded: EncodedMetadata) {
+    async fn run(&self, delivery: Delivery, meta: TransferMeta) {
         let abandoned = async {
             loop {
                 match delivery.deadline {
@@ -124,14 +103,11 @@ impl ExchangeContext<'_> {
         };
         let result = tokio::select! {
             biased;
-            result = self.exchange(&delivery.envelope, encoded) => result,
+            result = self.exchange(&delivery.envelope, meta) => result,
             () = abandoned => Err(no_reply("the peer did not reply in time")),
         };
         match result {
-            Ok((first, Some(list))) if delivery.envelope.accepts_several_replies => {
-                Box::pin(self.forward_list(delivery, first, list)).await;
-            }
-            Ok((reply, _)) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
+            Ok(reply) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
             Err(failure) => {
                 if failure == SendFailure::Draining {
                     self.link.set_draining(self.url);
@@ -141,54 +117,19 @@ impl ExchangeContext<'_> {
         }
     }
 
-    /// Completes a delivery with its first reply, and forwards the rest of `list` until the
-    /// request's deadline.
-    async fn forward_list(
-        &self,
-        delivery: Delivery,
-        mut first: Box<Reply>,
-        mut list: Box<IncomingTransfer>,
-    ) {
-        let sender = self.reply_queues.open(&mut first);
-        let peer = first.peer;
-        self.sink.complete([(delivery.id, Outcome::Reply(first))]);
-        let deadline = delivery.deadline.unwrap_or_else(Instant::now);
-        drop(delivery);
-        let forward = async {
-            while let Ok(reply) = reply_list::read(&mut list, self.max_reply_bytes).await {
-                if !sender.send(Reply { peer, ..reply }) {
-                    debug!(
-                        url = self.url,
-                        "additional reply dropped: the requester is too slow"
-                    );
-                }
-            }
-        };
-        tokio::select! {
-            () = forward => {}
-            () = sender.closed() => {}
-            () = self.closed.cancelled() => {}
-            () = sleep_until(deadline) => {}
-        }
-    }
-
     async fn exchange(
         &self,
         envelope: &Envelope,
-        encoded: EncodedMetadata,
-    ) -> Result<FirstReply, SendFailure> {
-        let EncodedMetadata { mut meta, prefix } = encoded;
-        reply_list::offer(&mut meta, envelope);
+        meta: TransferMeta,
+    ) -> Result<Box<Reply>, SendFailure> {
         let (mut transfer, reply) = match self.link.while_connected(self.requester.open(meta)).await
         {
             Ok(exchange) => exchange,
-            Err(Error::Unsupported) if prefix.is_some() => {
-                return Err(gateway_required_failure(envelope));
-            }
+
             Err(error) => return Err(classify_error(&error, None)),
         };
         let send = async {
-            let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
+            let written = transfer.write_chunk(envelope.payload.clone()).await;
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
             finished
@@ -211,14 +152,9 @@ impl ExchangeContext<'_> {
         }
     }
 
-    async fn read(&self, mut reply: IncomingTransfer) -> Result<FirstReply, SendFailure> {
-        if reply_list::is_list(reply.meta()) {
-            let mut first = reply_list::read(&mut reply, self.max_reply_bytes).await?;
-            first.peer = reply.meta().peer;
-            return Ok((Box::new(first), Some(Box::new(reply))));
-        }
+    async fn read(&self, mut reply: IncomingTransfer) -> Result<Box<Reply>, SendFailure> {
         let too_large = || SendFailure::refused(Refusal::TooLarge, "the reply is too large");
-        let max_bytes = self.max_reply_bytes + max_prefix_bytes(reply.meta());
+        let max_bytes = self.max_reply_bytes;
         let bytes = reply
             .read_capped(max_bytes)
             .await
@@ -226,21 +162,17 @@ impl ExchangeContext<'_> {
                 Error::LimitExceeded(None) => too_large(),
                 other => no_reply(format!("the reply was interrupted: {other}")),
             })?;
-        let mut envelope = decode(reply.meta(), Instant::now());
-        set_payload(&mut envelope, reply.meta(), bytes.into())
-            .ok_or_else(|| SendFailure::dropped(DropCause::BadPayload, "the reply is malformed"))?;
-        if envelope.payload.len() > self.max_reply_bytes {
-            return Err(too_large());
-        }
+        let envelope = decode(reply.meta(), Instant::now());
+
         let reply = Reply {
-            payload: envelope.payload,
+            payload: bytes.into(),
             content_type: envelope.content_type,
             headers: envelope.headers,
             achieved: reply.meta().achieved.map(level_of),
             peer: envelope.peer,
             ..Reply::default()
         };
-        Ok((Box::new(reply), None))
+        Ok(Box::new(reply))
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, warn};
 use weida::{PeerEvent, Subscriber};
@@ -19,8 +19,8 @@ use weida_core::{Filter, LossCause};
 use weida_engine::adapter::Upstream;
 use weida_engine::{Refusal, RouteId};
 
-/// Maximum number of filters that a publisher accepts on one connection by default.
-pub(crate) const MAX_FILTERS: usize = 256;
+use crate::link::frame::MAX_FILTERS;
+
 /// How long an unused filter is kept, in case its subscriber reconnects.
 const UNUSED_FILTER_LINGER: Duration = Duration::from_secs(5);
 
@@ -28,7 +28,7 @@ const UNUSED_FILTER_LINGER: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct FilterDemand {
     state: Mutex<DemandState>,
-    changed: Notify,
+    changed: watch::Sender<()>,
 }
 
 /// The subscribed filters. An unused filter has the time at which it became unused.
@@ -92,7 +92,7 @@ impl FilterDemand {
                 sources: route_demands(routes),
                 max: MAX_FILTERS,
             }),
-            changed: Notify::new(),
+            changed: watch::Sender::default(),
         }
     }
 
@@ -115,7 +115,20 @@ impl FilterDemand {
             }
         }
         drop(state);
-        self.changed.notify_one();
+        self.changed.send_replace(());
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Returns the filters for the stream that one route has on a link.
+    pub(crate) fn filters_of(&self, route: &RouteId) -> Vec<Filter> {
+        match self.state.lock().sources.get(route) {
+            Some(demand) if demand.needed.len() <= MAX_FILTERS => demand.needed.clone(),
+            Some(demand) => demand.configured.clone(),
+            None => Vec::new(),
+        }
     }
 
     /// Subscribes to the initially needed filters.
@@ -132,10 +145,11 @@ impl FilterDemand {
         subscribed: &mut SubscribedFilters,
     ) {
         let mut events = subscriber.events();
+        let mut changes = self.changes();
         loop {
             let next_expiry = self.reconcile(subscriber, subscribed).await;
             tokio::select! {
-                () = self.changed.notified() => {}
+                Ok(()) = changes.changed() => {}
                 () = sleep_until_some(next_expiry), if next_expiry.is_some() => {}
                 event = events.recv() => match event {
                     Some(PeerEvent::Lost { url, cause: LossCause::PeerClosed(Some(reason)) })
@@ -225,7 +239,7 @@ impl Upstream for FilterDemand {
             return Err(Refusal::LimitExceeded(None));
         }
         drop(state);
-        self.changed.notify_one();
+        self.changed.send_replace(());
         Ok(())
     }
 }
@@ -323,14 +337,17 @@ mod tests {
             demand.set_demand(&route, &[]).unwrap();
             count(0, "").await;
         };
-        let stop = tokio_util::sync::CancellationToken::new();
-        let connecting = crate::client::keep_connected(
-            std::sync::Arc::clone(&subscriber),
-            url,
-            crate::client::LinkState::new(),
-            || {},
-            stop,
-        );
+        let connecting = async {
+            let mut events = subscriber.events();
+            subscriber.connect(&url).await.unwrap();
+            while let Some(event) = events.recv().await {
+                if let PeerEvent::GaveUp { .. } = event {
+                    subscriber.disconnect(&url);
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    subscriber.connect(&url).await.unwrap();
+                }
+            }
+        };
         let maintaining = demand.maintain(&subscriber, &mut subscribed);
         tokio::select! {
             () = test => {}

@@ -4,7 +4,7 @@ use tracing::info;
 use weida::{Acknowledgement, IncomingTransfer, codes};
 use weida_broker::{ReadError, transfer};
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Ack, AckAction, DropCause, Envelope, Level, Untrusted, WEIDA};
+use weida_engine::{Ack, AckAction, DropCause, Envelope, Level, Untrusted};
 
 use crate::errors::rejection_code;
 use crate::listener::acl::{ListenerAcl, Principal};
@@ -20,6 +20,8 @@ pub(crate) trait ReadErrorExt {
 
     fn cause(self) -> DropCause;
 
+    fn refusal(self) -> RefusedCause;
+
     /// Counts and logs the rejection of a transfer at a listener.
     fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer);
 }
@@ -28,7 +30,7 @@ impl ReadErrorExt for ReadError {
     fn reason(self) -> &'static str {
         match self {
             Self::TooLarge => "the payload exceeds the size limit of the route or listener",
-            Self::Malformed => "the metadata in front of the payload is malformed",
+            Self::Malformed => "the message is malformed",
             Self::Incomplete => "the payload is incomplete",
             Self::Stalled => "the sender stalled in the middle of the payload",
         }
@@ -41,11 +43,15 @@ impl ReadErrorExt for ReadError {
         }
     }
 
-    fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer) {
-        let cause = match self {
+    fn refusal(self) -> RefusedCause {
+        match self {
             Self::TooLarge => RefusedCause::TooLarge,
             Self::Malformed | Self::Incomplete | Self::Stalled => RefusedCause::Malformed,
-        };
+        }
+    }
+
+    fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer) {
+        let cause = self.refusal();
         route.stats().record_rejection(cause);
         acl.count_rejection(RefusedOp::Publish, cause);
         info!(
@@ -59,13 +65,6 @@ impl ReadErrorExt for ReadError {
             addr = transfer.remote_address().map(tracing::field::display),
             "rejected message from weida peer"
         );
-    }
-}
-
-/// Updates the statistics of `route` for a message that enters it.
-pub(crate) fn record_stats(route: &WeidaRoute, envelope: &Envelope) {
-    if !WEIDA.is_canonical(envelope.topic.as_str()) {
-        route.stats().record_respelled();
     }
 }
 

@@ -4,28 +4,25 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
+use weida::{IncomingTransfer, Puller, Reporter, codes};
 use weida_broker::ReadError;
 use weida_broker::transfer::{
-    DeliveryReport, FairQueue, ReadPermit, ReportLoss, ReportQueue, SenderKey, Sequences,
+    DeliveryReport, FairQueue, ReadPermit, ReportLoss, ReportQueue, SenderKey,
 };
-use weida_engine::adapter::RouteStats;
 use weida_engine::metrics::{RefusedCause, ReportLossCause};
 use weida_engine::{Ack, AckTag, Envelope, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::errors::NOT_AUTHORIZED;
 use crate::listener::acl::ListenerAcl;
-use crate::routes::headers::{self};
-use crate::routes::resync::ResyncQueries;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
@@ -33,8 +30,6 @@ use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, Rec
 /// full. Further transfers stay queued in their connections, which then count against the
 /// listener's limits even after they have closed.
 const MAX_UNREAD_WHILE_FULL: usize = 1024;
-/// Interval between checks for unread transfers of lost connections.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A puller, and the transfers that have been taken from it but not yet pushed into a route. It is
 /// kept across reloads.
@@ -49,9 +44,7 @@ pub(crate) struct PullEndpoint {
 struct PullQueue {
     unread: FairQueue<SenderKey, (IncomingTransfer, Instant)>,
     reader: PayloadReader<ReadPermit>,
-    sequences: Sequences<(ConnectionId, u64)>,
-    /// The route that received the earlier messages of `sequences`.
-    route: Weak<RouteStats>,
+    hasher: RandomState,
 }
 
 impl PullEndpoint {
@@ -59,8 +52,7 @@ impl PullEndpoint {
         let queue = PullQueue {
             unread: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
-            sequences: Sequences::default(),
-            route: Weak::new(),
+            hasher: RandomState::new(),
         };
         Self {
             puller,
@@ -127,18 +119,12 @@ impl PullSource {
             reports: ReportQueue::new(count_loss),
             reporters: HashMap::new(),
             next_tag: 0,
-            queries: ResyncQueries::default(),
         };
         let mut queue = self.puller.queue.lock().await;
-        let route = Arc::downgrade(self.route.stats());
-        if !std::mem::replace(&mut queue.route, route).ptr_eq(&queue.route) {
-            // Another route has taken over the path. The previous route may still reject messages,
-            // and later messages must not overtake their resends.
-            queue.sequences.interrupt_all();
-        }
+
         source.read(&mut queue, &stop, &superseded).await;
         drop(queue);
-        source.queries.refuse_oldest(0, &mut source.reports);
+
         let PullReader {
             mut handle,
             mut reports,
@@ -183,7 +169,6 @@ struct PullReader<'a, 'p> {
     reports: ReportQueue,
     reporters: Reporters,
     next_tag: AckTag,
-    queries: ResyncQueries,
 }
 
 impl PullReader<'_, '_> {
@@ -199,8 +184,7 @@ impl PullReader<'_, '_> {
         let mut superseded = pin!(superseded.cancelled());
         let mut is_stopped = false;
         let mut is_superseded = false;
-        let mut sweep = interval(SWEEP_INTERVAL);
-        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let mut acks = Vec::new();
         loop {
             if !is_superseded {
@@ -226,13 +210,6 @@ impl PullReader<'_, '_> {
                 Some(()) = self.reports.next() => {}
                 Some(received) = queue.reader.next(), if !is_superseded => {
                     self.push(queue, received);
-                }
-                count = self.queries.next_request() => {
-                    self.queries.answer(count, &mut self.reports);
-                }
-                _ = sweep.tick(), if !queue.unread.is_empty() || !self.queries.is_empty() => {
-                    self.queries.remove_lost();
-                    queue.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
                 }
                 transfer = self.puller.recv(), if may_accept => match transfer {
                     Ok(transfer) => {
@@ -267,28 +244,15 @@ impl PullReader<'_, '_> {
         }
     }
 
-    /// Queues a transfer for reading, unless the ACL denies its sender or it is out of sequence.
+    /// Queues a transfer for reading, unless the ACL denies its sender.
     fn accept(&mut self, queue: &mut PullQueue, transfer: IncomingTransfer, now: Instant) {
-        let sequence = headers::sequence(transfer.meta());
-        let sequence = sequence.map(|s| ((transfer.connection(), s.id), s.number));
         if !self.acl.may_publish(&transfer, self.puller.path()) {
-            if let Some((id, _)) = sequence {
-                queue.sequences.interrupt(id);
-            }
             self.route
                 .stats()
                 .record_rejection(RefusedCause::NotAuthorized);
             return self.refuse(&transfer, NOT_AUTHORIZED);
         }
-        if let Some(known) = headers::resync_query(transfer.meta()) {
-            let source = &self.handle;
-            let reports = &mut self.reports;
-            return self.queries.add((transfer, known), source, reports);
-        }
-        if sequence.is_some_and(|(id, number)| !queue.sequences.advance(id, number)) {
-            // An earlier message was rejected, and this one must not overtake its resend.
-            return self.refuse(&transfer, codes::CANCELED);
-        }
+
         let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
         queue.unread.push(sender, (transfer, now));
     }
@@ -297,7 +261,11 @@ impl PullReader<'_, '_> {
         while has_capacity(&self.handle)
             && let Some((permit, (transfer, received_at))) = queue.unread.pop_for(&queue.reader)
         {
-            let key = headers::ordering_key(transfer.meta());
+            let key = transfer
+                .meta()
+                .topic
+                .as_ref()
+                .map(|topic| queue.hasher.hash_one(topic));
             let reader = &mut queue.reader;
             if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)
             {
@@ -309,26 +277,15 @@ impl PullReader<'_, '_> {
     fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<ReadPermit>) {
         let ReceivedTransfer {
             transfer,
-            message: envelope,
+            message: mut envelope,
             error,
             bytes,
             ..
         } = received;
-        let sequence = headers::sequence(transfer.meta());
-        if let Some(id) = sequence.map(|sequence| (transfer.connection(), sequence.id)) {
-            if transfer.is_connection_lost() {
-                // The sender resends it on its next connection.
-                return;
-            }
-            if matches!(error, Some(ReadError::Incomplete | ReadError::Stalled)) {
-                queue.sequences.interrupt(id);
-            } else if queue.sequences.is_interrupted(id) {
-                return self.refuse(&transfer, codes::CANCELED);
-            }
-        }
+
         let reporter = transfer.reporter();
         let Some(error) = error else {
-            inbound::record_stats(self.route, &envelope);
+            self.route.admit(&mut envelope);
             return self.push_to_route(envelope, reporter, bytes);
         };
         error.record(self.route, self.acl, &transfer);
@@ -343,20 +300,26 @@ impl PullReader<'_, '_> {
             }
             None => {}
         }
-        if error == ReadError::Stalled && queue.unread.is_full() {
+        if error == ReadError::Stalled {
             self.evict(queue, &transfer);
         }
     }
 
-    /// Rejects the unread transfers of a stalled sender, which would otherwise block other senders.
+    /// Rejects the unread transfers that would overtake the resend of a stalled one. If the queue
+    /// is full, rejects all of that sender, because they would block other senders.
     fn evict(&mut self, queue: &mut PullQueue, stalled: &IncomingTransfer) {
+        let is_full = queue.unread.is_full();
+        let connection = stalled.connection();
         let stalled = SenderKey::new(stalled.meta().peer, stalled.connection());
         queue.unread.retain(|sender, (transfer, _)| {
-            if *sender == stalled {
+            let is_resent =
+                transfer.connection() == connection && !transfer.meta().report.is_empty();
+            let is_evicted = is_resent || is_full && *sender == stalled;
+            if is_evicted {
                 self.route.stats().record_rejection(RefusedCause::Limit);
                 self.refuse(transfer, codes::LIMIT_EXCEEDED);
             }
-            *sender != stalled
+            !is_evicted
         });
     }
 
@@ -375,9 +338,4 @@ impl PullReader<'_, '_> {
             self.reports.send(reporter, DeliveryReport::Refused(code));
         }
     }
-}
-
-/// Returns whether a transfer's connection has ended and its sender will send it again.
-fn is_abandoned(transfer: &IncomingTransfer) -> bool {
-    headers::sequence(transfer.meta()).is_some() && transfer.is_connection_lost()
 }

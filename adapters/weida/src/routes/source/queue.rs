@@ -1,4 +1,4 @@
-//! The source for routes that consume a remote queue or durable subscription.
+//! The source for routes that consume a queue or durable subscription of a plain peer.
 //!
 //! A message is acknowledged to the queue when the route has finished with it. While the route is
 //! suspended, the source unsubscribes and returns its messages, so that another consumer can take
@@ -11,16 +11,16 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida::{Acker, ClientTls, ConsumerOptions, IncomingTransfer, QueueConsumer, Runtime};
+use weida::{Acker, ClientTls, ConsumerOptions, QueueConsumer, Runtime};
 use weida_broker::ReadError;
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::client::{LinkState, keep_connected};
 use crate::config::SourceConfig;
-use crate::routes::headers;
+use crate::link::remote::Remote;
 use crate::routes::route::WeidaRoute;
-use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
+use crate::routes::source::inbound::{PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// The highest offset that a report can carry. It covers a payload of unknown size.
 const MAX_OFFSET: u64 = (1 << 62) - 1;
@@ -29,6 +29,7 @@ const MAX_OFFSET: u64 = (1 << 62) - 1;
 pub(crate) struct QueueSource {
     route: Arc<WeidaRoute>,
     url: Arc<str>,
+    remote: Arc<Remote>,
     options: ConsumerOptions,
     source: SourceHandle,
     /// The acker and the transfer size of each message that the route has not acknowledged yet.
@@ -38,7 +39,7 @@ pub(crate) struct QueueSource {
 }
 
 impl QueueSource {
-    pub(crate) fn new(route: Arc<WeidaRoute>, config: &SourceConfig) -> Self {
+    pub(crate) fn new(route: Arc<WeidaRoute>, config: &SourceConfig, remote: Arc<Remote>) -> Self {
         let filters = config.filters();
         let options = ConsumerOptions {
             // The second half is on its way while the first is at the destination.
@@ -55,6 +56,7 @@ impl QueueSource {
             route,
             url: config.weida.as_str().into(),
             options,
+            remote,
             ackers: HashMap::new(),
             next_tag: 0,
             acks: Vec::new(),
@@ -77,7 +79,11 @@ impl QueueSource {
         tls: ClientTls,
         stop: CancellationToken,
     ) {
-        while !stop.is_cancelled() {
+        while stop
+            .run_until_cancelled(self.remote.wait_until_plain(true))
+            .await
+            .is_some()
+        {
             if self.source.is_suspended() {
                 let _: Option<()> = stop.run_until_cancelled(self.acknowledge()).await;
                 continue;
@@ -88,8 +94,17 @@ impl QueueSource {
             let states = link.subscribe();
             let url = Arc::clone(&self.url);
             let record_connect = move || stats.record_connect();
+            let remote = Arc::clone(&self.remote);
+            let connected = keep_connected(
+                Arc::clone(&consumer),
+                Arc::clone(&remote),
+                url,
+                link,
+                record_connect,
+                stop.clone(),
+            );
             tokio::select! {
-                () = keep_connected(Arc::clone(&consumer), url, link, record_connect, stop.clone()) => {}
+                _ = remote.while_plain(connected) => {}
                 () = self.read(&consumer, states) => {}
             }
             // Unsubscribe first, or the queue would send the returned messages right back.
@@ -135,7 +150,8 @@ impl QueueSource {
                     let now = Instant::now();
                     let messages = first.into_iter().chain(std::iter::from_fn(queued));
                     for (transfer, acker) in messages.take(BATCH) {
-                        let key = ordering_key(&transfer);
+                        // All messages of a queue keep their order.
+                        let key = Some(0);
                         let acker = Unread(Some(acker));
                         if let Some(received) = reader.start(transfer, key, max_bytes, now, acker) {
                             self.push(received);
@@ -165,7 +181,7 @@ impl QueueSource {
         let tag = self.next_tag;
         self.next_tag += 1;
         envelope.redeliverable = true;
-        inbound::record_stats(&self.route, &envelope);
+        self.route.admit(&mut envelope);
         match received.error {
             None => {
                 self.ackers.insert(tag, (acker, received.bytes));
@@ -206,11 +222,6 @@ impl QueueSource {
             }
         }
     }
-}
-
-/// Returns the key within which messages keep their order. Only a gateway sends one.
-fn ordering_key(transfer: &IncomingTransfer) -> Option<u64> {
-    Some(headers::ordering_key(transfer.meta()).unwrap_or_default())
 }
 
 /// The acker of a message that has not entered the route. Dropping it returns the message without

@@ -11,15 +11,14 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida::{ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
-use weida_broker::transfer::{FairQueue, ReadPermit, SenderKey, write_payload};
+use weida::{ErrorCode, IncomingRequest, Replier, TransferMeta};
+use weida_broker::transfer::{FairQueue, ReadPermit, SenderKey};
 use weida_engine::metrics::RefusedCause;
-use weida_engine::{AckTag, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
+use weida_engine::{AckTag, Outcome, Refusal, RequestFailure, SourceHandle};
 
 use super::has_capacity;
 use crate::listener::acl::ListenerAcl;
-use crate::routes::headers::{EncodedMetadata, encode_reply, ordering_key};
-use crate::routes::reply_list;
+use crate::routes::headers::encode_reply;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
@@ -46,8 +45,7 @@ impl ReplySource {
         let mut reader = PayloadReader::default();
         let mut pending = PendingRequests::default();
         let mut replies = FuturesUnordered::new();
-        // The requests that may get more replies. The route's sink bounds their number.
-        let mut lists = FuturesUnordered::new();
+
         let mut acks = Vec::new();
         let mut stopped = pin!(stop.cancelled());
         let mut is_stopped = false;
@@ -58,25 +56,20 @@ impl ReplySource {
             {
                 let body = request.take_body();
                 let now = Instant::now();
-                let key = ordering_key(body.meta());
-                let read = reader.start(body, key, self.max_bytes, now, (permit, request));
+
+                let read = reader.start(body, None, self.max_bytes, now, (permit, request));
                 if let Some(received) = read {
                     self.push(received, &mut pending).await;
                 }
             }
             let is_idle = unread.is_empty() && reader.is_empty() && pending.requests.is_empty();
-            if is_stopped && is_idle && replies.is_empty() && lists.is_empty() {
+            if is_stopped && is_idle && replies.is_empty() {
                 return;
             }
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => is_stopped = true,
-                Some(open) = replies.next() => {
-                    if let Some((list, more)) = open {
-                        lists.push(continue_list(list, more, &stop));
-                    }
-                }
-                Some(()) = lists.next() => {}
+                Some(()) = replies.next() => {}
                 () = self.source.acks(&mut acks) => {
                     for ack in acks.drain(..) {
                         let request = pending.requests.remove(&ack.tag);
@@ -127,8 +120,8 @@ impl ReplySource {
             error.record(&self.route, &self.acl, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;
         }
-        envelope.accepts_several_replies = reply_list::accepts_several(request.meta());
-        inbound::record_stats(&self.route, &envelope);
+
+        self.route.admit(&mut envelope);
         pending.last_tag += 1;
         pending.requests.insert(pending.last_tag, request);
         self.source.push(Some(pending.last_tag), envelope);
@@ -142,74 +135,38 @@ struct PendingRequests {
     last_tag: AckTag,
 }
 
-/// Sends the first reply. Returns the open list if more replies may follow.
-async fn send_reply(
-    route: &WeidaRoute,
-    request: IncomingRequest,
-    outcome: Outcome,
-) -> Option<(OutgoingTransfer, ReplyStream)> {
-    let more = match &outcome {
-        Outcome::Reply(first) => first.more.take(),
-        _ => None,
-    };
+/// Sends the first reply. A plain requester cannot receive more.
+async fn send_reply(route: &WeidaRoute, request: IncomingRequest, outcome: Outcome) {
     let send = async {
-        match outcome {
-            Outcome::Reply(first)
-                if (more.is_some() || first.failure.is_some())
-                    && reply_list::is_offered(request.meta()) =>
-            {
-                let mut list = request.reply(reply_list::header()).await?;
-                reply_list::write(&mut list, *first).await?;
-                match more {
-                    Some(more) => return Ok(Some((list, more))),
-                    None => drop(list.finish()?),
-                }
+        match reply(outcome) {
+            Ok((meta, payload)) => {
+                let mut transfer = request.reply(meta).await?;
+                transfer.write_chunk(payload).await?;
+                drop(transfer.finish()?);
             }
-            outcome => match reply(outcome) {
-                Ok((EncodedMetadata { meta, prefix }, payload)) => {
-                    let mut transfer = request.reply(meta).await?;
-                    write_payload(&mut transfer, prefix, payload).await?;
-                    drop(transfer.finish()?);
-                }
-                Err(code) => request.refuse(code).await,
-            },
+            Err(code) => request.refuse(code).await,
         }
-        Ok(None)
+        Ok(())
     };
     let sent = timeout(REPLY_TIMEOUT, send).await;
-    let sent = sent.unwrap_or(Err(weida::Error::Expired));
-    sent.unwrap_or_else(|error| {
+    if let Err(error) = sent.unwrap_or(Err(weida::Error::Expired)) {
         debug!(route = %route.name(), err = %error, "failed to send the reply to the requester");
-        None
-    })
-}
-
-/// Appends the later replies to a list until they end or `stop` is cancelled, and finishes it.
-async fn continue_list(
-    mut list: OutgoingTransfer,
-    mut more: ReplyStream,
-    stop: &CancellationToken,
-) {
-    while let Some(Some(reply)) = stop.run_until_cancelled(more.next()).await {
-        let written = timeout(REPLY_TIMEOUT, reply_list::write(&mut list, *reply)).await;
-        if !matches!(written, Ok(Ok(()))) {
-            return;
-        }
     }
-    // The requester may have stopped reading.
-    drop(list.finish());
 }
 
 /// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
 /// the acknowledgement level that the message reached.
-fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
+fn reply(outcome: Outcome) -> Result<(TransferMeta, Bytes), ErrorCode> {
     if let Outcome::Reply(reply) = &outcome {
         if reply.failure.is_none() {
-            return Ok((encode_reply(reply), reply.payload.clone()));
+            return Ok((
+                encode_reply(reply).ok_or(ErrorCode::NoReply)?,
+                reply.payload.clone(),
+            ));
         }
     } else if let Some(level) = outcome.reached() {
         let meta = TransferMeta::default().with_achieved(inbound::achieved(level));
-        return Ok((EncodedMetadata { meta, prefix: None }, Bytes::new()));
+        return Ok((meta, Bytes::new()));
     }
     Err(match RequestFailure::of(&outcome) {
         _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,

@@ -1,4 +1,4 @@
-//! The source for routes that subscribe to a remote weida publisher. A *copy* is one published
+//! The source for routes that subscribe to a plain weida publisher. A *copy* is one published
 //! message, as this subscriber receives it.
 
 use std::future::poll_fn;
@@ -13,14 +13,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::{IncomingTransfer, Subscriber};
 use weida_core::Filter;
-use weida_engine::{Backoff, Resent, ResyncRequests, SourceHandle};
+use weida_engine::{Backoff, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::client::LinkState;
-use crate::routes::headers;
-use crate::routes::resync::send_requests;
+use crate::link::remote::Remote;
 use crate::routes::route::WeidaRoute;
-use crate::routes::source::inbound::{self, PayloadReader, ReadErrorExt as _, ReceivedTransfer};
+use crate::routes::source::inbound::{PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// Maximum backlog of a full route while other routes read from the same publisher. Further copies
 /// are dropped for that route.
@@ -32,14 +31,12 @@ pub(crate) struct SubscribedRoute {
     pub(crate) filters: Vec<Filter>,
     /// Each [`SubscribeSource`] forks this handle.
     source: SourceHandle,
-    resync: ResyncRequests,
 }
 
 impl SubscribedRoute {
     pub(crate) fn new(route: Arc<WeidaRoute>, filters: Vec<Filter>) -> Self {
         let source = route.source();
         Self {
-            resync: source.resync_requests(),
             source,
             route,
             filters,
@@ -56,17 +53,18 @@ pub(crate) struct SubscribeSource {
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) routes: Vec<Arc<SubscribedRoute>>,
     pub(crate) link: LinkState,
+    pub(crate) remote: Arc<Remote>,
 }
 
 impl SubscribeSource {
     /// Accepts copies until `stop` is cancelled, then finishes those that it is reading.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let routes = self.routes.iter();
-        let requests = routes.map(|route| route.source.resync_requests());
-        let requests = send_requests(&self.subscriber, &self.link, requests.collect());
-        tokio::select! {
-            () = self.read(stop) => {}
-            () = requests => {}
+        while stop
+            .run_until_cancelled(self.remote.wait_until_plain(true))
+            .await
+            .is_some()
+        {
+            self.remote.while_plain(self.read(stop.clone())).await;
         }
     }
 
@@ -110,8 +108,7 @@ impl SubscribeSource {
                     let now = Instant::now();
                     let copies = std::iter::once(first).chain(std::iter::from_fn(queued));
                     for copy in copies.take(BATCH) {
-                        let key = headers::ordering_key(copy.meta());
-                        let key = key.unwrap_or_else(|| hasher.hash_one(&copy.meta().topic));
+                        let key = hasher.hash_one(&copy.meta().topic);
                         if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
                             self.push(&mut sources, &received);
                         }
@@ -137,14 +134,12 @@ impl SubscribeSource {
             {
                 continue;
             }
-            // Another subscriber has asked for this value, and the route already had it.
-            if Resent::of(envelope).is_some() && subscribed.resync.count() == 0 {
-                continue;
-            }
-            inbound::record_stats(&subscribed.route, envelope);
+
+            let mut envelope = envelope.clone();
+            subscribed.route.admit(&mut envelope);
             match received.error {
-                None => source.push(None, envelope.clone()),
-                Some(error) => source.reject(None, envelope.clone(), error.cause(), error.reason()),
+                None => source.push(None, envelope),
+                Some(error) => source.reject(None, envelope, error.cause(), error.reason()),
             }
         }
     }

@@ -1,0 +1,35 @@
+//! The link between two gateways: one connection, with one compressed stream per route.
+//!
+//! The *site* dials the *hub* and opens every stream, as a long request at [`PATH`]. Messages then
+//! flow in either direction, and their outcomes in the other. `docs/wire-protocol.md#gateway-links`
+//! specifies the format.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `fields`, `frame`, `message` | Encode and decode frames and messages |
+//! | `block` | Compresses frames |
+//! | `outbox`, `inbox`, `clock` | Turn messages into frames and back, without I/O |
+//! | `stream` | Reads and writes the frames of one stream |
+//! | `sender`, `receiver` | The two ends of a stream: windows, outcomes and replies |
+//! | `remote`, `dialer` | Keep a site connected |
+
+mod block;
+mod clock;
+pub(crate) mod dialer;
+mod fields;
+pub(crate) mod frame;
+#[cfg(any(test, feature = "test-util"))]
+pub(crate) mod fuzzing;
+mod inbox;
+pub(crate) mod message;
+mod outbox;
+pub(crate) mod receiver;
+pub(crate) mod remote;
+pub(crate) mod sender;
+#[cfg(feature = "test-util")]
+pub(crate) mod simulated_site;
+pub(crate) mod stream;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::stream::PATH;

@@ -1,0 +1,413 @@
+//! Keeps a site connected to its hub.
+//!
+//! QUIC survives a short outage or a new address by itself. In a longer outage its probes become
+//! rare, so the site dials again beside a silent connection, and keeps the one that answers first.
+//! If UDP gets no answer, the packets travel over TCP until it does.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{Either, select};
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{info, warn};
+use weida::{ClientTls, DialOptions, EndpointAddr, Fingerprint, RawConnection, Runtime, codes};
+use weida_core::DEFAULT_PORT;
+use weida_engine::config::LinkSettings;
+use weida_engine::{Backoff, BoxFuture, Reason};
+
+use super::clock::millis;
+use super::frame::{Frame, Purpose};
+use super::remote::{Linked, Remote, RemoteShared, RemoteState};
+use super::stream::LinkStream;
+use crate::runtime::{RuntimeContext, link_timeout};
+
+/// The time between attempts grows from the first value to the second during half an hour. QUIC
+/// repeats an attempt's packet after 1 s and 3 s, so at first the line is probed every 2 s.
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_ATTEMPT_INTERVAL: Duration = Duration::from_secs(30);
+
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(14);
+
+/// The head start of UDP.
+const TCP_DELAY: Duration = Duration::from_millis(3500);
+
+/// TCP gives up before UDP, so that the status has both reasons.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest time between attempts to return to UDP, each of which costs about 6 kB.
+const MAX_UDP_INTERVAL: Duration = Duration::from_mins(30);
+
+/// A connection is silent if its packets have no answer for this long and three round trips.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+
+/// A silent connection is closed after this long.
+const LOST_AFTER: Duration = Duration::from_secs(28);
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long the routes may take to finish their streams on a connection that is replaced.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A smaller change of the backlog is not worth a packet.
+const BACKLOG_STEP: u64 = 20;
+
+/// The task that dials one remote peer.
+pub(crate) struct Dialer {
+    runtime: Runtime,
+    tls: ClientTls,
+    address: EndpointAddr,
+    settings: LinkSettings,
+    own_key: Fingerprint,
+    instance: u64,
+    shared: Arc<RemoteShared>,
+}
+
+impl Dialer {
+    /// Returns the peer at `address`, and the task that dials it.
+    pub(crate) fn start(
+        context: &RuntimeContext,
+        address: EndpointAddr,
+    ) -> (Remote, BoxFuture<'static, ()>) {
+        let shared = Arc::new(RemoteShared {
+            state: watch::Sender::new(RemoteState::Down(None)),
+            sinks: Mutex::default(),
+        });
+        let unused = CancellationToken::new();
+        let remote = Remote {
+            shared: Arc::clone(&shared),
+            own_key: context.key,
+            consumers: Mutex::default(),
+            _dialing: unused.clone().drop_guard(),
+        };
+        let dialer = Self {
+            runtime: context.runtime.clone(),
+            tls: context.client_tls(),
+            address,
+            settings: context.link.clone(),
+            own_key: context.key,
+            instance: rand::random(),
+            shared,
+        };
+        let stop = context.stop_sinks.clone();
+        let task = async move {
+            tokio::select! {
+                biased;
+                // The runtime closes the connection when the routes have sent their last frames.
+                () = stop.cancelled() => return,
+                () = unused.cancelled() => {}
+                () = dialer.run() => {}
+            }
+            if let RemoteState::Linked(linked) = &*dialer.shared.state.borrow() {
+                linked.connection.close(codes::SHUTDOWN, "unused");
+            }
+        };
+        (remote, Box::pin(task))
+    }
+
+    async fn run(&self) {
+        let mut backoff = Backoff::new(
+            Duration::from_millis(100),
+            MIN_ATTEMPT_INTERVAL,
+            Backoff::JITTER,
+        );
+        let mut replacement = None;
+        loop {
+            let connection = match replacement.take() {
+                Some(connection) => connection,
+                None => self.connect().await,
+            };
+            if !connection.has_capability() {
+                connection.close(codes::SHUTDOWN, "unused");
+                self.shared.state.send_replace(RemoteState::Plain);
+                let mut states = self.shared.state.subscribe();
+                drop(
+                    states
+                        .wait_for(|state| !matches!(state, RemoteState::Plain))
+                        .await,
+                );
+                continue;
+            }
+            let since = Instant::now();
+            replacement = self.serve(connection).await;
+            if since.elapsed() >= MIN_ATTEMPT_INTERVAL {
+                backoff.reset();
+            }
+            if replacement.is_none() {
+                let delay = backoff.next(&mut rand::rng());
+                sleep(delay).await;
+            }
+        }
+    }
+
+    /// Offers a connection to the routes until it ends, and returns its replacement if it has one.
+    async fn serve(&self, connection: RawConnection) -> Option<RawConnection> {
+        let url = &self.address;
+        info!(code = "DST001", %url, transport = transport(&connection), "weida peer connected");
+        let linked = Arc::new(Linked {
+            connection,
+            retiring: CancellationToken::new(),
+            routes: TaskTracker::new(),
+            streams: Arc::default(),
+        });
+        let connection = &linked.connection;
+        self.shared
+            .state
+            .send_replace(RemoteState::Linked(Arc::clone(&linked)));
+        let replaced = tokio::select! {
+            biased;
+            cause = connection.closed() => Err(cause.to_string()),
+            () = self.control(connection) => Err(connection.closed().await.to_string()),
+            next = self.replace_when_silent(connection) => {
+                next.ok_or_else(|| "it does not answer".to_owned())
+            }
+            next = self.return_to_udp(&linked), if connection.is_tunneled() => Ok(next),
+        };
+        connection.close(codes::SHUTDOWN, "replaced");
+        if let Err(cause) = &replaced {
+            warn!(code = "DST003", %url, %cause, "weida peer connection lost, reconnecting");
+            let reason = format!("is disconnected: {cause}");
+            self.shared
+                .state
+                .send_replace(RemoteState::Down(Some(reason.into())));
+        }
+        replaced.ok()
+    }
+
+    /// Runs the control stream. Never returns: a hub that ends it is about to close the connection.
+    async fn control(&self, connection: &RawConnection) {
+        let purpose = Purpose::Control {
+            instance: self.instance,
+            keep_alive: millis(self.settings.keep_alive.get()),
+        };
+        let opening = [Frame::Open {
+            path: String::new(),
+            purpose,
+        }];
+        let Ok(mut stream) = LinkStream::open(connection, &opening).await else {
+            return pending().await;
+        };
+        let mut samples = interval(BACKLOG_INTERVAL);
+        samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reported = 0;
+        loop {
+            tokio::select! {
+                frame = stream.next_frame() => match frame {
+                    Ok(Frame::Reloaded) => self.shared.state.send_modify(|_| {}),
+                    Ok(_) | Err(_) => return pending().await,
+                },
+                _ = samples.tick() => {
+                    let backlog = self.backlog();
+                    if backlog.abs_diff(reported) >= BACKLOG_STEP || backlog == 0 && reported > 0 {
+                        stream.send(&Frame::Backlog(backlog));
+                        reported = backlog;
+                    }
+                }
+            }
+        }
+    }
+
+    fn backlog(&self) -> u64 {
+        let sinks = self.shared.sinks.lock().clone();
+        let counters = sinks
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|sink| sink.counters());
+        counters
+            .map(|counters| counters.queued + counters.in_flight)
+            .sum()
+    }
+
+    /// Dials whenever `connection` is silent. Returns `None` if nothing answers for too long.
+    async fn replace_when_silent(&self, connection: &RawConnection) -> Option<RawConnection> {
+        loop {
+            let received = wait_for_silence(connection).await?;
+            let has_answered = || {
+                connection
+                    .stats()
+                    .is_some_and(|stats| stats.rx.datagrams != received)
+            };
+            let answered = async {
+                while !has_answered() {
+                    sleep(SAMPLE_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = answered => {}
+                next = self.connect() => {
+                    // Keeping the old connection saves sending its messages a second time.
+                    if !has_answered() {
+                        return Some(next);
+                    }
+                    next.close(codes::SHUTDOWN, "unused");
+                }
+                () = sleep(LOST_AFTER) => return None,
+            }
+        }
+    }
+
+    async fn return_to_udp(&self, linked: &Linked) -> RawConnection {
+        let mut backoff = Backoff::new(MIN_ATTEMPT_INTERVAL, MAX_UDP_INTERVAL, Backoff::JITTER);
+        loop {
+            let delay = backoff.next(&mut rand::rng());
+            sleep(delay).await;
+            if let Ok(Ok(next)) = timeout(TCP_DELAY, self.dial_udp()).await {
+                linked.retiring.cancel();
+                linked.routes.close();
+                let _: Result<(), _> = timeout(RETIRE_TIMEOUT, linked.routes.wait()).await;
+                return next;
+            }
+        }
+    }
+
+    /// Starts overlapping attempts until one succeeds.
+    async fn connect(&self) -> RawConnection {
+        let since = Instant::now();
+        let mut backoff = Backoff::default();
+        let mut attempts = FuturesUnordered::new();
+        let mut next_at = since;
+        loop {
+            tokio::select! {
+                Some(result) = attempts.next() => match result {
+                    Ok(connection) => return connection,
+                    Err(reason) => {
+                        self.report_failure(reason);
+                        if attempts.is_empty() {
+                            // A peer that refuses at once is often just restarting.
+                            next_at = next_at.min(Instant::now() + backoff.next(&mut rand::rng()));
+                        }
+                    }
+                },
+                () = sleep_until(next_at) => {
+                    attempts.push(self.attempt());
+                    let interval = (since.elapsed() / 60).min(MAX_ATTEMPT_INTERVAL);
+                    next_at = Instant::now() + interval.max(MIN_ATTEMPT_INTERVAL);
+                }
+            }
+        }
+    }
+
+    /// Dials over UDP, and over TCP too if that takes long. The error is the text for the status.
+    async fn attempt(&self) -> Result<RawConnection, Reason> {
+        let udp = async {
+            timeout(ATTEMPT_TIMEOUT, self.dial_udp())
+                .await
+                .unwrap_or_else(|_| Err("no answer over UDP".into()))
+        };
+        if !self.settings.tcp_fallback {
+            return udp.await;
+        }
+        let tcp = async {
+            sleep(TCP_DELAY).await;
+            timeout(TCP_TIMEOUT, self.dial_tcp())
+                .await
+                .unwrap_or_else(|_| Err("no answer".into()))
+        };
+        let both = |udp, tcp| format!("{udp}; over TCP: {tcp}").into();
+        match select(pin!(udp), pin!(tcp)).await {
+            Either::Left((Ok(connection), _)) | Either::Right((Ok(connection), _)) => {
+                Ok(connection)
+            }
+            // Often only the proxy can resolve the name.
+            Either::Left((Err(error), tcp)) if self.settings.proxy.is_some() => {
+                tcp.await.map_err(|tcp| both(error, tcp))
+            }
+            Either::Left((Err(error), _)) => Err(error),
+            Either::Right((Err(error), udp)) => udp.await.map_err(|udp| both(udp, error)),
+        }
+    }
+
+    async fn dial_udp(&self) -> Result<RawConnection, Reason> {
+        let dialed = self
+            .runtime
+            .dial(&self.address, &self.tls, &self.options())
+            .await;
+        dialed.map_err(|error| self.describe(&error))
+    }
+
+    async fn dial_tcp(&self) -> Result<RawConnection, Reason> {
+        let port = self.address.port.unwrap_or(DEFAULT_PORT);
+        let socket = weida_net::dial_link(&self.address.host, port, &self.settings)
+            .await
+            .map_err(|error| error.to_string().replace("the broker", "the port"))?;
+        let dialed = self
+            .runtime
+            .dial_tunnel(&self.address, &self.tls, &self.options(), socket)
+            .await;
+        dialed.map_err(|error| self.describe(&error))
+    }
+
+    fn options(&self) -> DialOptions {
+        let keep_alive = self.settings.keep_alive.get();
+        DialOptions {
+            keep_alive,
+            idle_timeout: link_timeout(keep_alive),
+        }
+    }
+
+    fn describe(&self, error: &weida::Error) -> Reason {
+        match error {
+            weida::Error::Tls(_) => {
+                format!("{error} (this gateway's key is {})", self.own_key).into()
+            }
+            _ => error.to_string().into(),
+        }
+    }
+
+    /// Shows and logs each distinct failure once, unless there still is a connection.
+    fn report_failure(&self, error: Reason) {
+        let reason: Arc<str> = format!("is unreachable: {error}").into();
+        self.shared
+            .state
+            .send_if_modified(move |state| match state {
+                RemoteState::Down(known) if known.as_ref() != Some(&reason) => {
+                    warn!(code = "DST002", url = %self.address, err = %error,
+    "failed to connect to weida peer, retrying");
+                    *known = Some(reason);
+                    true
+                }
+                RemoteState::Down(_) | RemoteState::Plain | RemoteState::Linked(_) => false,
+            });
+    }
+}
+
+/// Returns the name of a connection's transport.
+pub(crate) fn transport(connection: &RawConnection) -> &'static str {
+    if connection.is_tunneled() {
+        "tcp"
+    } else {
+        "udp"
+    }
+}
+
+/// Waits until the connection is silent, and returns the number of packets that it has received.
+async fn wait_for_silence(connection: &RawConnection) -> Option<u64> {
+    /// Acknowledgements get no answer, but they are not repeated either.
+    const MAX_UNANSWERED: u64 = 2;
+
+    let mut answered = connection.stats()?;
+    let mut waiting = Duration::ZERO;
+    loop {
+        sleep(SAMPLE_INTERVAL).await;
+        let stats = connection.stats()?;
+        if stats.rx.datagrams != answered.rx.datagrams {
+            answered = stats;
+            waiting = Duration::ZERO;
+        } else if stats.tx.datagrams > answered.tx.datagrams + MAX_UNANSWERED {
+            waiting += SAMPLE_INTERVAL;
+        }
+        if waiting > SILENT_AFTER + 3 * stats.path.rtt {
+            return Some(stats.rx.datagrams);
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The end of a stream that sends messages or requests, and receives their results.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep};
+use weida_core::Filter;
+
+use super::fields::Malformed;
+use super::frame::{CHUNK_BYTES, Frame, Verdict};
+use super::inbox::Inbox;
+use super::message::{Answer, Encoded};
+use super::outbox::Outbox;
+use super::stream::{LinkStream, StreamEnd};
+
+/// The window until the receiver announces one, and the least that it announces.
+pub(super) const MIN_WINDOW_BYTES: u64 = 32 << 10;
+
+/// The settings of a [`LinkSender`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SendOptions {
+    pub(crate) compress: bool,
+    /// How long a message may wait for its block to fill.
+    pub(crate) max_delay: Duration,
+    /// The size limit for replies, on a stream of requests.
+    pub(crate) max_reply_bytes: Option<usize>,
+}
+
+/// An event of a [`LinkSender`].
+pub(crate) enum SenderEvent<T> {
+    /// Messages have left the outbox.
+    Sent,
+    /// The receiver has finished with these messages.
+    Settled(Vec<T>, Verdict),
+    /// The first answer to a request comes with its token.
+    Answered(Answer, Option<T>),
+    /// See [`Frame::Resync`].
+    Resync(u64),
+    Filters(Vec<Filter>),
+}
+
+/// Sends messages, and keeps a token for each one that waits for its result.
+pub(crate) struct LinkSender<T> {
+    pub(crate) stream: LinkStream,
+    pub(crate) options: SendOptions,
+    outbox: Outbox<Option<T>>,
+    replies: Inbox,
+    unsettled: BTreeMap<u64, T>,
+    next_number: u64,
+    /// The value of `stream.written` at which no further block may begin.
+    limit: u64,
+    /// Runs while the outbox waits for more messages.
+    delay: Option<Pin<Box<Sleep>>>,
+}
+
+impl<T> LinkSender<T> {
+    pub(crate) fn new(stream: LinkStream, options: SendOptions) -> Self {
+        let now = Instant::now();
+        let mut sender = Self {
+            replies: Inbox::new(now, stream.latency()),
+            stream,
+            options,
+            outbox: Outbox::new(now),
+            unsettled: BTreeMap::new(),
+            next_number: 0,
+            limit: MIN_WINDOW_BYTES,
+            delay: None,
+        };
+        sender.send_clock();
+        sender
+    }
+
+    /// Tells the receiver the time against which it measures the delay of later messages.
+    pub(crate) fn send_clock(&mut self) {
+        self.stream
+            .send(&Frame::Clock(self.outbox.clock(Instant::now())));
+    }
+
+    /// Queues a message. It needs a token if the receiver reports its result.
+    pub(crate) fn push(&mut self, message: Encoded, token: Option<T>) {
+        if self.outbox.is_empty() && !self.options.max_delay.is_zero() {
+            self.delay = Some(Box::pin(sleep(self.options.max_delay)));
+        }
+        // A message must not expire for the sake of a batch.
+        let is_urgent = self
+            .delay
+            .as_ref()
+            .zip(message.expires_at)
+            .is_some_and(|(delay, at)| at < delay.deadline() + self.options.max_delay);
+        self.outbox.push(message, token);
+        if is_urgent || !self.outbox.has_room() {
+            self.end_delay();
+        }
+    }
+
+    /// Sends the queued messages without waiting for more.
+    pub(crate) fn end_delay(&mut self) {
+        self.delay = None;
+    }
+
+    /// Returns whether the caller should push more. Messages are better off waiting at their
+    /// source, where they can expire or be dropped.
+    pub(crate) const fn has_room(&self) -> bool {
+        self.outbox.has_room()
+    }
+
+    pub(crate) const fn unsent_bytes(&self) -> usize {
+        self.outbox.bytes()
+    }
+
+    /// Returns the number of messages that have not begun, or wait for their result.
+    pub(crate) fn pending(&self) -> usize {
+        self.outbox.len() + self.unsettled.len()
+    }
+
+    /// Returns whether all messages have been sent and have their results.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.outbox.is_empty() && self.unsettled.is_empty()
+    }
+
+    /// Stops waiting for the results of the sent messages for which `keep` returns false.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.unsettled.retain(|_, token| keep(token));
+    }
+
+    /// Returns the stream, the tokens of the sent messages without a result, and the other tokens.
+    pub(crate) fn into_parts(self) -> (LinkStream, Vec<T>, Vec<T>) {
+        (
+            self.stream,
+            self.unsettled.into_values().collect(),
+            self.outbox.into_unsent().flatten().collect(),
+        )
+    }
+
+    /// Sends and receives until the next event.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<SenderEvent<T>, StreamEnd> {
+        poll_fn(|cx| {
+            while let Poll::Ready(frame) = self.stream.poll_frame(cx) {
+                if let Some(event) = self.handle(frame?)? {
+                    return Poll::Ready(Ok(event));
+                }
+            }
+            self.poll_send(cx).map(|()| Ok(SenderEvent::Sent))
+        })
+        .await
+    }
+
+    /// Sends one block.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        ready!(self.stream.poll_flush(cx));
+        if let Some(delay) = &mut self.delay {
+            ready!(delay.as_mut().poll(cx));
+            self.end_delay();
+        }
+        if self.outbox.is_empty() || self.stream.written >= self.limit {
+            return Poll::Pending;
+        }
+        ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
+        let mut block = Vec::with_capacity(self.outbox.bytes().min(CHUNK_BYTES) + 64);
+        self.outbox.fill(&mut block, Instant::now(), |token| {
+            if let Some(token) = token {
+                self.unsettled.insert(self.next_number, token);
+            }
+            self.next_number += 1;
+        });
+        self.stream.send_block(&block, self.options.compress);
+        Poll::Ready(())
+    }
+
+    fn handle(&mut self, frame: Frame) -> Result<Option<SenderEvent<T>>, Malformed> {
+        Ok(match frame {
+            Frame::Outcome {
+                first,
+                count,
+                verdict,
+            } => {
+                let mut tokens = Vec::new();
+                while let Some((&number, _)) = self
+                    .unsettled
+                    .range(first..first.saturating_add(count))
+                    .next()
+                {
+                    tokens.extend(self.unsettled.remove(&number));
+                }
+                Some(SenderEvent::Settled(tokens, verdict))
+            }
+            Frame::Window { read, size } => {
+                // More than the line holds would only queue in the transport, where no small
+                // message can pass it.
+                let congestion_window = self
+                    .stream
+                    .connection()
+                    .stats()
+                    .map_or(0, |stats| stats.path.cwnd);
+                let useful = congestion_window.saturating_mul(3).max(MIN_WINDOW_BYTES);
+                self.limit = read.saturating_add(size.min(useful));
+                None
+            }
+            Frame::Resync(token) => Some(SenderEvent::Resync(token)),
+            Frame::Filters(filters) => Some(SenderEvent::Filters(filters)),
+            frame => self.receive_reply(frame)?,
+        })
+    }
+
+    fn receive_reply(&mut self, frame: Frame) -> Result<Option<SenderEvent<T>>, Malformed> {
+        let max_bytes = self.options.max_reply_bytes.ok_or(Malformed)?;
+        let now = Instant::now();
+        let Some(arrived) = self.replies.receive(frame, max_bytes, now)? else {
+            return Ok(None);
+        };
+        let mut answer =
+            Answer::decode(&arrived.bytes.into(), self.stream.connection().peer(), now)?;
+        answer
+            .reply
+            .take_if(|reply| arrived.is_too_large || reply.payload.len() > max_bytes);
+        let token = self.unsettled.remove(&answer.number);
+        Ok(Some(SenderEvent::Answered(answer, token)))
+    }
+}

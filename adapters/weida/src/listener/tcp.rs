@@ -1,0 +1,120 @@
+//! Serves the sites whose network blocks UDP, at the TCP port with the listener's number.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use weida::Binding;
+use weida_net::accept::{AcceptLimits, AcceptLoop};
+
+use super::access::ListenerAccess;
+use crate::runtime::MAX_CONNECTIONS;
+
+/// How long a new stream may take to complete its QUIC handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a stream stays open after its connection, for the packet that closes it.
+const LINGER: Duration = Duration::from_secs(1);
+
+const BIND_RETRY: Duration = Duration::from_secs(10);
+
+/// The TCP port of one listener.
+pub(super) struct TcpFallback {
+    pub(super) name: Arc<str>,
+    pub(super) address: SocketAddr,
+    pub(super) binding: Arc<Binding>,
+    pub(super) access: Arc<ListenerAccess>,
+    pub(super) stop: CancellationToken,
+}
+
+impl TcpFallback {
+    /// Runs until `stop` is cancelled.
+    pub(super) async fn run(self) {
+        if let Some(socket) = self.stop.run_until_cancelled(self.bind()).await {
+            let accept = AcceptLoop {
+                name: &self.name,
+                stop: &self.stop,
+                closing: &self.stop,
+                drain: 2 * LINGER,
+            };
+            let limits = || AcceptLimits::new(self.access.admission(), MAX_CONNECTIONS);
+            if let Err(error) = accept
+                .run(socket, limits, |(stream, address)| {
+                    self.serve(stream, address)
+                })
+                .await
+            {
+                self.warn(&error);
+            }
+        }
+        self.binding.close().await;
+    }
+
+    async fn bind(&self) -> TcpListener {
+        let mut result = listen(self.address).inspect_err(|error| self.warn(error));
+        loop {
+            if let Ok(socket) = result {
+                return socket;
+            }
+            sleep(BIND_RETRY).await;
+            result = listen(self.address);
+        }
+    }
+
+    fn warn(&self, error: &io::Error) {
+        warn!(code = "WEI011", listener = %self.name, addr = %self.address, err = %error,
+            "cannot serve TCP; sites can connect only over UDP");
+    }
+
+    fn serve(
+        &self,
+        stream: TcpStream,
+        mut address: SocketAddr,
+    ) -> impl Future<Output = ()> + use<> {
+        address.set_ip(address.ip().to_canonical());
+        let access = Arc::clone(&self.access);
+        let binding = Arc::clone(&self.binding);
+        let ended = self.stop.child_token();
+        async move {
+            let Some(evicted) = access.admit_tunnel(address, ended.clone()) else {
+                return;
+            };
+            weida_net::configure_socket(&stream);
+            let lifetime = async {
+                if timeout(HANDSHAKE_TIMEOUT, ended.cancelled()).await.is_err()
+                    && access.forget_tunnel(address)
+                {
+                    return;
+                }
+                ended.cancelled().await;
+                sleep(LINGER).await;
+            };
+            tokio::select! {
+                _ = binding.serve_tunnel(weida_net::Socket::from(stream), address) => {}
+                () = lifetime => {}
+                () = evicted => {}
+            }
+            access.forget_tunnel(address);
+            ended.cancel();
+        }
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    let socket = socket.into();
+    weida_net::extend_backlog(&socket)?;
+    TcpListener::from_std(socket)
+}

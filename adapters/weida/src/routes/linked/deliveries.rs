@@ -1,0 +1,284 @@
+//! Sends a route's messages or requests on one link stream, and completes their deliveries.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
+use tracing::debug;
+use weida_engine::{
+    AckOn, Completer, Delivery, DeliveryId, Level, Outcome, Refusal, Reply, ReplyQueues,
+    ReplySender,
+};
+
+use crate::config::SinkConfig;
+use crate::errors::{EXPIRED, SendFailure};
+use crate::link::frame::{Frame, RefusalCode, Verdict};
+use crate::link::message::{self, Answer};
+use crate::link::sender::{LinkSender, SendOptions, SenderEvent};
+use crate::link::stream::{LinkStream, StreamEnd};
+use crate::routes::route::WeidaRoute;
+use crate::routes::topic::destination_topic;
+
+/// The most deliveries that are taken at once.
+const BATCH: usize = 256;
+
+/// Interval between checks for requests that their senders have given up.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a closed sink waits for the results of messages. The route sends them again after that.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct Pending {
+    id: DeliveryId,
+    deadline: Option<Instant>,
+    expires_at: Option<Instant>,
+    is_at_most_once: bool,
+}
+
+/// The deliveries of one route on one stream.
+pub(super) struct Deliveries<'a> {
+    sender: LinkSender<Pending>,
+    route: &'a WeidaRoute,
+    sink: &'a Completer,
+    /// The URL or path, for the reasons of failures.
+    destination: &'a str,
+    ack_on: AckOn,
+    buffer: BytesMut,
+    reply_queues: ReplyQueues,
+    /// The requests that may get more replies, by number, with their deadlines.
+    answered: HashMap<u64, (ReplySender, Option<Instant>)>,
+    sweep: Interval,
+}
+
+impl<'a> Deliveries<'a> {
+    pub(super) fn new(
+        stream: LinkStream,
+        route: &'a WeidaRoute,
+        config: &'a SinkConfig,
+        sink: &'a Completer,
+    ) -> Self {
+        let options = SendOptions {
+            compress: config.compresses(),
+            max_delay: config.max_delay(),
+            max_reply_bytes: route
+                .spec()
+                .route
+                .is_request
+                .then(|| route.max_message_bytes()),
+        };
+        let mut sweep = interval(SWEEP_INTERVAL);
+        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            sender: LinkSender::new(stream, options),
+            route,
+            sink,
+            destination: &config.weida,
+            ack_on: route.spec().sink_route().ack_on,
+            buffer: BytesMut::new(),
+            reply_queues: ReplyQueues::default(),
+            answered: HashMap::new(),
+            sweep,
+        }
+    }
+
+    fn is_request(&self) -> bool {
+        self.route.spec().route.is_request
+    }
+
+    /// Returns how many deliveries the caller should push now.
+    pub(super) const fn capacity(&self) -> usize {
+        if self.sender.has_room() { BATCH } else { 0 }
+    }
+
+    pub(super) fn is_below(&self, pending: usize, unsent_bytes: usize) -> bool {
+        self.sender.pending() < pending && self.sender.unsent_bytes() < unsent_bytes
+    }
+
+    /// Returns how long the last deliveries may take.
+    pub(super) fn close_timeout(&self) -> Duration {
+        self.route
+            .settings()
+            .requests
+            .map_or(CLOSE_TIMEOUT, |requests| requests.timeout)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.sender.is_idle()
+    }
+
+    pub(super) fn send(&mut self, frame: &Frame) {
+        self.sender.stream.send(frame);
+    }
+
+    /// Sends each message at once from now on.
+    pub(super) fn stop_delaying(&mut self) {
+        self.sender.options.max_delay = Duration::ZERO;
+        self.sender.end_delay();
+    }
+
+    pub(super) fn push(&mut self, delivery: &Delivery) {
+        let envelope = &delivery.envelope;
+        let topic = match destination_topic(self.route.spec(), envelope) {
+            Ok(topic) => topic,
+            Err(failure) => return self.fail(delivery.id, failure),
+        };
+        let mut message = message::encode(envelope, &topic, delivery.key, &mut self.buffer);
+        if self.is_request() {
+            message.deadline = delivery.deadline;
+            if envelope.ordering_key.is_none() {
+                message.key = None;
+            }
+        }
+        let pending = Pending {
+            id: delivery.id,
+            deadline: delivery.deadline,
+            expires_at: envelope.expires_at,
+            is_at_most_once: envelope.at_most_once || self.route.settings().at_most_once,
+        };
+        self.sender.push(message, Some(pending));
+    }
+
+    /// Handles the next event. Returns the token if it is a request for the source's state.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(super) async fn advance(&mut self) -> Result<Option<u64>, StreamEnd> {
+        let has_requests = self.is_request() && !(self.is_idle() && self.answered.is_empty());
+        tokio::select! {
+            biased;
+            _ = self.sweep.tick(), if has_requests => self.forget_abandoned(),
+            event = self.sender.next() => match event? {
+                SenderEvent::Settled(messages, verdict) => self.settle(messages, verdict),
+                SenderEvent::Answered(answer, request) => self.answer(answer, request),
+                SenderEvent::Resync(token) => return Ok(Some(token)),
+                SenderEvent::Sent | SenderEvent::Filters(_) => {}
+            },
+        }
+        Ok(None)
+    }
+
+    fn settle(&mut self, messages: Vec<Pending>, verdict: Verdict) {
+        let code = match verdict {
+            Ok(level) => {
+                let outcome = self.outcome(level);
+                return self
+                    .sink
+                    .complete(messages.iter().map(|message| (message.id, outcome.clone())));
+            }
+            Err(code) => code,
+        };
+        let now = Instant::now();
+        let mut is_clock_wrong = false;
+        for message in messages {
+            // The peer only estimates how long a message was on its way. This clock decides.
+            let limit = message.expires_at.into_iter().chain(message.deadline).min();
+            let failure = if code == EXPIRED && limit.is_some_and(|limit| limit > now) {
+                is_clock_wrong = true;
+                SendFailure::Unavailable("the message was too long on its way".into())
+            } else if self.is_request() {
+                SendFailure::from_request_code(code)
+            } else {
+                SendFailure::from_code(code)
+            };
+            self.fail(message.id, failure);
+        }
+        if is_clock_wrong {
+            self.sender.send_clock();
+        }
+    }
+
+    fn outcome(&self, level: Level) -> Outcome {
+        if self.is_request() {
+            let peer = self.sender.stream.connection().peer();
+            return Outcome::Reply(Box::new(Reply {
+                achieved: Some(level.max(Level::Receipt)),
+                peer,
+                ..Reply::default()
+            }));
+        }
+        match (self.ack_on, level) {
+            (AckOn::Sent, _) => Outcome::Published {
+                copies: 1,
+                dropped: 0,
+            },
+            (AckOn::Receipt, _) => Outcome::Receipt,
+            (AckOn::Stored, Level::Stored) => Outcome::Stored,
+            (AckOn::Processed, Level::Processed) => Outcome::Processed,
+            // The peer has delivered it with the highest level that its own destination has.
+            _ => Outcome::Accepted,
+        }
+    }
+
+    fn answer(&mut self, answer: Answer, request: Option<Pending>) {
+        match (request, answer.reply) {
+            (Some(request), Some(mut reply)) => {
+                if !answer.is_last {
+                    self.answered.insert(
+                        answer.number,
+                        (self.reply_queues.open(&mut reply), request.deadline),
+                    );
+                }
+                self.sink.complete([(request.id, Outcome::Reply(reply))]);
+            }
+            (Some(request), None) => self.fail(
+                request.id,
+                SendFailure::refused(Refusal::TooLarge, "the reply is too large"),
+            ),
+            (None, Some(reply)) => {
+                if let Some((replies, _)) = self.answered.get(&answer.number)
+                    && !replies.send(*reply)
+                {
+                    debug!(
+                        url = self.destination,
+                        "additional reply dropped: the requester is too slow"
+                    );
+                }
+            }
+            (None, None) => {}
+        }
+        if answer.is_last {
+            self.answered.remove(&answer.number);
+        }
+    }
+
+    fn forget_abandoned(&mut self) {
+        let now = Instant::now();
+        self.answered
+            .retain(|_, (replies, deadline)| !replies.is_closed() && *deadline > Some(now));
+        self.sender.retain(|request| {
+            if request.deadline.is_some_and(|deadline| deadline <= now) {
+                let failure = SendFailure::Final(
+                    Outcome::Indeterminate,
+                    "the peer did not reply in time".into(),
+                );
+                failure.complete(self.sink, request.id, self.destination);
+            }
+            self.sink.is_pending(request.id)
+        });
+    }
+
+    fn fail(&self, id: DeliveryId, failure: SendFailure) {
+        failure.complete(self.sink, id, self.destination);
+    }
+
+    /// Returns the unfinished deliveries to the route, and closes the stream. `end` is `None` if
+    /// this side ends it. Returns whether a message may be lost for good.
+    pub(super) async fn finish(self, end: Option<StreamEnd>, code: RefusalCode) -> bool {
+        let (stream, mut sent, mut undelivered) = self.sender.into_parts();
+        if let Some(StreamEnd::Closed(_)) = end {
+            undelivered.append(&mut sent);
+        }
+        // No message makes a gateway close a connection, so none counts as a poison message.
+        self.sink.interrupt(sent.iter().map(|message| message.id));
+        self.sink.complete(
+            undelivered
+                .iter()
+                .map(|message| (message.id, Outcome::Unavailable)),
+        );
+        if end.is_none() {
+            stream.close(code).await;
+        }
+        sent.iter().any(|message| message.is_at_most_once)
+    }
+}

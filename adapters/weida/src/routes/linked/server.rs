@@ -1,0 +1,428 @@
+//! Accepts the link streams at one listener of a hub.
+//!
+//! A site is not trusted. Each stream is checked against the ACL before its path is looked up, and
+//! again after every reload.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Fuse, FusedFuture};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida::{ErrorCode, IncomingRequest, RawConnection, Replier, codes};
+use weida_broker::transfer::SenderKey;
+use weida_broker::{LocalConsumer, QueueKind};
+use weida_engine::BoxFuture;
+
+use super::consumer;
+use super::services::{Service, Services};
+use super::target::{QueueTarget, RouteTarget};
+use crate::errors::NOT_AUTHORIZED;
+use crate::link::frame::{Frame, Purpose, RefusalCode};
+use crate::link::receiver::{Confirm, LinkReceiver, PeerShare, ReceiverEvent};
+use crate::link::stream::{LinkStream, StreamEnd};
+use crate::listener::Listener;
+use crate::listener::acl::{ListenerAcl, Principal};
+use crate::routes::queue::ServedQueue;
+use crate::routes::resync::next_request;
+use crate::runtime::{RuntimeContext, link_timeout};
+use crate::sites::Sites;
+
+/// The most streams of one peer, and of those the most at one path.
+const MAX_STREAMS: usize = 256;
+const MAX_STREAMS_PER_PATH: usize = 32;
+
+/// The most streams of one peer and path that receive a large message at once.
+const MAX_LARGE_MESSAGES: usize = 4;
+
+/// How long a stream may take to deliver its first frame.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a connection may stay silent after another process has connected with its key.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The server of one listener.
+pub(crate) struct LinkServer {
+    acl: ListenerAcl,
+    services: watch::Receiver<Services>,
+    sites: Arc<Sites>,
+    stop_sources: CancellationToken,
+    stop_sinks: CancellationToken,
+    peers: Mutex<HashMap<SenderKey, PeerStreams>>,
+}
+
+#[derive(Default)]
+struct PeerStreams {
+    all: Arc<()>,
+    by_path: HashMap<String, Arc<Semaphore>>,
+}
+
+/// What the first frame of a stream has asked for.
+struct Grant<'a> {
+    server: &'a LinkServer,
+    services: watch::Receiver<Services>,
+    principal: Principal,
+    address: Option<SocketAddr>,
+    path: String,
+    purpose: Purpose,
+}
+
+impl LinkServer {
+    /// Returns the task that serves `listener`, unless it already has one.
+    pub(crate) fn start(
+        listener: &Listener,
+        services: watch::Receiver<Services>,
+        sites: Arc<Sites>,
+        context: &RuntimeContext,
+    ) -> Option<BoxFuture<'static, ()>> {
+        let (replier, stop_sources) = listener.bind_links()?;
+        let server = Arc::new(Self {
+            acl: listener.acl().clone(),
+            services,
+            sites,
+            stop_sources,
+            stop_sinks: context.stop_sinks.clone(),
+            peers: Mutex::default(),
+        });
+        Some(Box::pin(server.run(replier)))
+    }
+
+    async fn run(self: Arc<Self>, replier: Replier) {
+        let mut streams = JoinSet::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(ended) = streams.join_next() => match ended {
+                    Ok(peer) => self.forget_if_unused(peer),
+                    Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                    Err(_) => {}
+                },
+                () = self.stop_sources.cancelled(), if streams.is_empty() => return,
+                Ok(mut request) = replier.accept() => {
+                    if !RawConnection::of(request.body()).has_capability() {
+                        request.refuse(ErrorCode::UnknownEndpoint).await;
+                        continue;
+                    }
+                    let peer = SenderKey::new(request.meta().peer, request.connection());
+                    let counted = Arc::clone(&self.peers.lock().entry(peer).or_default().all);
+                    // The streams just above the limit are told the reason.
+                    if Arc::strong_count(&counted) <= 2 * MAX_STREAMS {
+                        let server = Arc::clone(&self);
+                        streams.spawn(async move {
+                            server.serve(request, peer, counted).await;
+                            peer
+                        });
+                    }
+                }
+            }
+        }
+    }
+
+    fn forget_if_unused(&self, peer: SenderKey) {
+        let mut peers = self.peers.lock();
+        if peers
+            .get(&peer)
+            .is_some_and(|streams| Arc::strong_count(&streams.all) == 1)
+        {
+            peers.remove(&peer);
+        }
+    }
+
+    async fn serve(&self, request: IncomingRequest, peer: SenderKey, counted: Arc<()>) {
+        let opening = async {
+            let mut stream = LinkStream::serve(request).await?;
+            let frame = stream.next_frame().await?;
+            Ok::<_, StreamEnd>((stream, frame))
+        };
+        let opened = self
+            .stop_sinks
+            .run_until_cancelled(timeout(OPEN_TIMEOUT, opening))
+            .await;
+        let Some(Ok(Ok((mut stream, Frame::Open { path, purpose })))) = opened else {
+            return;
+        };
+        if self.stop_sources.is_cancelled() {
+            return stream.close(codes::SHUTDOWN).await;
+        }
+        if let Purpose::Control {
+            instance,
+            keep_alive,
+        } = purpose
+        {
+            let successor = self.sites.connect(
+                stream.connection(),
+                instance,
+                link_timeout(Duration::from_millis(keep_alive)),
+            );
+            return self.control(stream, &successor).await;
+        }
+        let mut grant = Grant {
+            server: self,
+            services: self.services.clone(),
+            principal: Principal::of(stream.connection().peer().as_ref()),
+            address: stream.remote_address(),
+            path,
+            purpose,
+        };
+        let granted = grant
+            .service()
+            .and_then(|service| Ok((service, self.share(peer, &grant.path, counted)?)));
+        match granted {
+            Ok((service, share)) => {
+                stream.permit();
+                Box::pin(grant.serve(stream, service, share)).await;
+            }
+            Err(code) => stream.close(code).await,
+        }
+    }
+
+    fn share(
+        &self,
+        peer: SenderKey,
+        path: &str,
+        streams: Arc<()>,
+    ) -> Result<PeerShare, RefusalCode> {
+        let mut peers = self.peers.lock();
+        let by_path = &mut peers.entry(peer).or_default().by_path;
+        by_path.retain(|_, large_messages| Arc::strong_count(large_messages) > 1);
+        let large_messages = by_path
+            .entry(path.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_LARGE_MESSAGES)));
+        if Arc::strong_count(&streams) > MAX_STREAMS
+            || Arc::strong_count(large_messages) > MAX_STREAMS_PER_PATH
+        {
+            return Err(codes::LIMIT_EXCEEDED);
+        }
+        Ok(PeerShare {
+            streams,
+            large_messages: Arc::clone(large_messages),
+        })
+    }
+
+    async fn control(&self, mut stream: LinkStream, successor: &Notify) {
+        let connection = stream.connection().clone();
+        let mut services = self.services.clone();
+        services.mark_unchanged();
+        self.sites.set_backlog(&connection, 0);
+        let mut probe = pin!(Fuse::terminated());
+        stream.accept();
+        loop {
+            tokio::select! {
+                () = self.stop_sinks.cancelled() => return,
+                frame = stream.next_frame() => match frame {
+                    Ok(Frame::Backlog(messages)) => self.sites.set_backlog(&connection, messages),
+                    Ok(_) | Err(_) => return,
+                },
+                () = successor.notified(), if probe.is_terminated() => {
+                    // A killed site has left unread messages here, which must not arrive after its
+                    // newer ones. A running one acknowledges any frame.
+                    stream.send(&Frame::Reloaded);
+                    probe.set(close_if_silent(&connection).fuse());
+                }
+                () = &mut probe => {}
+                Ok(()) = services.changed() => {
+                    if self.acl.has_permission(connection.peer().as_ref()) {
+                        stream.send(&Frame::Reloaded);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Grant<'_> {
+    /// Returns what the peer may use at the path, or the code with which to close its stream.
+    fn service(&mut self) -> Result<Service, RefusalCode> {
+        let services = self.services.borrow_and_update();
+        if self.server.stop_sinks.is_cancelled() {
+            return Err(codes::SHUTDOWN);
+        }
+        if !self.server.acl.may_open(
+            self.purpose.operation(),
+            self.principal,
+            self.address,
+            &self.path,
+        ) {
+            return Err(NOT_AUTHORIZED);
+        }
+        services
+            .paths
+            .get(&self.path)
+            .cloned()
+            .ok_or(codes::UNKNOWN_ENDPOINT)
+    }
+
+    /// Waits for a reload or for `stop`. This method is cancel safe.
+    async fn next_service(&mut self, stop: &CancellationToken) -> Result<Service, RefusalCode> {
+        match stop.run_until_cancelled(self.services.changed()).await {
+            Some(Ok(())) => self.service(),
+            Some(Err(_)) | None => Err(codes::SHUTDOWN),
+        }
+    }
+
+    /// Waits until a stream that sends from `service` has to end, and returns the reason.
+    async fn revoked(&mut self, service: &Service) -> RefusalCode {
+        loop {
+            match self.next_service(&self.server.stop_sinks).await {
+                Ok(next) if service.is_continued_by(&next) => {}
+                Ok(_) => return codes::RESTARTING,
+                Err(code) => return code,
+            }
+        }
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        let services = self.services.borrow();
+        services
+            .max_message_bytes
+            .get(self.server.acl.listener())
+            .copied()
+            .unwrap_or(usize::MAX)
+    }
+
+    async fn serve(&mut self, stream: LinkStream, service: Service, share: PeerShare) {
+        if let Some(route) = service.route(&self.purpose) {
+            let target = RouteTarget::new(Arc::clone(route));
+            // A queue must not be kept running by a stream that only feeds its route.
+            drop(service);
+            return self.feed_route(stream, target, share).await;
+        }
+        match (&service, self.purpose.clone()) {
+            (Service::Queue(queue), Purpose::Push { .. } | Purpose::Request)
+                if queue.lease.queue.kind() == QueueKind::Shared =>
+            {
+                self.feed_queue(stream, queue.clone(), share).await
+            }
+            (
+                Service::Queue(queue),
+                Purpose::Consume {
+                    name,
+                    filter,
+                    prefetch,
+                    is_standby,
+                },
+            ) => {
+                let consumer = LocalConsumer {
+                    peer: stream.connection().peer().and_then(|peer| peer.key()),
+                    subscription: (!name.is_empty()).then_some(name),
+                    filter,
+                    prefetch,
+                    is_standby,
+                };
+                consumer::serve(stream, queue, consumer, self.revoked(&service)).await;
+            }
+            (
+                Service::Publisher {
+                    subscribers,
+                    compress,
+                },
+                Purpose::Subscribe,
+            ) => {
+                subscribers
+                    .serve(stream, *compress, self.revoked(&service))
+                    .await
+            }
+            (Service::Requests(responders, key), Purpose::Reply) => {
+                if key.is_some() && *key != stream.connection().peer().and_then(|peer| peer.key()) {
+                    return stream.close(NOT_AUTHORIZED).await;
+                }
+                let path = self.path.clone();
+                responders
+                    .serve(stream, &path, self.revoked(&service))
+                    .await;
+            }
+            _ => stream.close(codes::UNSUPPORTED).await,
+        }
+    }
+
+    async fn feed_route(
+        &mut self,
+        mut stream: LinkStream,
+        mut target: RouteTarget,
+        share: PeerShare,
+    ) {
+        let confirm = match self.purpose {
+            Purpose::Request => Confirm::Reply,
+            Purpose::Push { on_receipt: true } => Confirm::Receipt,
+            _ => Confirm::Outcome,
+        };
+        stream.accept();
+        let mut receiver = LinkReceiver::new(stream, confirm, share);
+        let server = self.server;
+        let mut resync = None;
+        loop {
+            target.max_bytes = self.max_message_bytes();
+            tokio::select! {
+                biased;
+                next = self.next_service(&server.stop_sources), if receiver.is_reading() => {
+                    match next.map(|service| service.route(&self.purpose).cloned()) {
+                        Ok(Some(route)) if route.has_engine_of(&target.route) => {
+                            target.update(route);
+                        }
+                        Ok(_) => receiver.stop(codes::RESTARTING),
+                        Err(code) => receiver.stop(code),
+                    }
+                }
+                count = next_request(&mut resync) => {
+                    receiver.stream.send(&Frame::Resync(target.route.stats().token(count)));
+                }
+                event = receiver.next(&mut target) => match event {
+                    Ok(ReceiverEvent::HasState) => {
+                        resync.get_or_insert_with(|| target.source.resync_requests());
+                    }
+                    Ok(ReceiverEvent::Suspended) => {}
+                    Ok(ReceiverEvent::Stopped(code)) => return receiver.stream.close(code).await,
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+
+    async fn feed_queue(&mut self, mut stream: LinkStream, queue: ServedQueue, share: PeerShare) {
+        let confirm = if self.purpose == Purpose::Request {
+            Confirm::Reply
+        } else {
+            Confirm::Outcome
+        };
+        stream.accept();
+        let mut receiver = LinkReceiver::new(stream, confirm, share);
+        let mut target = QueueTarget::new(queue, self.max_message_bytes());
+        let server = self.server;
+        loop {
+            target.is_closing = !receiver.is_reading();
+            tokio::select! {
+                biased;
+                // The site opens its next stream under the new configuration.
+                next = self.next_service(&server.stop_sources), if receiver.is_reading() => {
+                    receiver.stop(next.err().unwrap_or(codes::RESTARTING));
+                }
+                event = receiver.next(&mut target) => match event {
+                    Ok(ReceiverEvent::Stopped(code)) => return receiver.stream.close(code).await,
+                    Ok(ReceiverEvent::HasState | ReceiverEvent::Suspended) => {}
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+}
+
+async fn close_if_silent(connection: &RawConnection) {
+    let Some(before) = connection.stats() else {
+        return;
+    };
+    sleep(PROBE_TIMEOUT + 3 * before.path.rtt).await;
+    if connection
+        .stats()
+        .is_some_and(|after| after.rx.datagrams == before.rx.datagrams)
+    {
+        connection.close(codes::SHUTDOWN, "replaced");
+    }
+}

@@ -1,0 +1,76 @@
+//! What a hub serves to other gateways, by path.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::responders::Responders;
+use super::subscribers::Subscribers;
+use crate::link::frame::Purpose;
+use crate::routes::queue::ServedQueue;
+use crate::routes::route::WeidaRoute;
+
+/// The paths of one configuration.
+#[derive(Default)]
+pub(crate) struct Services {
+    pub(in crate::routes) paths: HashMap<String, Service>,
+    /// The size limit of each listener.
+    pub(in crate::routes) max_message_bytes: HashMap<String, usize>,
+}
+
+/// What is at one path.
+#[derive(Clone)]
+pub(in crate::routes) enum Service {
+    /// A route that takes pushes or requests.
+    Route(Arc<WeidaRoute>),
+    Queue(ServedQueue),
+    Publisher {
+        subscribers: Arc<Subscribers>,
+        compress: bool,
+    },
+    /// With a path per peer, only the key of that peer may reply.
+    Requests(Arc<Responders>, Option<weida::Fingerprint>),
+}
+
+impl Service {
+    /// Returns the route that takes what a site sends with this purpose.
+    pub(super) fn route(&self, purpose: &Purpose) -> Option<&Arc<WeidaRoute>> {
+        let route = match self {
+            Self::Route(route)
+            | Self::Queue(ServedQueue {
+                route,
+                has_inlet: true,
+                ..
+            }) => route,
+            Self::Queue(_) | Self::Publisher { .. } | Self::Requests(..) => return None,
+        };
+        let fits = match purpose {
+            Purpose::Push { .. } => !route.spec().route.is_request,
+            Purpose::Request => route.spec().route.is_request || matches!(self, Self::Queue(_)),
+            _ => false,
+        };
+        fits.then_some(route)
+    }
+
+    /// Returns whether a stream that sends from `self` can continue when `next` replaces it.
+    pub(super) fn is_continued_by(&self, next: &Self) -> bool {
+        match (self, next) {
+            (Self::Queue(old), Self::Queue(new)) => {
+                Arc::ptr_eq(&old.lease, &new.lease) && old.compress == new.compress
+            }
+            (
+                Self::Publisher {
+                    subscribers: old,
+                    compress,
+                },
+                Self::Publisher {
+                    subscribers: new,
+                    compress: next,
+                },
+            ) => Arc::ptr_eq(old, new) && compress == next,
+            (Self::Requests(old, key), Self::Requests(new, next)) => {
+                Arc::ptr_eq(old, new) && key == next
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The gateways that subscribe at one path.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
+use weida::ConnectionId;
+use weida_core::Filter;
+use weida_engine::adapter::TopicDrops;
+use weida_engine::{Delivery, Resent};
+
+use super::sent_state::{Digest, SentState, SentValue};
+use crate::errors::NOT_AUTHORIZED;
+use crate::link::frame::{Frame, RefusalCode};
+use crate::link::message::{self, Encoded};
+use crate::link::sender::{LinkSender, SendOptions, SenderEvent};
+use crate::link::stream::LinkStream;
+
+/// The most messages and bytes that wait for one subscriber. All subscribers share the payloads.
+const MAX_MESSAGES: usize = 8192;
+const MAX_BYTES: usize = 8 << 20;
+
+/// How long a stopping hub keeps sending what is queued.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The subscribers of a path. They stay across reloads.
+#[derive(Debug, Default)]
+pub(crate) struct Subscribers {
+    list: Mutex<Vec<Arc<Subscriber>>>,
+    buffer: Mutex<BytesMut>,
+    /// Asks each route of the path for its state.
+    resyncs: Mutex<Vec<Weak<Notify>>>,
+    dropped: AtomicU64,
+    sent: SentState,
+}
+
+#[derive(Clone, Debug)]
+struct Published {
+    encoded: Encoded,
+    digest: Digest,
+}
+
+#[derive(Debug)]
+struct Subscriber {
+    connection: ConnectionId,
+    filters: Mutex<Vec<Filter>>,
+    queue: mpsc::Sender<Arc<Published>>,
+    queued_bytes: AtomicUsize,
+    /// The token of its last request for state.
+    resync: Mutex<Option<u64>>,
+}
+
+impl Subscriber {
+    fn has_room(&self, bytes: usize) -> bool {
+        let queued = self.queued_bytes.load(Relaxed);
+        self.queue.capacity() > 0 && (queued == 0 || queued + bytes <= MAX_BYTES)
+    }
+}
+
+impl Subscribers {
+    /// Passes the subscribers' requests for state to a route, for as long as it keeps `resync`.
+    pub(crate) fn add_route(&self, resync: &Arc<Notify>) {
+        let mut resyncs = self.resyncs.lock();
+        resyncs.retain(|resync| resync.strong_count() > 0);
+        resyncs.push(Arc::downgrade(resync));
+    }
+
+    pub(crate) fn count_filters(&self, counts: &mut HashMap<ConnectionId, usize>) {
+        for subscriber in self.list.lock().iter() {
+            *counts.entry(subscriber.connection).or_default() += subscriber.filters.lock().len();
+        }
+    }
+
+    pub(crate) fn has_filters(&self) -> bool {
+        self.list
+            .lock()
+            .iter()
+            .any(|subscriber| !subscriber.filters.lock().is_empty())
+    }
+
+    /// Returns whether no subscriber has room for a payload, or `None` without subscribers.
+    pub(crate) fn is_full(&self, bytes: usize) -> Option<bool> {
+        let list = self.list.lock();
+        (!list.is_empty()).then(|| !list.iter().any(|subscriber| subscriber.has_room(bytes)))
+    }
+
+    /// Returns the dropped copies, as one entry for all topics.
+    pub(crate) fn drops(&self) -> Option<TopicDrops> {
+        let subscriber_budget = self.dropped.load(Relaxed);
+        (subscriber_budget > 0).then(|| TopicDrops {
+            topic: "#".to_owned(),
+            subscriber_budget,
+            ..TopicDrops::default()
+        })
+    }
+
+    /// Returns the number of copies that were queued, and of those that were dropped.
+    pub(crate) fn publish(&self, delivery: &Delivery, topic: &str) -> (usize, usize) {
+        let is_resent = Resent::of(&delivery.envelope).is_some();
+        let mut encoded = None;
+        let mut copies = 0;
+        let mut dropped = 0;
+        for subscriber in self.list.lock().iter() {
+            if is_resent && subscriber.resync.lock().is_none()
+                || !subscriber
+                    .filters
+                    .lock()
+                    .iter()
+                    .any(|filter| filter.matches(topic))
+            {
+                continue;
+            }
+            let message = encoded.get_or_insert_with(|| {
+                Arc::new(Published {
+                    encoded: message::encode(
+                        &delivery.envelope,
+                        topic,
+                        delivery.key,
+                        &mut self.buffer.lock(),
+                    ),
+                    digest: self.sent.digest(&delivery.envelope, topic),
+                })
+            });
+            if subscriber.has_room(message.encoded.len())
+                && let Ok(slot) = subscriber.queue.try_reserve()
+            {
+                subscriber
+                    .queued_bytes
+                    .fetch_add(message.encoded.len(), Relaxed);
+                slot.send(Arc::clone(message));
+                copies += 1;
+            } else {
+                dropped += 1;
+            }
+        }
+        self.dropped.fetch_add(dropped as u64, Relaxed);
+        (copies, dropped)
+    }
+
+    /// Serves a subscriber until its stream ends, or `revoked` gives the code to close it with.
+    pub(super) async fn serve(
+        &self,
+        mut stream: LinkStream,
+        compress: bool,
+        revoked: impl Future<Output = RefusalCode>,
+    ) {
+        let mut revoked = pin!(revoked);
+        let filters = tokio::select! {
+            frame = stream.next_frame() => match frame {
+                Ok(Frame::Filters(filters)) => filters,
+                Ok(_) | Err(_) => return,
+            },
+            _ = &mut revoked => return,
+        };
+        let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
+        let subscriber = Arc::new(Subscriber {
+            connection: stream.connection().id(),
+            filters: Mutex::new(filters),
+            queue,
+            queued_bytes: AtomicUsize::new(0),
+            resync: Mutex::default(),
+        });
+        self.list.lock().push(Arc::clone(&subscriber));
+        stream.accept();
+        let mut sender = LinkSender::new(
+            stream,
+            SendOptions {
+                compress,
+                ..SendOptions::default()
+            },
+        );
+        let code = tokio::select! {
+            biased;
+            code = revoked => Some(code),
+            () = self.send(&subscriber, &mut queued, &mut sender) => None,
+        };
+        self.list
+            .lock()
+            .retain(|other| !Arc::ptr_eq(other, &subscriber));
+        let Some(code) = code else { return };
+        if code != NOT_AUTHORIZED {
+            queued.close();
+            let _: Result<(), _> = timeout(
+                FLUSH_TIMEOUT,
+                self.send(&subscriber, &mut queued, &mut sender),
+            )
+            .await;
+        }
+        sender.stream.close(code).await;
+    }
+
+    fn push(
+        &self,
+        subscriber: &Subscriber,
+        Published { encoded, digest }: Published,
+        sender: &mut LinkSender<SentValue>,
+    ) {
+        let Some(token) = *subscriber.resync.lock() else {
+            return sender.push(encoded, None);
+        };
+        let id = (
+            sender
+                .stream
+                .connection()
+                .peer()
+                .and_then(|peer| peer.key()),
+            token,
+        );
+        if self.sent.is_redundant(id, digest) {
+            return;
+        }
+        let sent = self.sent.record(id, digest);
+        // A subscriber that confirms nothing must not make these pile up.
+        let has_room = sender.pending() < MAX_MESSAGES;
+        sender.push(encoded, if has_room { sent } else { None });
+    }
+
+    /// Sends until the stream ends, or `queued` is closed and empty.
+    async fn send(
+        &self,
+        subscriber: &Subscriber,
+        queued: &mut mpsc::Receiver<Arc<Published>>,
+        sender: &mut LinkSender<SentValue>,
+    ) {
+        while !(queued.is_closed() && queued.is_empty() && sender.is_idle()) {
+            let has_room = sender.has_room() && sender.unsent_bytes() < MAX_BYTES / 2;
+            tokio::select! {
+                biased;
+                Some(message) = queued.recv(), if has_room => {
+                    subscriber.queued_bytes.fetch_sub(message.encoded.len(), Relaxed);
+                    self.push(subscriber, Arc::unwrap_or_clone(message), sender);
+                }
+                event = sender.next() => match event {
+                    Ok(SenderEvent::Filters(filters)) => *subscriber.filters.lock() = filters,
+                    Ok(SenderEvent::Settled(arrived, _)) => self.sent.confirm(arrived),
+                    Ok(SenderEvent::Resync(token)) => {
+                        *subscriber.resync.lock() = Some(token);
+                        for resync in self.resyncs.lock().iter().filter_map(Weak::upgrade) {
+                            resync.notify_one();
+                        }
+                    }
+                    Ok(_) => {}
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The routes and queues into which a link stream delivers.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
+use tokio::time::{Instant, Sleep, sleep};
+use tracing::info;
+use weida_broker::{Codec, ReadError};
+use weida_engine::{Ack, AckAction, BoxFuture, Envelope, Outcome, SourceHandle};
+
+use crate::link::receiver::Target;
+use crate::routes::headers::EnvelopeCodec;
+use crate::routes::queue::ServedQueue;
+use crate::routes::route::WeidaRoute;
+use crate::routes::source::inbound::ReadErrorExt;
+
+/// How often a full queue is offered its next message.
+const OFFER_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most bytes of one stream that wait for a queue's commit.
+const MAX_UNCOMMITTED_BYTES: usize = 1 << 20;
+
+/// A route, across the reloads that keep its engine.
+pub(super) struct RouteTarget {
+    pub(super) route: Arc<WeidaRoute>,
+    pub(super) source: SourceHandle,
+    /// Replaces `source` when that has no backlog, which later messages could overtake.
+    next: Option<SourceHandle>,
+    /// Replaced handles that still have results to report.
+    retired: Vec<SourceHandle>,
+    /// The listener's size limit.
+    pub(super) max_bytes: usize,
+    /// Each stream to the route holds a clone.
+    streams: Arc<()>,
+}
+
+impl RouteTarget {
+    pub(super) fn new(route: Arc<WeidaRoute>) -> Self {
+        Self {
+            source: route.source(),
+            streams: route.stream_token(),
+            route,
+            next: None,
+            retired: Vec::new(),
+            max_bytes: usize::MAX,
+        }
+    }
+
+    pub(super) fn update(&mut self, route: Arc<WeidaRoute>) {
+        if !Arc::ptr_eq(&self.route, &route) {
+            self.next = Some(route.source());
+            self.streams = route.stream_token();
+            self.route = route;
+        }
+    }
+
+    /// Takes back the messages that their sender still has, unless they are in flight.
+    pub(super) fn recall(&mut self) {
+        for source in self.retired.iter_mut().chain([&mut self.source]) {
+            source.recall();
+        }
+    }
+}
+
+impl Drop for RouteTarget {
+    fn drop(&mut self) {
+        self.recall();
+    }
+}
+
+impl Target for RouteTarget {
+    fn push(&mut self, tag: Option<u64>, mut envelope: Envelope) {
+        if self.source.backlog() == 0
+            && let Some(next) = self.next.take()
+        {
+            self.retired.push(std::mem::replace(&mut self.source, next));
+        }
+        self.route.admit(&mut envelope);
+        self.source.push(tag, envelope);
+    }
+
+    fn reject(&mut self, error: ReadError, lost: Option<Envelope>) {
+        match lost {
+            Some(envelope) => self
+                .source
+                .reject(None, envelope, error.cause(), error.reason()),
+            None => record_rejection(&self.route, error),
+        }
+    }
+
+    fn poll_acks(&mut self, cx: &mut Context<'_>, acks: &mut Vec<Ack>) -> Poll<()> {
+        let mut progress = self.source.poll_acks(cx, acks);
+        self.retired.retain_mut(|source| {
+            if source.poll_acks(cx, acks).is_ready() {
+                progress = Poll::Ready(());
+            }
+            source.outstanding() > 0
+        });
+        progress
+    }
+
+    fn backlog(&self) -> usize {
+        self.source.backlog()
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        self.source.backlog_bytes()
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        self.route.max_message_bytes().min(self.max_bytes)
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.source.settings().window_bytes / Arc::strong_count(&self.streams)
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.source.is_suspended()
+    }
+
+    fn report_progress(&self) {
+        self.source.report_progress();
+    }
+
+    fn withdraw(&mut self) {
+        self.source.withdraw();
+    }
+}
+
+/// A queue without a route in front of it.
+pub(super) struct QueueTarget {
+    pub(super) served: ServedQueue,
+    pub(super) max_bytes: usize,
+    backlog: VecDeque<(Option<u64>, Arc<Envelope>)>,
+    backlog_bytes: usize,
+    /// Each yields the tag and size of its message, and whether that is stored.
+    uncommitted: FuturesOrdered<BoxFuture<'static, (Option<u64>, usize, bool)>>,
+    uncommitted_bytes: usize,
+    /// Whether a message for a full queue returns to its sender instead of waiting.
+    pub(super) is_closing: bool,
+    retry: Pin<Box<Sleep>>,
+    streams: Arc<()>,
+}
+
+impl QueueTarget {
+    pub(super) fn new(served: ServedQueue, max_bytes: usize) -> Self {
+        Self {
+            streams: served.route.stream_token(),
+            served,
+            max_bytes,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            uncommitted: FuturesOrdered::new(),
+            uncommitted_bytes: 0,
+            is_closing: false,
+            retry: Box::pin(sleep(Duration::ZERO)),
+        }
+    }
+
+    fn offer_backlog(&mut self, cx: &mut Context<'_>) {
+        while self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
+            && let Some((tag, envelope)) = self.backlog.front()
+        {
+            let Ok(commit) = self.served.lease.queue.offer(Arc::clone(envelope)) else {
+                self.retry.as_mut().reset(Instant::now() + OFFER_INTERVAL);
+                let _: Poll<()> = self.retry.as_mut().poll(cx);
+                return;
+            };
+            let bytes = size(envelope);
+            let tag = *tag;
+            self.uncommitted.push_back(Box::pin(
+                async move { (tag, bytes, commit.is_stored().await) },
+            ));
+            self.uncommitted_bytes += bytes;
+            self.backlog_bytes -= bytes;
+            self.backlog.pop_front();
+        }
+    }
+}
+
+impl Target for QueueTarget {
+    fn push(&mut self, tag: Option<u64>, envelope: Envelope) {
+        self.backlog_bytes += size(&envelope);
+        self.backlog.push_back((tag, Arc::new(envelope)));
+    }
+
+    fn reject(&mut self, error: ReadError, _lost: Option<Envelope>) {
+        record_rejection(&self.served.route, error);
+    }
+
+    fn poll_acks(&mut self, cx: &mut Context<'_>, acks: &mut Vec<Ack>) -> Poll<()> {
+        let returned = |tag| Ack {
+            tag,
+            action: AckAction::Requeue,
+            outcome: Outcome::Unavailable,
+        };
+        let before = (acks.len(), self.backlog.len());
+        if self.is_closing {
+            acks.extend(
+                self.backlog
+                    .drain(..)
+                    .filter_map(|(tag, _)| tag.map(returned)),
+            );
+            self.backlog_bytes = 0;
+        }
+        while let Poll::Ready(Some((tag, bytes, is_stored))) = self.uncommitted.poll_next_unpin(cx)
+        {
+            self.uncommitted_bytes -= bytes;
+            let stored = |tag| Ack {
+                tag,
+                action: AckAction::Acknowledge,
+                outcome: self.served.lease.stored(),
+            };
+            acks.extend(if is_stored {
+                tag.map(stored)
+            } else {
+                tag.map(returned)
+            });
+        }
+        self.offer_backlog(cx);
+        if before == (acks.len(), self.backlog.len()) {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
+        }
+    }
+
+    fn backlog(&self) -> usize {
+        self.backlog.len()
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        self.backlog_bytes
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        self.served.route.max_message_bytes().min(self.max_bytes)
+    }
+
+    fn window_bytes(&self) -> usize {
+        self.served.route.settings().window_bytes / Arc::strong_count(&self.streams)
+    }
+}
+
+fn size(envelope: &Envelope) -> usize {
+    size_of::<Envelope>() + <EnvelopeCodec as Codec>::size(envelope) as usize
+}
+
+fn record_rejection(route: &WeidaRoute, error: ReadError) {
+    route.stats().record_rejection(error.refusal());
+    info!(code = "WEI002", route = %route.name(), reason = error.reason(),
+        "rejected message from weida peer");
+}
