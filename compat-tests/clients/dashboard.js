@@ -225,11 +225,19 @@ async function main() {
   await queue.locator("[data-label=Messages]", { hasText: "0" }).waitFor();
   passed("a queue is listed and purged");
 
+  await page.getByRole("link", { name: "Sites" }).click();
+  await page.locator("tr", { hasText: "site-7" }).getByText("online (UDP)").waitFor();
+  await page.locator("tr", { hasText: "site-8" }).getByText("never seen").waitFor();
+  await page.locator("tr", { hasText: "/alarms" }).getByText("publish").waitFor();
+  await assertAccessible(page, "the sites");
+  await screenshot("sites", page);
+  passed("sites are listed with their state, and a missing rule with its path");
+
   const phone = await open("dark", 360, 780, 2);
   await assertNoOverflow(phone, "the overview on a phone");
   await assertAccessible(phone, "on a phone, dark");
   await screenshot("small", phone);
-  for (const key of ["2", "3", "4", "5", "6", "7"]) {
+  for (const key of ["2", "3", "4", "5", "6", "7", "8"]) {
     await openView(phone, key);
     await assertNoOverflow(phone, `view ${key} on a phone`);
   }

@@ -137,6 +137,26 @@ async fn publish(port: u16, topic: &str, delay: &str) -> Process {
         .unwrap()
 }
 
+/// Gives the gateway one site that is online but lacks a permission, and one that never connects.
+async fn add_sites(hub: &Gateway) -> Gateway {
+    let site = Gateway::run(&format!(
+        "gateway.data_dir = 'data'\nadmin.bind = '127.0.0.1:0'
+         listener = [{{ name = 'weida', protocol = 'weida', bind = '127.0.0.1:0' }}]
+         [[route]]\nname = 'alarms'
+         from = {{ weida = '{0}/jobs', pattern = 'queue' }}\nto = {{ weida = '{0}/alarms' }}",
+        hub.weida
+    ))
+    .await;
+    let peers = format!(
+        "[[peer]]\nname = 'site-7'\nkey = '{}'\ngroups = ['sites']
+         [[peer]]\nname = 'site-8'\nkey = 'sha256:{}'\ngroups = ['sites']\n[admin]",
+        site.fingerprint,
+        "ab".repeat(32)
+    );
+    hub.reload_with("[admin]", &peers).await;
+    site
+}
+
 fn script() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/dashboard.js")
 }
@@ -184,6 +204,7 @@ async fn the_dashboard_in_a_browser() {
     // These messages lack the header for their name, so the dashboard must show them as dropped.
     let _lost = publish(broker, "archive/7", "0.2").await;
 
+    let _site = add_sites(&gateway).await;
     let demo = Gateway::quickstart(&["--demo"]).await;
 
     let mut browser = Process::builder("node")

@@ -15,6 +15,7 @@ import {
   rejections,
   sessionDetail,
   sessions,
+  sites,
 } from "./views.js";
 import { details, resetSelection, selection, visible } from "./widgets.js";
 
@@ -59,9 +60,16 @@ const VIEWS = [
     draw: deadLetters,
   },
   { id: "queues", title: "Queues", lists: () => ({ queues: "queues" }), draw: queues },
-  { id: "cluster", title: "Cluster", draw: cluster },
+  {
+    id: "sites",
+    title: "Sites",
+    lists: () => ({ sites: "sites" }),
+    draw: sites,
+    isHidden: () => !store.status?.site_count && !store.status?.denied_peers.length,
+  },
+  { id: "cluster", title: "Cluster", draw: cluster, isHidden: () => !store.status?.cluster },
 ];
-const availableViews = () => VIEWS.filter((view) => view.id !== "cluster" || store.status?.cluster);
+const availableViews = () => VIEWS.filter((view) => !view.isHidden?.());
 
 const $ = (id) => document.getElementById(id);
 const currentView = () => {

@@ -67,6 +67,7 @@ function collect() {
     kind: "Alarm",
     name: alarm.subject,
     code: alarm.code,
+    href: alarm.code === "site_offline" ? "#sites" : null,
     state: "failing",
     rank: 8,
     text: alarm.message,

@@ -1,4 +1,4 @@
-// The views for connections, sessions, rejections, dead letters, queues and the cluster.
+// The views for connections, sessions, rejections, dead letters, queues, sites and the cluster.
 
 import { h, bytes, compact, count, humanize, time } from "./dom.js";
 import { protocolName, routes, store } from "./store.js";
@@ -395,4 +395,51 @@ export function queues() {
     ),
     partButtons("queues"),
   );
+}
+
+function siteState(site) {
+  if (site.online) return stateLabel("flowing", `online (${site.transport.toUpperCase()})`);
+  if (site.last_seen_seconds === null) return stateLabel("idle", "never seen");
+  return stateLabel(site.gone ? "broken" : "retrying", "offline");
+}
+
+export function sites() {
+  const { site_count: total, sites_online: online, denied_peers: denied } = store.status;
+  const lastSeen = ({ last_seen_seconds: seconds }) => (seconds === 0 ? "now" : time(seconds));
+  return [
+    panel(
+      `Sites: ${count(online)} of ${count(total)} online`,
+      search("Search name, group or key"),
+      table(
+        "Sites",
+        items("sites")
+          ?.filter(matches)
+          .toSorted((a, b) => b.gone - a.gone || a.online - b.online),
+        (site) => site.key,
+        [
+          ["Site", (site) => (site.name === site.key ? fingerprint(site.key) : site.name)],
+          ["State", siteState],
+          ["Groups", (site) => site.groups.join(", "), "text"],
+          ["Last seen", lastSeen, "number"],
+          ["Round trip", (site) => time(site.rtt_seconds), "number"],
+          ["Received", (site) => bytes(site.bytes_received), "number"],
+          ["Sent", (site) => bytes(site.bytes_sent), "number"],
+          ["Backlog at the site", (site) => count(site.site_backlog), "number"],
+          ["Backlog here", (site) => count(site.hub_backlog), "number"],
+        ],
+        "No site matches.",
+      ),
+      partButtons("sites"),
+    ),
+    denied.length > 0 &&
+      panel(
+        "Keys without an ACL rule",
+        null,
+        table("Keys without an ACL rule", denied, (peer) => Object.values(peer).join(" "), [
+          ["Key", (peer) => code(peer.key), "text"],
+          ["Needs", (peer) => peer.operation],
+          ["Path", (peer) => code(peer.path), "text"],
+        ]),
+      ),
+  ];
 }
