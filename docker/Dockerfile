@@ -33,7 +33,7 @@ ENV WEIDA_GATEWAY_IMAGE="$IMAGE"
 USER 65532:65532
 ENV PATH=/ SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 STOPSIGNAL SIGTERM
-EXPOSE 7443/udp 1883 8883 5671 5672 5555 7480
+EXPOSE 7443/udp 7443 1883 8883 5671 5672 5555 7480
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["/weida-gateway", "status", "--ready"]
 ENTRYPOINT ["/weida-gateway"]
 CMD ["run"]

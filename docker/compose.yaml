@@ -24,6 +24,7 @@ services:
     stop_grace_period: 15s
     ports:
       - "127.0.0.1:${WEIDA_PORT:-7443}:7443/udp"   # weida peers
+      - "127.0.0.1:${WEIDA_PORT:-7443}:7443"       # sites whose network blocks UDP
       - "127.0.0.1:${GATEWAY_MQTT_PORT:-1884}:1883" # MQTT clients
       - "127.0.0.1:${FEED_PORT:-5555}:5555"        # ZeroMQ subscribers
       - "127.0.0.1:${ADMIN_PORT:-7480}:7480"       # dashboard, health checks, metrics

@@ -45,6 +45,7 @@ impl Container {
             let publish = |address: SocketAddr| format!("-p {address}:{}", address.port());
             let mut ports =
                 Vec::from_iter(generated.listeners.peers.map(|udp| publish(udp) + "/udp"));
+            ports.extend(generated.listeners.peers.map(publish));
             ports.push(publish(generated.admin));
             ports.extend(generated.listeners.clients.map(publish));
             lines.push(ports.join(" "));
