@@ -52,6 +52,9 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
         ));
     }
     print_tests(generated, &config, &gateway);
+    if generated.listeners.peers.is_some() {
+        print_peer_entry(generated, &config);
+    }
     let status = match generated.container {
         Some(_) => format!("docker exec {NAME} weida-gateway status"),
         None => format!("{gateway} status"),
@@ -156,8 +159,29 @@ fn print_test(
     ));
 }
 
-/// Returns the command with which a weida peer subscribes to `route`.
-fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> Option<String> {
+/// Prints the entry that makes this gateway a site of a hub.
+fn print_peer_entry(generated: &GeneratedConfig, config: &Config) {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let name = config
+        .settings
+        .name
+        .replace(|letter| !is_allowed(letter), "-");
+    // A container creates its key in a volume of its own.
+    let key = if generated.container.is_none()
+        && let Some(key) = fingerprint(config)
+    {
+        format!("\"{key}\"")
+    } else {
+        "\"sha256:…\"   # from `weida-gateway identity show`, once it has run".to_owned()
+    };
+    terminal::note(format!(
+        "\nTo make this gateway a site of a hub, add this to the hub's file (docs/sites.md):\n\n  \
+         [[peer]]\n  name = \"{name}\"\n  key = {key}\n  groups = [\"sites\"]"
+    ));
+}
+
+/// Returns the gateway's key, if it exists or can be created now.
+fn fingerprint(config: &Config) -> Option<weida::Fingerprint> {
     let settings = &config.settings.identity;
     // Do not create a key in an existing directory: the directory may belong to the user who will
     // run the gateway, who must also own the key.
@@ -166,7 +190,12 @@ fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> 
     } else {
         identity::load_or_create(settings)
     };
-    let fingerprint = identity.ok()?.fingerprint().ok()?;
+    identity.ok()?.fingerprint().ok()
+}
+
+/// Returns the command with which a weida peer subscribes to `route`.
+fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> Option<String> {
+    let fingerprint = fingerprint(config)?;
     let address = reachable(generated.listeners.peers?);
     let name = route.from.broker.as_ref()?;
     Some(format!(
