@@ -1,5 +1,5 @@
-//! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, with only its
-//! addresses, logins and TLS changed.
+//! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, and on the first
+//! example of `docs/sites.md`, with only their addresses, logins and TLS changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,6 +35,7 @@ struct Recipe {
     addresses: BTreeMap<String, SocketAddr>,
     /// The bind address and TLS identity of the plain weida peer.
     peer: Option<(SocketAddr, ServerTls)>,
+    hub_url: Option<String>,
 }
 
 impl Recipe {
@@ -44,6 +45,7 @@ impl Recipe {
             deployment: Deployment::new(),
             addresses: BTreeMap::new(),
             peer: None,
+            hub_url: None,
         };
         for name in &["gateway", "hub"][..configs.len()] {
             let gateway = Site::new(recipe.deployment.dir.path(), name);
@@ -99,6 +101,7 @@ impl Recipe {
                     let proxy = self.deployment.tcp_proxy(name, address).await;
                     format!("url = '{protocol}://{proxy}'")
                 }
+                "key" => format!("key = '{}'", self.deployment.gateways[0].fingerprint),
                 "principals" if value.starts_with("peer:sha256:") => {
                     format!(
                         "principals = ['peer:{}']",
@@ -106,7 +109,7 @@ impl Recipe {
                     )
                 }
                 "from" | "to" if value.starts_with("weida://") => {
-                    let (_, path) = value.rsplit_once('/').unwrap();
+                    let path = value.splitn(4, '/').last().unwrap();
                     line.replace(value, &format!("{}/{path}", self.remote_url().await))
                 }
                 _ => line.to_owned(),
@@ -117,10 +120,17 @@ impl Recipe {
 
     /// Returns the URL of the second gateway, or else that of a plain weida peer.
     async fn remote_url(&mut self) -> String {
+        if let Some(url) = &self.hub_url {
+            return url.clone();
+        }
         if let Some(hub) = self.deployment.gateways.get(1) {
             let key = hub.fingerprint.clone();
-            let address = self.addresses["weida"];
-            return self.deployment.weida_proxy("hub", &key, address).await;
+            let url = self
+                .deployment
+                .weida_proxy("hub", &key, self.addresses["sites"])
+                .await;
+            self.hub_url = Some(url.clone());
+            return url;
         }
         let (url, address, tls) = self.deployment.weida_peer("peer").await;
         self.peer = Some((address, tls));
@@ -133,6 +143,7 @@ impl Recipe {
             mut deployment,
             addresses,
             peer,
+            ..
         } = self;
         let gateway = &deployment.gateways[0];
         let address_of = |name: &str| addresses[name];
@@ -177,7 +188,7 @@ impl Recipe {
             5 => (
                 flow(AtLeastOnce),
                 reading("site"),
-                Consumer::MqttSession(address_of("centre"), "site-7/#"),
+                Consumer::MqttSession(address_of("centre"), "sites/site-7/#"),
             ),
             6 => (
                 flow(AtMostOnce),
@@ -252,7 +263,7 @@ impl Recipe {
                 deployment.kills_all_in_outage = true;
                 (
                     flow(AtLeastOnce),
-                    Producer::Mqtt(address_of("centre"), "site-7/cmd/valve".to_owned()),
+                    Producer::Mqtt(address_of("centre"), "commands/site-7/valve".to_owned()),
                     Consumer::MqttSession(address_of("site"), "cmd/#"),
                 )
             }
@@ -296,6 +307,10 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
 
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sites.md");
+    let guide = std::fs::read_to_string(guide).unwrap();
+    let example = guide.split("\n## ").nth(1).unwrap();
+    let page = page.replace("See the guide [Link sites to a hub](sites.md).", example);
     let seed = driver::seed();
     let only = std::env::var("WEIDA_RECIPE").ok();
     let mut runs = Vec::new();
