@@ -28,6 +28,7 @@ mod flow;
 mod http;
 mod kafka;
 mod limits;
+mod link;
 mod pairs;
 mod producer;
 mod site;

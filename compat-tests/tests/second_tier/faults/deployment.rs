@@ -55,6 +55,23 @@ impl Link {
         }
     }
 
+    /// Limits the link to `rate` bytes a second, with a round trip of 80 ms. UDP also loses
+    /// packets.
+    pub(crate) fn slow_down(&self, rate: u64) {
+        let delay = Duration::from_millis(40);
+        match self {
+            Self::Tcp(relay) => relay.faults(|faults| {
+                faults.line_rate = Some(rate);
+                faults.delay = delay;
+            }),
+            Self::Udp(relay) => relay.faults(|faults| {
+                faults.bytes_per_second = Some(rate);
+                faults.delay = delay;
+                faults.loss = 0.015;
+            }),
+        }
+    }
+
     /// Resets all TCP connections, or changes the UDP source port as a NAT does.
     pub(crate) fn cut(&self) {
         match self {

@@ -65,13 +65,8 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
     };
     for &rate in rates {
         for link in driver.deployment.links.values() {
-            if let Link::Tcp(relay) = link {
-                relay.faults(|faults| {
-                    faults.line_rate = Some(rate);
-                    faults.delay = Duration::from_millis(40);
-                });
-                relay.cut();
-            }
+            link.slow_down(rate);
+            link.cut();
         }
         driver.verify().await?;
         for (link, bytes) in drain(driver, &sizes).await? {
@@ -91,7 +86,7 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
 }
 
 /// Makes each at-least-once flow send messages of these sizes at once.
-fn add_backlogs(driver: &Driver, sizes: &[usize]) {
+pub(super) fn add_backlogs(driver: &Driver, sizes: &[usize]) {
     for flow in driver.deployment.flows.all() {
         if flow.guarantee == Guarantee::AtLeastOnce {
             let mut record = flow.record();

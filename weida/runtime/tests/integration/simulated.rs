@@ -8,4 +8,5 @@ mod network;
 mod outcomes;
 mod reports;
 mod restart;
+mod slow_line;
 mod timeouts;
