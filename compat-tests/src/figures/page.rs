@@ -79,6 +79,14 @@ payloads to one subscriber. The idle cases run once: each session is connected a
 subscription, and CPU use and memory are the totals of all gateways and servers.
 ";
 
+const LINKS: &str = "
+Readings of about 100 bytes from a site to a hub, encrypted and at least once. Two gateways between
+two Mosquitto brokers are compared with Mosquitto's bridge (1 000 messages in flight), and with a
+NATS leaf node whose stream is the source of one at the hub. The emulated lines are cellular (80 ms,
+5 Mbit/s, 1.5 % loss), bad (the same with 10 % loss), satellite (600 ms, 2 Mbit/s) and narrow
+(300 ms, 64 kbit/s). Bytes are IP bytes in both directions.
+";
+
 /// Returns the paragraph that introduces a benchmark.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
@@ -89,6 +97,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "routes" => ROUTES,
         "amqp" => AMQP,
         "cluster" => CLUSTER,
+        "links" => LINKS,
         _ => "",
     }
 }
