@@ -40,7 +40,7 @@ const INTERNAL_HEADERS: [&str; 6] = [
 const MAX_TEXT_BYTES: usize = 512;
 pub(crate) const MAX_HOPS: usize = 16;
 
-/// What a sender states about the origin of a message.
+/// The origin of a message, as its sender states it.
 #[derive(Debug, Default)]
 pub(crate) struct Origin<'a> {
     /// The topic as the first source named it, if it differs.

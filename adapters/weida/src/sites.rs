@@ -127,7 +127,7 @@ impl Sites {
     }
 
     /// Adds the connection of a gateway, and closes the one that it replaces. The returned signal
-    /// tells that another process has connected with the same key.
+    /// fires when another process has connected with the same key.
     pub(crate) fn connect(
         &self,
         connection: &RawConnection,

@@ -372,7 +372,7 @@ impl Dialer {
             .send_if_modified(move |state| match state {
                 RemoteState::Down(known) if known.as_ref() != Some(&reason) => {
                     warn!(code = "DST002", url = %self.address, err = %error,
-    "failed to connect to weida peer, retrying");
+                        "failed to connect to weida peer, retrying");
                     *known = Some(reason);
                     true
                 }

@@ -104,7 +104,7 @@ pub(crate) struct TimeLimit {
     pub(super) left: u64,
 }
 
-/// What the site opens a stream for.
+/// The purpose for which the site opens a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Describes the connection. `instance` is the same for a connection and its replacements.

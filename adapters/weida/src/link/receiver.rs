@@ -40,7 +40,7 @@ const WINDOW_STEP_BYTES: u64 = 8 << 10;
 /// No request is read while this many bytes of replies are unsent.
 const MAX_UNSENT_REPLY_BYTES: usize = 2 << 20;
 
-/// What a receiver tells the sender about each message.
+/// The confirmation that a receiver sends for each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Confirm {
     /// Nothing, except the receipt of a message that is [state](message::is_state).

@@ -25,7 +25,7 @@ pub(crate) const NOT_CONNECTED: &str = "the weida peer was not reached yet";
 /// A stream that has lasted this long is reopened at once.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// What is known about a remote peer.
+/// The connection state of a remote peer.
 #[derive(Clone)]
 pub(super) enum RemoteState {
     /// There is no connection, for this reason. It is `None` until an attempt has failed.
@@ -108,7 +108,7 @@ impl Remote {
         });
     }
 
-    /// Counts the messages of a route in the backlog that the hub is told of, while `sink` exists.
+    /// Includes a route's messages in the backlog that is reported to the hub, while `sink` exists.
     pub(crate) fn add_sink(&self, sink: &Arc<Completer>) {
         let mut sinks = self.shared.sinks.lock();
         sinks.retain(|sink| sink.strong_count() > 0);

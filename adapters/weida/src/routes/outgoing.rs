@@ -27,7 +27,7 @@ use crate::sites::Sites;
 
 pub(super) type Tasks = Vec<BoxFuture<'static, ()>>;
 
-/// What a reload needs to start sources and sinks.
+/// The context in which a reload starts sources and sinks.
 pub(super) struct Starter<'a> {
     pub(super) table: &'a dyn RouteTable,
     pub(super) listeners: &'a [Listener],

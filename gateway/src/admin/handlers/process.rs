@@ -82,7 +82,7 @@ pub(crate) struct Status {
     sites: Vec<SiteInfo>,
     /// The gateways to which this one is connected.
     hubs: Vec<HubInfo>,
-    /// What weida peers have recently tried without an ACL rule.
+    /// Recent operations of weida peers that no ACL rule allows.
     denied_peers: Vec<DeniedPeer>,
 }
 

@@ -65,7 +65,7 @@ struct PeerStreams {
     by_path: HashMap<String, Arc<Semaphore>>,
 }
 
-/// What the first frame of a stream has asked for.
+/// The peer, path and purpose of a stream, for ACL checks.
 struct Grant<'a> {
     server: &'a LinkServer,
     services: watch::Receiver<Services>,
@@ -113,7 +113,7 @@ impl LinkServer {
                     }
                     let peer = SenderKey::new(request.meta().peer, request.connection());
                     let counted = Arc::clone(&self.peers.lock().entry(peer).or_default().all);
-                    // The streams just above the limit are told the reason.
+                    // Streams just above the limit are closed with a reason.
                     if Arc::strong_count(&counted) <= 2 * MAX_STREAMS {
                         let server = Arc::clone(&self);
                         streams.spawn(async move {

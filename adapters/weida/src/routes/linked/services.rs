@@ -1,4 +1,4 @@
-//! What a hub serves to other gateways, by path.
+//! The services that a hub offers to other gateways, by path.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(crate) struct Services {
     pub(in crate::routes) max_message_bytes: HashMap<String, usize>,
 }
 
-/// What is at one path.
+/// The route, queue or publisher at one path.
 #[derive(Clone)]
 pub(in crate::routes) enum Service {
     /// A route that takes pushes or requests.

@@ -109,7 +109,7 @@ impl LinkSource {
                     }
                 }
             }
-            // No one sends published messages again.
+            // The hub does not resend published messages.
             while self.demand.is_some() && target.source.backlog() > 0 {
                 target.source.acks(&mut Vec::new()).await;
             }
