@@ -5,6 +5,7 @@
 //! | 1 | `memory_high` | `memory_high` | new sessions are rejected; route buffers are halved |
 //! | 2 | `memory_max` | `memory_high` | routes hold one message at a time; listeners read only what they do not have to buffer |
 
+use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -25,6 +26,16 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The throughput of a 10 Gbit/s network.
 const BYTES_PER_MILLI: u64 = 1_250_000;
+/// A size for which mimalloc uses a page of its own.
+const LARGE_BLOCK_BYTES: usize = 1 << 20;
+
+/// Makes the allocator return to the kernel what has been free for a second.
+///
+/// mimalloc does that only when it frees a page. A gateway that is idle, or that has stopped
+/// reading because of the pressure, frees none, so its resident memory would never fall.
+fn release_free_memory() {
+    drop(black_box(Vec::<u8>::with_capacity(LARGE_BLOCK_BYTES)));
+}
 
 /// Returns the time in which a fast network can fill half of the remaining memory.
 fn sample_interval(used: u64, limits: MemoryLimits) -> Duration {
@@ -72,6 +83,7 @@ fn sample(
         }
     };
     while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {
+        release_free_memory();
         let Some(used) = anonymous_bytes() else {
             until_next = MAX_INTERVAL;
             continue;

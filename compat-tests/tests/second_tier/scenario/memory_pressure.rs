@@ -69,6 +69,9 @@ memory_max = "224MiB"
     while let Some(ended) = load.join_next().await {
         ended.unwrap();
     }
+    // No request may make the allocator return memory meanwhile.
+    let has_shrunk = || gateway.process.resident_bytes().unwrap() / MIB < full - 100;
+    assert!(weida_testkit::eventually(has_shrunk, TIMEOUT).await);
     let recovered = || async { gateway.metric(pressure).await.filter(|level| *level < 0.5) };
     let recovered = weida_testkit::eventually_some(recovered, TIMEOUT).await;
     let after = gateway.process.resident_bytes().unwrap() / MIB;
