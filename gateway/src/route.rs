@@ -240,6 +240,10 @@ impl RouteFilter for RuleFilter {
         Some(parts)
     }
 
+    fn steps_on_thread(&self) -> u64 {
+        weida_expr::steps_on_thread()
+    }
+
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
         self.stats.received_topics.offer(envelope.topic.as_str());
         let span = self.route_tracer.start_spans(envelope);

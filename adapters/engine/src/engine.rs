@@ -111,6 +111,12 @@ pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
         None
     }
 
+    /// Returns the steps that expressions have needed on this thread so far. The number wraps
+    /// around. The engine reads it to limit the work for all parts of a message.
+    fn steps_on_thread(&self) -> u64 {
+        0
+    }
+
     /// Starts tracing a message, if it is sampled.
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>>;
 }

@@ -45,6 +45,7 @@ thread_local! {
     /// The steps that the running expression has left, or `None` if it has exceeded the limit. The
     /// interpreter passes no state to functions.
     static STEPS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
+    static STEPS_TAKEN: Cell<u64> = const { Cell::new(0) };
 }
 
 fn environment() -> Result<Env, DeclarationError> {
@@ -245,7 +246,17 @@ fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
 pub(crate) fn with_step_limit<T>(evaluate: impl FnOnce() -> T) -> Option<T> {
     STEPS_LEFT.set(Some(MAX_STEPS));
     let result = evaluate();
-    STEPS_LEFT.get().map(|_| result)
+    let left = STEPS_LEFT.get();
+    let taken = MAX_STEPS - left.unwrap_or(0);
+    STEPS_TAKEN.set(STEPS_TAKEN.get().wrapping_add(taken));
+    left.map(|_| result)
+}
+
+/// Returns the steps that the loops of all expressions have taken on this thread. The number wraps
+/// around, so only the difference between two calls has a meaning.
+#[must_use]
+pub fn steps_on_thread() -> u64 {
+    STEPS_TAKEN.get()
 }
 
 fn spend(steps: u64) -> Result<(), ExecutionError> {

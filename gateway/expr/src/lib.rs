@@ -43,6 +43,7 @@ mod types;
 
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
+pub use functions::steps_on_thread;
 pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};

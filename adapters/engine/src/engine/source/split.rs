@@ -29,8 +29,13 @@ const BATCH: usize = 64;
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// The most parts of a message that become dead letters. The whole message stands for further ones.
 const MAX_FAILED_PARTS: usize = 100;
-/// The most bytes that the copies of a message's topic and headers in its parts may have.
+/// The same for the parts that the destination rejects, while it accepts most others.
+const MAX_REJECTED_PARTS: usize = 1000;
+/// The most bytes that the copies of a message's topic and headers in its parts may have, and the
+/// most by which the payloads of the parts may exceed the message's.
 const MAX_COPIED_BYTES: usize = 128 << 20;
+/// The most steps that the expressions may take for all parts of a message.
+const MAX_STEPS: u64 = 20_000_000;
 
 pub(super) struct Splitter {
     /// The handle for the parts. Their tags are indices of `unreported`.
@@ -38,6 +43,8 @@ pub(super) struct Splitter {
     waiting: VecDeque<WaitingMessage>,
     waiting_bytes: usize,
     unreported: Slab<PendingTag>,
+    /// The entries of `unreported` for which the source waits.
+    outstanding: usize,
     /// The results of messages that were removed from `waiting`.
     removed: Vec<Ack>,
 }
@@ -45,17 +52,25 @@ pub(super) struct Splitter {
 /// A message with parts that `handle` has not received.
 struct WaitingMessage {
     tag: Option<AckTag>,
+    /// Whether the source waits for the outcome.
+    is_reported: bool,
     envelope: Envelope,
     /// The remaining parts, once the message has been split.
     parts: Option<Parts>,
     /// The number of parts that the route's filter has rejected.
     failed_parts: usize,
+    /// The steps of expressions for the parts so far.
+    steps: u64,
+    /// The payload bytes of the parts so far.
+    part_bytes: usize,
 }
 
-/// A message whose source waits for the outcomes of all parts.
+/// A message whose parts have outcomes that the source or the limit on dead letters needs.
 struct PendingTag {
     /// The source's tag, and the worst result so far.
     ack: Ack,
+    /// Whether the source wants `ack`. If not, the outcomes only limit the dead letters.
+    is_reported: bool,
     /// The parts without an outcome, plus one while the message is in `waiting`.
     remaining: usize,
     delivered: usize,
@@ -65,7 +80,8 @@ struct PendingTag {
 impl PendingTag {
     /// Returns whether the remaining parts would probably only add dead letters.
     const fn is_failing(&self) -> bool {
-        self.dead_lettered > MAX_FAILED_PARTS && self.dead_lettered > self.delivered
+        self.dead_lettered > MAX_REJECTED_PARTS
+            || (self.dead_lettered > MAX_FAILED_PARTS && self.dead_lettered > self.delivered)
     }
 }
 
@@ -76,13 +92,24 @@ impl WaitingMessage {
         let stores_failures = handle.settings().dead_letter == DeadLetterTarget::Store;
         if is_failing && stores_failures && self.failed_parts <= MAX_FAILED_PARTS {
             let reason = format!(
-                "the destination rejected most parts; the last {} were not sent",
+                "the destination rejected too many parts; the last {} were not sent",
                 parts.len()
             );
             return self.reject(handle, DropCause::RefusedByDestination, reason.into());
         }
+        if let Some(excess) = self.excess() {
+            // After too many failed parts, the whole message is a dead letter already.
+            if self.failed_parts <= MAX_FAILED_PARTS {
+                let reason = format!("{excess}; the last {} were not sent", parts.len());
+                self.reject(handle, DropCause::TooLarge, reason.into());
+            }
+            return;
+        }
         for part in parts.by_ref().take(BATCH) {
+            let steps_before = steps_on_thread(handle);
             let part = handle.filter(self.tag, part.into(), true);
+            self.steps += steps_on_thread(handle).wrapping_sub(steps_before);
+            self.part_bytes += part.envelope.payload.len();
             if stores_failures
                 && !part.envelope.at_most_once
                 && let Some((outcome, reason)) = part.verdict.as_deref()
@@ -98,11 +125,23 @@ impl WaitingMessage {
             } else {
                 handle.enqueue(part);
             }
-            if Instant::now() >= until {
+            if self.excess().is_some() || Instant::now() >= until {
                 break;
             }
         }
         self.parts = (parts.len() > 0).then_some(parts);
+    }
+
+    /// Describes the limit for the message as a whole that its parts have exceeded, if any.
+    fn excess(&self) -> Option<String> {
+        let max_bytes = self.envelope.payload.len() + MAX_COPIED_BYTES;
+        if self.steps > MAX_STEPS {
+            Some(format!("the parts need more than {MAX_STEPS} steps"))
+        } else if self.part_bytes > max_bytes {
+            Some(format!("the parts have more than {max_bytes} bytes"))
+        } else {
+            None
+        }
     }
 
     fn split(&self, handle: &mut SourceHandle) -> Parts {
@@ -146,26 +185,37 @@ impl Splitter {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             unreported: Slab::new(),
+            outstanding: 0,
             removed: Vec::new(),
         }
     }
 
     pub(super) fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
-        let pending = tag.map(|tag| PendingTag {
+        let settings = self.handle.settings();
+        let stores_failures = settings.dead_letter == DeadLetterTarget::Store;
+        let is_tracked = tag.is_some() || (settings.keeps_received && stores_failures);
+        if tag.is_some() {
+            self.outstanding += 1;
+        }
+        let pending = is_tracked.then(|| PendingTag {
             ack: Ack {
-                tag,
+                tag: tag.unwrap_or_default(),
                 action: AckAction::Acknowledge,
                 outcome: Outcome::Filtered,
             },
+            is_reported: tag.is_some(),
             remaining: 1,
             delivered: 0,
             dead_lettered: 0,
         });
         let message = WaitingMessage {
             tag: pending.map(|pending| self.unreported.insert(pending) as AckTag),
+            is_reported: tag.is_some(),
             envelope,
             parts: None,
             failed_parts: 0,
+            steps: 0,
+            part_bytes: 0,
         };
         self.waiting_bytes += message.size();
         self.waiting.push_back(message);
@@ -184,8 +234,8 @@ impl Splitter {
         self.waiting_bytes + self.handle.backlog_bytes()
     }
 
-    pub(super) fn outstanding(&self) -> usize {
-        self.unreported.len()
+    pub(super) const fn outstanding(&self) -> usize {
+        self.outstanding
     }
 
     /// Like [`SourceHandle::poll_acks`]. No part enters the route unless `may_feed` is set.
@@ -227,7 +277,11 @@ impl Splitter {
             }
             pending.remaining -= 1;
             if pending.remaining == 0 {
-                out.push(self.unreported.remove(index).ack);
+                let finished = self.unreported.remove(index);
+                if finished.is_reported {
+                    self.outstanding -= 1;
+                    out.push(finished.ack);
+                }
             }
         }
         if out.len() > acks_before || self.backlog() < backlog_before {
@@ -296,10 +350,10 @@ impl Splitter {
     /// Like [`SourceHandle::shed`].
     pub(super) fn shed(&mut self, keep: usize) -> usize {
         let shed_parts = if keep == 0 { self.handle.shed(0) } else { 0 };
-        let at_most_once = self.handle.settings().at_most_once;
+        let at_most_once = self.handle.settings().has_unacknowledged_input();
         let mut seen = self.backlog() - self.waiting.len();
         let is_excess = |message: &WaitingMessage| {
-            let may_drop = message.tag.is_none() && (at_most_once || message.envelope.at_most_once);
+            let may_drop = !message.is_reported && (at_most_once || message.envelope.at_most_once);
             seen += usize::from(may_drop);
             may_drop && seen > keep
         };
@@ -334,6 +388,14 @@ impl Splitter {
         let lost = Outcome::Dropped(DropCause::QueueFull);
         self.remove(|message| !message.envelope.redeliverable, &lost);
     }
+}
+
+fn steps_on_thread(handle: &SourceHandle) -> u64 {
+    let filter = handle
+        .active
+        .as_ref()
+        .and_then(|active| active.filter.1.as_ref());
+    filter.map_or(0, |filter| filter.steps_on_thread())
 }
 
 /// Orders the results of parts. The source gets the greatest one.
