@@ -320,6 +320,10 @@ impl GatewayState {
                 orphans.push((state.route, text));
             }
         }
+        for state in registry.left_behind() {
+            let text = state.left_behind_alarm();
+            orphans.push((state.route, text));
+        }
         orphans
     }
 

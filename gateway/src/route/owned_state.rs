@@ -54,6 +54,16 @@ impl OwnedState {
         }
         text
     }
+
+    /// Returns the text of the alarm for objects that a running route no longer reads.
+    pub(crate) fn left_behind_alarm(&self) -> String {
+        let id = &self.route;
+        format!(
+            "the route no longer reads {self}; to read it again, restore the route's `from`; to end \
+             this alarm, delete it at the broker and run `weida-gateway spool discard {id}`, which \
+             keeps the route's messages"
+        )
+    }
 }
 
 impl fmt::Display for OwnedState {

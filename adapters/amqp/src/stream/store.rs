@@ -68,7 +68,7 @@ impl PositionStore {
             store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
             key: row_key(&route.id, &["stream", queue]).into(),
             addresses: urls.map(|url| format!("{url} {}", url.path)).collect(),
-            recorder: StateRecorder::new(cx, route, &broker.name),
+            recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             state: SourceState::Stored(format!("a position in stream {queue:?}")),
         }
     }

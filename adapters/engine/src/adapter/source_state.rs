@@ -2,7 +2,7 @@
 //!
 //! It belongs to the route's [ID](Route::id). An adapter names an object at a broker with
 //! [`default_name`], keys its rows with [`row_key`], and reports both to a [`StateRecorder`]. The
-//! gateway can then tell the operator what a removed route has left behind.
+//! gateway can then tell the operator what a removed or edited route has left behind.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -65,11 +65,29 @@ pub enum SourceState {
     Stored(String),
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
     state: SourceState,
     /// The name of the `[[broker]]` table.
     broker: String,
+    /// The broker's addresses, by which it is recognized under a new name.
+    #[serde(default)]
+    urls: Vec<String>,
+    /// Whether the route has read something else since it reported this object.
+    #[serde(default)]
+    is_replaced: bool,
+}
+
+impl Entry {
+    const fn is_at_broker(&self) -> bool {
+        matches!(self.state, SourceState::AtBroker(_))
+    }
+
+    /// Returns whether this is an object that a route from the broker or listener `source` no
+    /// longer reads.
+    fn is_left_behind(&self, source: &str) -> bool {
+        self.is_at_broker() && (self.is_replaced || self.broker != source)
+    }
 }
 
 impl fmt::Display for Entry {
@@ -128,6 +146,25 @@ impl SourceStates {
             .collect()
     }
 
+    /// Describes the objects at brokers that a running route no longer reads. `source` is the name
+    /// of the broker or listener that it reads now.
+    #[must_use]
+    pub fn left_behind(&self, route: &str, source: &str) -> Vec<String> {
+        let routes = self.routes.lock();
+        let entries = routes.get(route).into_iter().flatten();
+        let left = entries.filter(|entry| entry.is_left_behind(source));
+        left.map(Entry::to_string).collect()
+    }
+
+    /// Forgets the objects that [`left_behind`](Self::left_behind) describes.
+    pub fn forget_left_behind(&self, route: &str, source: &str) {
+        self.routes.lock().retain(|id, entries| {
+            entries.retain(|entry| id != route || !entry.is_left_behind(source));
+            !entries.is_empty()
+        });
+        self.changed.notify_one();
+    }
+
     /// Forgets that any route has `state` at the `[[broker]]` named `broker`. This is for an object
     /// that routes share, when others have taken it over.
     pub fn forget(&self, broker: &str, state: &SourceState) {
@@ -174,17 +211,19 @@ pub struct StateRecorder {
     id: RouteId,
     name: RouteId,
     broker: String,
+    urls: Vec<String>,
 }
 
 impl StateRecorder {
-    /// Creates the recorder of a route that reads from the `[[broker]]` named `broker`.
+    /// Creates the recorder of a route that reads from the `[[broker]]` named `broker` at `urls`.
     #[must_use]
-    pub fn new(cx: &ComponentContext, route: &Route, broker: &str) -> Self {
+    pub fn new(cx: &ComponentContext, route: &Route, broker: &str, urls: &[impl ToString]) -> Self {
         Self {
             states: cx.shared(),
             id: route.id.clone(),
             name: route.name.clone(),
             broker: broker.to_owned(),
+            urls: urls.iter().map(ToString::to_string).collect(),
         }
     }
 
@@ -193,34 +232,57 @@ impl StateRecorder {
     pub fn contains(&self, state: &SourceState) -> bool {
         let routes = self.states.routes.lock();
         let mut entries = routes.get(self.id.as_str()).into_iter().flatten();
-        entries.any(|entry| entry.state == *state)
+        entries.any(|entry| self.is_same(entry, state))
+    }
+
+    /// Returns whether `entry` is `state` at this recorder's broker, under any name.
+    fn is_same(&self, entry: &Entry, state: &SourceState) -> bool {
+        let is_same_broker =
+            entry.broker == self.broker || entry.urls.iter().any(|url| self.urls.contains(url));
+        entry.state == *state && (is_same_broker || !entry.is_at_broker())
     }
 
     /// Reports that `state` exists. A route uses one object at a broker at a time, so reporting
-    /// another one logs that the previous one is left behind.
+    /// another one leaves the previous one [behind](SourceStates::left_behind).
     pub fn record(&self, state: SourceState) {
         let mut routes = self.states.routes.lock();
         let entries = routes.entry(self.id.to_string()).or_default();
-        let is_at_broker = |state: &SourceState| matches!(state, SourceState::AtBroker(_));
-        let previous = entries
-            .iter()
-            .rfind(|entry| is_at_broker(&entry.state) == is_at_broker(&state));
-        if let Some(previous) = previous {
-            if previous.state == state && previous.broker == self.broker {
-                return;
-            }
-            if previous.state != state && is_at_broker(&state) {
-                warn!(code = "RTE022", route = %self.name, object = %previous,
-                    "route no longer reads an object that it created at the broker");
-            }
+        let new = Entry {
+            state,
+            broker: self.broker.clone(),
+            urls: self.urls.clone(),
+            is_replaced: false,
+        };
+        if entries.contains(&new) {
+            return;
         }
-        entries.retain(|entry| entry.state != state);
+        entries.retain(|entry| !self.is_same(entry, &new.state));
+        if new.is_at_broker() {
+            self.replace_objects(entries);
+        }
         if entries.len() >= MAX_ENTRIES {
             entries.remove(0);
         }
-        let broker = self.broker.clone();
-        entries.push(Entry { state, broker });
+        entries.push(new);
         self.states.changed.notify_one();
+    }
+
+    /// Reports that the route reads no object with a default name.
+    pub fn record_no_object(&self) {
+        if let Some(entries) = self.states.routes.lock().get_mut(self.id.as_str()) {
+            self.replace_objects(entries);
+        }
+    }
+
+    fn replace_objects(&self, entries: &mut [Entry]) {
+        for entry in entries {
+            if entry.is_at_broker() && !entry.is_replaced {
+                warn!(code = "RTE022", route = %self.name, object = %entry,
+                    "route no longer reads an object that it created at the broker");
+                entry.is_replaced = true;
+                self.states.changed.notify_one();
+            }
+        }
     }
 }
 
@@ -232,6 +294,39 @@ mod tests {
     use crate::store::MemoryStore;
 
     #[tokio::test]
+    async fn object_is_left_behind_unless_only_the_name_of_its_broker_changes() {
+        for (broker, url, object, is_left) in [
+            ("a", "url", Some("first"), false),
+            ("a", "other url", Some("first"), false),
+            ("b", "url", Some("first"), false),
+            ("b", "other url", Some("first"), true),
+            ("a", "url", Some("second"), true),
+            ("a", "url", None, true),
+        ] {
+            let cx = MemoryRouteTable::new().context();
+            let states = cx.shared::<SourceStates>();
+            let route = Route::new("r".into(), Template::identity(&WEIDA));
+            let read = |broker, url, object: Option<&str>| {
+                let recorder = StateRecorder::new(&cx, &route, broker, &[url]);
+                match object {
+                    Some(object) => recorder.record(SourceState::AtBroker(object.into())),
+                    None => recorder.record_no_object(),
+                }
+                states.left_behind("r", broker)
+            };
+            assert!(read("a", "url", Some("first")).is_empty());
+            assert_eq!(states.left_behind("r", "listener").len(), 1);
+            let expected = Vec::from_iter(is_left.then_some("first at broker \"a\""));
+            assert_eq!(read(broker, url, object), expected, "{broker} {url}");
+
+            let left = read("a", "url", Some("first"));
+            assert!(!left.contains(&"first at broker \"a\"".to_owned()));
+            states.forget_left_behind("r", "a");
+            assert_eq!(states.describe(|_| true)["r"], ["first at broker \"a\""]);
+        }
+    }
+
+    #[tokio::test]
     async fn state_is_listed_after_a_restart_until_its_route_is_discarded() {
         let cx = MemoryRouteTable::new().context();
         let store = MemoryStore::new(64, 1 << 16);
@@ -239,7 +334,7 @@ mod tests {
         for id in ["a", "b"] {
             let route = Route::new(id.into(), Template::identity(&WEIDA));
             for broker in ["old", "new"] {
-                let recorder = StateRecorder::new(&cx, &route, broker);
+                let recorder = StateRecorder::new(&cx, &route, broker, &["url"]);
                 recorder.record(SourceState::AtBroker("queue".into()));
                 recorder.record(SourceState::Stored("position".into()));
             }

@@ -98,7 +98,7 @@ impl Source {
             config: endpoint.config.clone(),
             group,
             max_batch_bytes: route.max_message_bytes.max(DEFAULT_BATCH_LIMIT),
-            recorder: StateRecorder::new(cx, route, &broker.name),
+            recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
             _metrics: metrics,
@@ -185,6 +185,8 @@ impl Source {
         }
         if self.config.group.is_none() {
             self.recorder.record(state);
+        } else {
+            self.recorder.record_no_object();
         }
         while let Some(topic) = self.wait_until_ready(session).await {
             if let Err(disconnect) = Box::pin(self.be_member(session, &topic)).await {

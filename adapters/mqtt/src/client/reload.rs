@@ -187,7 +187,8 @@ impl ClientSessions {
             .shared::<SourceStates>()
             .forget(&broker.name, &backlog);
         for source in sources.iter().filter(|source| is_reliable(source)) {
-            StateRecorder::new(&self.cx, &source.route, &broker.name).record(backlog.clone());
+            StateRecorder::new(&self.cx, &source.route, &broker.name, &broker.urls)
+                .record(backlog.clone());
         }
     }
 

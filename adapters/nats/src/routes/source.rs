@@ -37,7 +37,7 @@ pub(crate) fn source(
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
     let api = broker.nats.api_prefix();
-    let recorder = StateRecorder::new(cx, &route, &broker.name);
+    let recorder = StateRecorder::new(cx, &route, &broker.name, &broker.urls);
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
         let is_two_way = broker.two_way_buckets.contains(bucket);

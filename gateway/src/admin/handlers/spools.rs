@@ -234,6 +234,9 @@ pub(in crate::admin) async fn discard_spool(
     state: &GatewayState,
     name: &str,
 ) -> Result<usize, Problem> {
+    if registry(state, name)?.forget_left_behind(name) {
+        return Ok(0);
+    }
     let messages = open(state, name)?.discard().await;
     let discarded = registry(state, name)?.discard_source_state(name).await;
     discarded.map_err(|error| store_error(&error))?;

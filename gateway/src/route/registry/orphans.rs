@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use tokio::time::Instant;
 use weida_engine::adapter::source_state::SourceStates;
+use weida_engine::metrics::RouteState;
 use weida_engine::{RouteId, StoreError};
 
 use super::{EngineKey, RouteRegistry, RouteSet};
-use crate::route::{Orphan, OrphanError, OwnedState};
+use crate::route::{Orphan, OrphanError, OwnedState, RouteHandle};
 
 impl RouteRegistry {
     /// Returns the state of each ID that has any, sorted by ID. The state that running routes use is
@@ -47,6 +49,50 @@ impl RouteRegistry {
             messages,
         };
         messages.into_iter().map(describe).collect()
+    }
+
+    /// Returns the objects at brokers that running routes no longer read, because their `from` has
+    /// changed.
+    pub(crate) fn left_behind(&self) -> Vec<OwnedState> {
+        let states = self.process.shared::<SourceStates>();
+        let describe = |route: &RouteHandle| {
+            let source = &route.config().from.as_ref()?.instance;
+            let source_state = states.left_behind(route.id().as_str(), source);
+            if source_state.is_empty() {
+                return None;
+            }
+            // A source reports its state at a renamed broker only when it has connected.
+            let state = route.engine().status(Instant::now()).state;
+            let is_connecting = matches!(state, RouteState::Retrying | RouteState::Broken);
+            (!is_connecting).then(|| OwnedState {
+                route: route.id().to_string(),
+                messages: 0,
+                source_state,
+            })
+        };
+        let active = self.active();
+        active
+            .all()
+            .iter()
+            .filter_map(|route| describe(route))
+            .collect()
+    }
+
+    /// Forgets what the running route `id` has [left behind](Self::left_behind), and returns whether
+    /// there was anything.
+    pub(crate) fn forget_left_behind(&self, id: &str) -> bool {
+        let active = self.active();
+        let from = active
+            .get(&id.into())
+            .and_then(|route| route.config().from.as_ref());
+        let is_listed = self.left_behind().iter().any(|state| state.route == id);
+        if let Some(from) = from
+            && is_listed
+        {
+            let states = self.process.shared::<SourceStates>();
+            states.forget_left_behind(id, &from.instance);
+        }
+        is_listed
     }
 
     /// Returns exclusive access to the messages of an ID that has state and is not running.

@@ -114,6 +114,8 @@ impl QueueConsumer {
             if self.config.owns_queue {
                 let queue = format!("queue {:?}", self.config.queue);
                 recorder.record(SourceState::AtBroker(queue));
+            } else {
+                recorder.record_no_object();
             }
             let route = self.handle.fork();
             let end = tokio::select! {

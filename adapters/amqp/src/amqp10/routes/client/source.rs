@@ -61,7 +61,7 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: link_name(broker.container_id(), &config).into(),
-            recorder: StateRecorder::new(cx, route, &broker.name),
+            recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             stream: None,
             position,
             config,
@@ -171,6 +171,8 @@ impl NodeReader {
         let (link, response) = connection.attach(request).await?;
         if is_durable {
             self.recorder.record(state);
+        } else {
+            self.recorder.record_no_object();
         }
         let is_volatile = if !wants_subscription {
             false

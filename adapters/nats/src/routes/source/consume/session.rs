@@ -126,8 +126,9 @@ impl<'a> ConsumerSession<'a> {
             consumer.source.report_gap(None, reason);
         }
         consumer.spec.was_bound = true;
-        if let Some(state) = consumer.spec.state() {
-            consumer.recorder.record(state);
+        match consumer.spec.state() {
+            Some(state) => consumer.recorder.record(state),
+            None => consumer.recorder.record_no_object(),
         }
         consumer.set_id_salt(&bound.name);
         let ack_inbox = client.new_inbox();
