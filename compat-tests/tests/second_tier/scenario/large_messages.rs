@@ -187,7 +187,7 @@ async fn finish(transfer: OutgoingTransfer, mut cursors: Cursors) -> Option<u64>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn message_above_a_size_limit_is_dead_lettered_or_refused() {
+async fn message_above_a_size_limit_is_dead_lettered() {
     let harness = Harness::start().await;
     let sizes = [ROUTE_MAX_MIB, ROUTE_MAX_MIB + 1, MAX_MIB + 1].map(|size| size.to_string());
     let proton = harness
@@ -197,13 +197,9 @@ async fn message_above_a_size_limit_is_dead_lettered_or_refused() {
     assert_eq!(transfer.meta().topic.as_deref(), Some("large"));
     assert_eq!(transfer.meta().content_type.as_deref(), Some("video/mp4"));
     read_and_accept(transfer, ROUTE_MAX_MIB).await;
-    assert_output(
-        proton,
-        &["accepted", "accepted", "amqp:link:message-size-exceeded"],
-    )
-    .await;
+    assert_output(proton, &["accepted", "accepted", "rejected"]).await;
     let dead_letters = r#"weida_gateway_route_dead_letters{route="up"}"#;
-    harness.gateway.wait_for_metric(dead_letters, 1.0).await;
+    harness.gateway.wait_for_metric(dead_letters, 2.0).await;
     harness.gateway.assert_counters_balance().await;
 }
 

@@ -89,7 +89,7 @@ async fn pull_route_delivers_pushed_transfers() {
     assert_eq!(gateway.counters("down").difference(), 0);
 }
 
-/// The sender has a receipt and requested no report, so it cannot learn of the rejection.
+/// The second sender requests a report, and so learns of the rejection too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_is_counted_at_its_route() {
     let gateway = TestTopology::start(&pull_route("max_message_bytes = \"1KiB\"")).await;
@@ -98,10 +98,15 @@ async fn oversized_message_is_counted_at_its_route() {
     with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
-    let meta = TransferMeta::default().with_topic("a");
-    pusher.send_with(meta, &[0; 1025]).await.unwrap();
-    wait_for("the drop to be counted", || {
-        gateway.counters("down").dropped.of(DropCause::TooLarge) == 1
+    let meta = || TransferMeta::default().with_topic("a");
+    pusher.send_with(meta(), &[0; 1025]).await.unwrap();
+    let reported = meta().with_report([weida::Acknowledgement::Accepted.into()]);
+    let mut transfer = pusher.open(reported).await.unwrap();
+    let _cursors = transfer.cursors().unwrap();
+    transfer.write_all(&[0; 1025]).await.unwrap();
+    drop(transfer.finish());
+    wait_for("the drops to be counted", || {
+        gateway.counters("down").dropped.of(DropCause::TooLarge) == 2
     })
     .await;
 }

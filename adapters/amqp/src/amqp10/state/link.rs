@@ -88,7 +88,7 @@ pub(super) struct ReceiverLink {
     stopped: bool,
     /// Like `stopped`, but only until the route accepts messages again.
     pub(super) paused: bool,
-    max_message_bytes: usize,
+    pub(super) max_message_bytes: usize,
     partial: Option<PartialMessage>,
     /// The size above which a message's content is discarded.
     pub(super) discard_threshold: usize,

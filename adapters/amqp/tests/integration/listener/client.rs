@@ -274,6 +274,24 @@ impl Client {
         id
     }
 
+    /// Sends `frames` frames of 32 KiB as one message, and returns its delivery ID.
+    pub(crate) async fn send_large(&mut self, handle: u32, frames: usize) -> u32 {
+        let id = self.next_delivery_id;
+        self.next_delivery_id += 1;
+        for remaining in (0..frames).rev() {
+            let transfer = Transfer {
+                handle,
+                delivery_id: Some(id),
+                delivery_tag: Some(Bytes::copy_from_slice(&id.to_be_bytes())),
+                more: remaining > 0,
+                ..Transfer::default()
+            };
+            self.send_frame_with(Performative::Transfer(transfer), &vec![0; 32 << 10])
+                .await;
+        }
+        id
+    }
+
     /// Sends pre-settled messages, `detach` and `close` in one write.
     pub(crate) async fn send_and_close(&mut self, handle: u32, messages: &[Message]) {
         let mut frames = BytesMut::new();

@@ -4,13 +4,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_amqp::amqp10::codec::Performative;
-use weida_engine::config::Count;
-use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_amqp::amqp10::codec::{Condition, DeliveryState, Performative};
+use weida_engine::config::{Count, Size};
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually_some;
 
 use crate::listener::access::password_config;
-use crate::listener::client::Client;
+use crate::listener::client::{Client, message};
 use crate::listener::harness::{Harness, TIMEOUT, config};
 
 pub(crate) fn route_table() -> MemoryRouteTable {
@@ -42,6 +42,26 @@ async fn limits_are_announced() {
     };
     assert_eq!(flow.link_credit, Some(128));
     assert!((1..=1024).contains(&flow.incoming_window));
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn message_above_the_announced_size_is_dead_lettered_and_keeps_its_link() {
+    let route_table = route_table();
+    route_table.store_dead_letters();
+    let mut config = config(&[("in", Pattern::Push)]);
+    config.listener.common.max_message_bytes = Some(Size::new(1024));
+    let harness = Harness::start(route_table, config).await;
+    let mut client = Client::connect(harness.addr).await;
+    client.sender(0, "in").await.unwrap();
+    let large = client.send_large(0, 8).await;
+    let DeliveryState::Rejected(Some(error)) = client.outcome(large).await else {
+        panic!("not rejected");
+    };
+    assert!(error.is(Condition::MessageSizeExceeded));
+    assert_eq!(harness.route_table.dead_letters()[0].1, DropCause::TooLarge);
+    let next = client.send(0, &message("a", "1")).await;
+    assert_eq!(client.outcome(next).await, DeliveryState::Accepted);
     harness.stop().await;
 }
 

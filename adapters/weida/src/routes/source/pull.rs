@@ -290,15 +290,13 @@ impl PullReader<'_, '_> {
         };
         error.record(self.route, self.acl, &transfer);
         let code = error.code();
-        match reporter {
-            Some(reporter) => self.reports.send(reporter, DeliveryReport::Refused(code)),
-            // Without a delivery report, the sender cannot be informed: it may already have its
-            // transport receipt. Let the route dead-letter or count the message instead.
-            None if code != codes::CANCELED => {
-                let handle = &mut self.handle;
-                handle.reject(None, envelope, error.cause(), error.reason());
-            }
-            None => {}
+        // The dead letter lacks the payload, so the sender must keep the message.
+        if let Some(reporter) = reporter {
+            self.reports.send(reporter, DeliveryReport::Refused(code));
+        }
+        if code != codes::CANCELED {
+            let handle = &mut self.handle;
+            handle.reject(None, envelope, error.cause(), error.reason());
         }
         if error == ReadError::Stalled {
             self.evict(queue, &transfer);

@@ -67,6 +67,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let unsettled = attach.unsettled.map(|_| Value::Map(Vec::new()));
                 self.connection
                     .accept_resumed(link, params, unsettled, false);
+                self.connection.discard_oversized(link);
             }
             AuthorizedLink::IncomingReplies(address, params) => {
                 self.unrouted.insert(link, UnroutedLink::Replies(address));

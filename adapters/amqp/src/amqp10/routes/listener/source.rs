@@ -254,14 +254,19 @@ impl IncomingLinks {
                     }
                     _ => None,
                 };
+                // An error reply also completes a request.
+                let mut state = match reply {
+                    Some(_) => DeliveryState::Accepted,
+                    None => disposition(&ack),
+                };
+                // The dead letter lacks the payload, so the client must keep the message.
+                if state == DeliveryState::Accepted && delivery.discarded_bytes.is_some() {
+                    state = rejected(DropCause::TooLarge);
+                }
                 self.settled.push_back(Settlement {
                     link: *link,
                     delivery,
-                    // An error reply also completes a request.
-                    state: match reply {
-                        Some(_) => DeliveryState::Accepted,
-                        None => disposition(&ack),
-                    },
+                    state,
                     reply,
                 });
             }

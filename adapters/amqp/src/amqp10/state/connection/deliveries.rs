@@ -176,6 +176,17 @@ impl Connection {
         }
     }
 
+    /// Delivers the messages on this link that exceed its `max-message-size` empty, instead of
+    /// closing the link. Closing it would also lose the pre-settled messages behind them.
+    pub fn discard_oversized(&mut self, link: LinkId) {
+        if let Some(session) = self.sessions.get_mut(&link.channel)
+            && let Some(Link::Receiver(incoming)) = session.links.get_mut(&link.handle)
+        {
+            incoming.discard_threshold = incoming.max_message_bytes;
+            incoming.max_message_bytes = usize::MAX;
+        }
+    }
+
     /// Discards the content of messages on this link that exceed `bytes`. They are delivered empty,
     /// and must be settled like any other.
     ///
