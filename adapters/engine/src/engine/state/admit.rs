@@ -235,8 +235,9 @@ impl RouteCore {
         if self.spool_locks > 0 {
             return Admission::Wait;
         }
-        let source_may_spool =
-            options.spool_when_slow && self.settings.can_spool && self.spool.exists;
+        let source_may_spool = (options.spool_when_slow || self.would_be_lost(message))
+            && self.settings.can_spool
+            && self.spool.exists;
         let is_stopped = self.controls.paused || self.halted || self.dead_letters.is_store_full();
         let is_held = is_stopped && !options.replay;
         if is_held && !source_may_spool {
@@ -281,6 +282,19 @@ impl RouteCore {
             return Admission::Wait;
         }
         self.apply_overflow(size, now)
+    }
+
+    /// Returns whether the route is about to close without admitting a message that only the
+    /// gateway has, such as one from a ZeroMQ socket.
+    fn would_be_lost(&self, message: &PendingMessage) -> bool {
+        // The splitter tags parts for its own use.
+        let may_be_unacknowledged =
+            message.tag.is_none() || (message.envelope.is_part && self.settings.keeps_received);
+        self.phase == Phase::Draining
+            && (self.controls.paused || self.halted || !self.is_connected())
+            && may_be_unacknowledged
+            && !message.envelope.redeliverable
+            && !self.is_expendable(&message.envelope)
     }
 
     /// Returns the state of a message's key, if earlier messages of the key went to the spool.
