@@ -123,6 +123,7 @@ impl<'a> ReceivingLink<'a> {
     ) -> Result<Option<ServeEnd>, ClientError> {
         let mut drain_deadline = None;
         let mut acks = Vec::new();
+        let mut partial_bytes = 0;
         self.apply_window(connection);
         loop {
             let now = Instant::now();
@@ -150,6 +151,11 @@ impl<'a> ReceivingLink<'a> {
                     }
                     event => self.replies.on_event(&event, connection),
                 }
+            }
+            let before =
+                std::mem::replace(&mut partial_bytes, connection.machine().partial_bytes());
+            if partial_bytes > before {
+                self.source.report_progress();
             }
             self.send_replies(connection, now);
             connection.machine().set_full(self.is_full());
