@@ -7,8 +7,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weida_engine::adapter::{
-    ComponentError, DeadLetterOverflow, GraphNode, Instance, NativeDeadLetters, SinkCaps,
-    SourceCaps,
+    ComponentError, DeadLetterOverflow, GraphNode, Instance, NativeDeadLetters, ReadAhead,
+    SinkCaps, SourceCaps,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
 use weida_engine::{Adapter, Component, Level, LossDescription, SessionRef, report};
@@ -242,6 +242,7 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
     SourceCaps {
         is_queue: true,
         native_dead_letters: NativeDeadLetters::Unverified,
+        read_ahead: ReadAhead::BytesOfAnySize,
         dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),
         initial_status: Some(NOT_CONNECTED),

@@ -10,7 +10,7 @@ use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
     DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
-    ProbeResult, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
+    ProbeResult, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
 use weida_engine::{Level, RouteId, TaskScope, report};
@@ -76,6 +76,7 @@ impl Adapter for KafkaAdapter {
         SourceCaps {
             is_queue: true,
             acks_in_order: true,
+            read_ahead: ReadAhead::BytesOfAnySize,
             rejections: Rejections::Unsupported,
             dead_letter_overflow: DeadLetterOverflow::Block,
             node: GraphNode::Broker(cx.instance().name.to_string()),

@@ -4,6 +4,7 @@
 //! data. The library's unstable interface serves to refresh and read the cluster's metadata, to
 //! fetch records, and to close connections.
 
+mod batch;
 mod connect;
 mod error;
 pub(crate) mod fetcher;

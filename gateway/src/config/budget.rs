@@ -1,7 +1,7 @@
 //! Divides the memory for messages among the routes.
 //!
-//! A route holds messages in several *pools*: its buffer, what its source reads ahead, and the reads
-//! and writes of its spool. If the pools of all routes do not fit into the budget, the largest ones
+//! A route holds messages in several *pools*: its buffer, what its source reads ahead, and the
+//! writes to its spool. If the pools of all routes do not fit into the budget, the largest ones
 //! are lowered to a common limit. No pool borrows from another, so a stalled route cannot take the
 //! memory of the others.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use weida_engine::adapter::ReadAhead;
 use weida_engine::config::MIB;
-use weida_engine::engine::{Overflow, RouteSettings};
+use weida_engine::engine::RouteSettings;
 
 use super::RouteConfig;
 
@@ -22,56 +22,57 @@ const UNLIMITED: usize = 1 << (usize::BITS - 1);
 /// The limits of a route's pools.
 #[derive(Debug, Clone, Copy)]
 struct Pools {
-    buffer_bytes: usize,
-    window_bytes: usize,
-    max_prefetch: u16,
+    buffer: usize,
+    window: usize,
+    largest_read: usize,
 }
 
 impl Pools {
     /// Returns the pools of `route`, each lowered to `limit` bytes.
     fn new(route: &RouteConfig, limit: usize) -> Self {
-        let buffer_bytes = if route.options.buffer.bytes.is_some() {
+        let buffer = if route.options.buffer.bytes.is_some() {
             route.buffer.1
         } else {
             route.buffer.1.min(limit)
         };
-        let wanted = prefetch(route)
-            .unwrap_or(0)
-            .max(RouteSettings::SPOOL_READ_ROWS);
-        let fitting = limit / route.route.max_message_bytes.max(1);
+        let message = route.route.max_message_bytes;
+        let oversized = RouteSettings::MAX_READ_BYTES;
+        // A low size limit does not make the broker's messages small.
+        let messages = |count: usize| count.saturating_mul(message).max(oversized);
+        let (window, largest_read) = match route.source.read_ahead {
+            ReadAhead::Bytes => (route.source.buffer.1, 0),
+            ReadAhead::BytesOfAnySize => (route.source.buffer.1, oversized),
+            ReadAhead::Messages(count) => (messages(count), oversized),
+            ReadAhead::MaxInFlight => (messages(route.max_in_flight), oversized),
+        };
         Self {
-            buffer_bytes,
-            window_bytes: route.source.buffer.1.min(limit),
-            max_prefetch: u16::try_from(fitting.clamp(1, wanted)).unwrap_or(u16::MAX),
+            buffer,
+            window: window.min(limit),
+            largest_read: largest_read.min(limit).max(message),
         }
+    }
+
+    /// Returns the size of each pool of `route` besides the window.
+    fn route_sizes(self, route: &RouteConfig) -> Vec<usize> {
+        let mut sizes = vec![self.buffer];
+        if !route.route.is_request {
+            sizes.push(RouteSettings::spool_write_bytes(
+                self.buffer,
+                route.overflow,
+            ));
+        }
+        let report = route.options.report.as_ref();
+        if report.is_some_and(|report| report.min_interval.is_some()) {
+            sizes.push(self.buffer);
+        }
+        sizes
     }
 
     /// Returns the size of each pool that `route` uses.
     fn sizes(self, route: &RouteConfig) -> Vec<usize> {
-        let unknown_messages = |count: usize| {
-            let count = count.min(self.max_prefetch.into());
-            count.saturating_mul(route.route.max_message_bytes)
-        };
-        let read_ahead = prefetch(route).map_or(self.window_bytes, unknown_messages);
-        let mut sizes = vec![self.buffer_bytes, read_ahead];
-        if route.overflow == Overflow::Spill {
-            sizes.push(self.buffer_bytes);
-            sizes.push(unknown_messages(RouteSettings::SPOOL_READ_ROWS));
-        }
-        let report = route.options.report.as_ref();
-        if report.is_some_and(|report| report.min_interval.is_some()) {
-            sizes.push(self.buffer_bytes);
-        }
+        let mut sizes = self.route_sizes(route);
+        sizes.push(self.window.max(self.largest_read));
         sizes
-    }
-}
-
-/// Returns how many messages the route's source would request without knowing their sizes.
-fn prefetch(route: &RouteConfig) -> Option<usize> {
-    match route.source.read_ahead {
-        ReadAhead::Bytes => None,
-        ReadAhead::Messages(count) => Some(count),
-        ReadAhead::MaxInFlight => Some(route.max_in_flight),
     }
 }
 
@@ -97,24 +98,25 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     }
     for route in routes {
         let pools = Pools::new(route, limit);
-        Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer_bytes;
-        route.window_bytes = pools.window_bytes;
-        route.max_prefetch = pools.max_prefetch;
+        Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer;
+        route.window_bytes = pools.window;
+        route.max_read_bytes = pools.largest_read;
     }
 }
 
 /// Returns the most payload bytes that a route holds in memory.
 pub(super) fn max_bytes(route: &RouteConfig) -> u64 {
     let pools = Pools {
-        buffer_bytes: route.buffer.1,
-        window_bytes: route.window_bytes,
-        max_prefetch: route.max_prefetch,
+        buffer: route.buffer.1,
+        window: route.window_bytes,
+        largest_read: route.max_read_bytes,
     };
-    // An empty pool takes a message of any size.
-    let at_least_one = |size: usize| size.max(route.route.max_message_bytes) as u64;
+    // Each pool can exceed its size by one message.
+    let message = route.route.max_message_bytes as u64;
+    let read_ahead = (pools.window as u64).saturating_add(pools.largest_read as u64);
     pools
-        .sizes(route)
+        .route_sizes(route)
         .into_iter()
-        .map(at_least_one)
-        .fold(0, u64::saturating_add)
+        .map(|size| (size as u64).saturating_add(message))
+        .fold(read_ahead, u64::saturating_add)
 }

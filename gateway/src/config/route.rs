@@ -121,8 +121,8 @@ pub struct RouteConfig {
     pub keeps_received: bool,
     /// See [`RouteSettings::window_bytes`].
     pub window_bytes: usize,
-    /// See [`RouteSettings::max_prefetch`].
-    pub max_prefetch: u16,
+    /// See [`RouteSettings::max_read_bytes`].
+    pub max_read_bytes: usize,
     /// The destination of undeliverable messages.
     pub dead_letter_to: DeadLetterTo,
     /// The limits of the dead-letter queue.
@@ -297,7 +297,8 @@ impl RouteConfig {
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
             window_bytes: self.window_bytes,
-            max_prefetch: self.max_prefetch,
+            max_message_bytes: route.max_message_bytes,
+            max_read_bytes: self.max_read_bytes,
             max_in_flight: if route.is_request {
                 self.max_in_flight.min(self.max_pending_replies)
             } else {

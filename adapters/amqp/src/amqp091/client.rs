@@ -7,6 +7,7 @@
 //! | `open` | dials the broker and performs the handshake |
 //! | `frame_sanitizer` | repairs incoming frames that `lapin` would treat as fatal |
 //! | `heartbeat` | detects a silent broker |
+//! | `read_window` | limits the bytes of a channel's deliveries |
 //! | `returns` | matches `basic.return` to published messages |
 //! | `connection` | connections, channels, consumers and publisher confirms |
 //! | `error` | the errors of the client |
@@ -22,6 +23,7 @@ mod frame_sanitizer;
 mod heartbeat;
 pub(crate) mod managed;
 mod open;
+mod read_window;
 mod returns;
 pub(crate) mod topology;
 pub(crate) mod value;
@@ -33,3 +35,4 @@ pub(crate) use connection::{
 };
 pub(crate) use heartbeat::Pace;
 pub(crate) use open::open;
+pub(crate) use read_window::{Body, ReadWindow};

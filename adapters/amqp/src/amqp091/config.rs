@@ -82,8 +82,8 @@ pub struct SourceConfig {
     pub bind_arguments: BTreeMap<String, Argument>,
     /// The arguments of the consumer, such as `x-priority` or `x-stream-filter`.
     pub arguments: BTreeMap<String, Argument>,
-    /// The maximum number of unacknowledged deliveries. It is lowered if that many messages of
-    /// `max_message_bytes` exceed the route's share of the memory.
+    /// The maximum number of unacknowledged deliveries. It is lowered to fit the route's share of
+    /// the memory.
     #[default(Count::new(128))]
     pub prefetch: Count<1, 65_535>,
     /// The properties to declare the queue with.

@@ -417,13 +417,16 @@ pub struct InstanceCaps {
     pub default_max_message_bytes: Option<usize>,
 }
 
-/// The bound on what a source reads ahead of its route. The memory budget may lower it.
+/// What a source reads ahead of its route. Every source stops at
+/// [`window_bytes`](crate::engine::RouteSettings::window_bytes), which the memory budget may lower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadAhead {
-    /// The source stops at [`window_bytes`](crate::engine::RouteSettings::window_bytes).
+    /// As much as the route's buffer. The source does not read messages above the size limit.
     Bytes,
-    /// A library buffers this many messages, whatever their size. The source must apply
-    /// [`max_prefetch`](crate::engine::RouteSettings::max_prefetch).
+    /// Like `Bytes`, but the source reads messages up to
+    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes).
+    BytesOfAnySize,
+    /// Like `BytesOfAnySize`, but the source asks its broker for this many messages.
     Messages(usize),
     /// Like `Messages`, with the route's `max_in_flight`.
     MaxInFlight,

@@ -29,9 +29,11 @@ pub struct RouteSettings {
     pub buffer_bytes: usize,
     /// The most bytes that a source may read ahead of the route, if it can stop at any message.
     pub window_bytes: usize,
-    /// The most messages that may be requested before their sizes are known, from a broker or from
-    /// the spool. At least 1.
-    pub max_prefetch: u16,
+    /// The largest payload that the route delivers, in bytes.
+    pub max_message_bytes: usize,
+    /// The largest message that a source reads from a broker, in bytes. It is at least
+    /// `max_message_bytes`. The dead letter of a larger one has no payload.
+    pub max_read_bytes: usize,
     /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
     /// The policy for a message that arrives while the buffer is full.
@@ -87,7 +89,9 @@ impl Default for RouteSettings {
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
             window_bytes: 16 << 20,
-            max_prefetch: u16::MAX,
+            // With this, the window holds `max_in_flight` messages.
+            max_message_bytes: 64 << 10,
+            max_read_bytes: Self::MAX_READ_BYTES,
             max_in_flight: 256,
             overflow: Overflow::Block,
             store_first: false,
@@ -112,8 +116,24 @@ impl Default for RouteSettings {
 }
 
 impl RouteSettings {
-    /// The most messages that a route reads from its spool at once.
-    pub const SPOOL_READ_ROWS: usize = 128;
+    /// The value of [`max_read_bytes`](Self::max_read_bytes) if memory is ample.
+    pub const MAX_READ_BYTES: usize = 128 << 20;
+
+    /// Returns the most bytes that wait to be written to the spool of a route with this buffer.
+    #[must_use]
+    pub fn spool_write_bytes(buffer_bytes: usize, overflow: Overflow) -> usize {
+        if overflow == Overflow::Spill {
+            buffer_bytes
+        } else {
+            buffer_bytes / 8
+        }
+    }
+
+    /// Returns how many messages of the largest size fit into the source's window, at least 1.
+    #[must_use]
+    pub fn window_messages(&self) -> usize {
+        (self.window_bytes / self.max_message_bytes.max(1)).max(1)
+    }
 
     /// Returns whether a message may have arrived without an acknowledgement although it is not
     /// marked as [at-most-once](crate::Envelope::at_most_once).

@@ -7,13 +7,21 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use krafka::__private::protocol::{
-    AbortedTransaction, Record, RecordBatch, RecordBatchHeader, TimestampType,
-};
+use krafka::__private::protocol::{AbortedTransaction, RecordBatchHeader, TimestampType};
 use krafka::ConsumerRecord;
 
-/// The memory that a decoded record needs besides its key, value and headers.
-const RECORD_OVERHEAD: usize = 128;
+use super::batch::BatchReader;
+
+/// The room for a record's key and headers, besides its value.
+const KEY_AND_HEADER_BYTES: usize = 512 << 10;
+
+/// A record of a partition.
+#[derive(Debug)]
+pub(crate) struct FetchedRecord {
+    pub(crate) record: ConsumerRecord,
+    /// The size of a record that was too large to decompress. `record` then has no content.
+    pub(crate) skipped_bytes: Option<usize>,
+}
 
 /// The records of a partition that the route has not received.
 #[derive(Debug)]
@@ -29,15 +37,7 @@ pub(crate) struct FetchedRecords {
     aborted: Vec<AbortedTransaction>,
     /// The producers whose current transaction is aborted.
     aborted_producers: HashSet<i64>,
-    batch: Option<DecodedBatch>,
-}
-
-#[derive(Debug)]
-struct DecodedBatch {
-    header: RecordBatchHeader,
-    records: std::vec::IntoIter<Record>,
-    /// The size of all records, which share one allocation.
-    bytes: usize,
+    batch: Option<BatchReader>,
 }
 
 impl FetchedRecords {
@@ -75,26 +75,34 @@ impl FetchedRecords {
     }
 
     pub(crate) fn decoded_bytes(&self) -> usize {
-        self.batch.as_ref().map_or(0, |batch| batch.bytes)
+        self.batch.as_ref().map_or(0, BatchReader::bytes)
     }
 
-    /// Returns the next record of the decoded batch.
-    pub(crate) fn next_record(&mut self) -> Option<ConsumerRecord> {
-        let DecodedBatch {
-            header, records, ..
-        } = self.batch.as_mut()?;
-        let offset = |record: &Record| {
-            header
+    /// Returns the next record of the open batch. Skips the content of a compressed one whose value
+    /// exceeds `max_bytes`.
+    pub(crate) fn next_record(
+        &mut self,
+        max_bytes: usize,
+    ) -> krafka::Result<Option<FetchedRecord>> {
+        let Some(batch) = &mut self.batch else {
+            return Ok(None);
+        };
+        let header = batch.header;
+        let max_bytes = max_bytes.saturating_add(KEY_AND_HEADER_BYTES);
+        let (offset, record, skipped_bytes) = loop {
+            let Some((record, skipped_bytes)) = batch.next(max_bytes)? else {
+                self.position = self.position.max(header.last_offset().saturating_add(1));
+                self.batch = None;
+                return Ok(None);
+            };
+            let offset = header
                 .base_offset
-                .saturating_add(record.offset_delta.into())
+                .saturating_add(record.offset_delta.into());
+            // A broker returns the whole batch that contains the requested offset.
+            if offset >= self.position {
+                break (offset, record, skipped_bytes);
+            }
         };
-        // A broker returns the whole batch that contains the requested offset.
-        let Some(record) = records.find(|record| offset(record) >= self.position) else {
-            self.position = self.position.max(header.last_offset().saturating_add(1));
-            self.batch = None;
-            return None;
-        };
-        let offset = offset(&record);
         self.position = offset.saturating_add(1);
         let topic = Arc::clone(&self.topic);
         let mut converted =
@@ -108,10 +116,13 @@ impl FetchedRecords {
             let name = String::from_utf8_lossy(&header.key).into_owned();
             converted.headers.push((name, header.value));
         }
-        Some(converted)
+        Ok(Some(FetchedRecord {
+            record: converted,
+            skipped_bytes,
+        }))
     }
 
-    /// Decodes the next batch that a `read_committed` consumer sees, and returns whether there is
+    /// Opens the next batch that a `read_committed` consumer sees, and returns whether there is
     /// one. Call it when [`next_record`](Self::next_record) has returned `None`.
     pub(crate) fn decode_batch(&mut self) -> krafka::Result<bool> {
         while self.encoded.len() >= RecordBatchHeader::SIZE {
@@ -126,12 +137,8 @@ impl FetchedRecords {
                 self.position = self.position.max(header.last_offset().saturating_add(1));
                 continue;
             }
-            let records = RecordBatch::decode(&mut self.encoded)?.records;
-            self.batch = Some(DecodedBatch {
-                header,
-                bytes: records.iter().map(size).sum(),
-                records: records.into_iter(),
-            });
+            let batch = self.encoded.split_to(header.total_size());
+            self.batch = Some(BatchReader::new(header, &batch)?);
             return Ok(true);
         }
         Ok(false)
@@ -152,14 +159,4 @@ impl FetchedRecords {
         !(header.attributes.is_transactional
             && self.aborted_producers.contains(&header.producer_id))
     }
-}
-
-fn size(record: &Record) -> usize {
-    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    let headers: usize = record
-        .headers
-        .iter()
-        .map(|header| header.key.len() + length(&header.value))
-        .sum();
-    length(&record.key) + length(&record.value) + headers + RECORD_OVERHEAD
 }

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::room::Room;
+
 /// Maximum number of open requests. With two, the next one is ready before the first is used up.
 const MAX_OPEN_REQUESTS: usize = 2;
 /// Extra time to read buffered messages before the consumer is reported as unresponsive. After the
@@ -47,6 +49,7 @@ pub(crate) struct PullRequest {
     /// The last token of its reply subject, which identifies its status messages.
     pub(crate) id: u32,
     pub(crate) messages: u32,
+    pub(crate) max_bytes: Option<usize>,
 }
 
 /// The action to take after a status message.
@@ -66,6 +69,9 @@ pub(crate) struct PullTracker {
     options: PullOptions,
     open: Vec<OpenRequest>,
     next_id: u32,
+    room: Option<Room>,
+    /// The size that the next message is expected to have.
+    next_bytes: usize,
     last_activity: Instant,
     /// The end of the grace period, once the heartbeats are overdue.
     grace: Option<Instant>,
@@ -75,6 +81,8 @@ pub(crate) struct PullTracker {
 struct OpenRequest {
     id: u32,
     remaining: u32,
+    /// At least what is left of its `max_bytes`.
+    remaining_bytes: Option<usize>,
     /// When the server will have expired the request, even if no status arrives.
     expires_at: Instant,
 }
@@ -85,6 +93,8 @@ impl PullTracker {
             options,
             open: Vec::new(),
             next_id: 0,
+            room: None,
+            next_bytes: 0,
             last_activity: now,
             grace: None,
         }
@@ -93,6 +103,36 @@ impl PullTracker {
     /// Returns the number of requested messages that have not arrived.
     pub(crate) fn requested(&self) -> u32 {
         self.open.iter().map(|request| request.remaining).sum()
+    }
+
+    /// Limits the bytes of the next requests.
+    pub(crate) const fn set_room(&mut self, room: Room) {
+        self.room = Some(room);
+    }
+
+    /// Returns the most bytes that the open requests may still bring.
+    fn reserved_bytes(&self, max_payload: usize) -> usize {
+        let bytes = |request: &OpenRequest| {
+            let by_count = max_payload.saturating_mul(request.remaining as usize);
+            request
+                .remaining_bytes
+                .map_or(by_count, |bytes| bytes.min(by_count))
+        };
+        self.open.iter().map(bytes).fold(0, usize::saturating_add)
+    }
+
+    /// Records the size of a message. Call this before [`on_message`](Self::on_message).
+    pub(crate) fn on_bytes(&mut self, bytes: usize) {
+        self.next_bytes = bytes;
+        if let [request] = &mut *self.open
+            && let Some(remaining) = &mut request.remaining_bytes
+        {
+            *remaining = remaining.saturating_sub(bytes);
+            // The server sends no status if a message uses up the bytes exactly.
+            if *remaining == 0 {
+                self.open.clear();
+            }
+        }
     }
 
     /// Returns the next request to send. `capacity` includes the messages that are already
@@ -106,6 +146,14 @@ impl PullTracker {
         if messages == 0 || !is_large_enough || self.open.len() >= MAX_OPEN_REQUESTS {
             return None;
         }
+        let (messages, max_bytes) = match &self.room {
+            Some(room) => room.fit(
+                messages,
+                self.reserved_bytes(room.max_payload),
+                self.next_bytes,
+            )?,
+            None => (messages, None),
+        };
         if self.open.is_empty() {
             self.record_activity(now);
         }
@@ -114,9 +162,14 @@ impl PullTracker {
         self.open.push(OpenRequest {
             id,
             remaining: messages,
+            remaining_bytes: max_bytes,
             expires_at: now + self.options.expires + self.options.heartbeat * 2,
         });
-        Some(PullRequest { id, messages })
+        Some(PullRequest {
+            id,
+            messages,
+            max_bytes,
+        })
     }
 
     /// Records a received message. A message does not identify its pull request, so only the total
@@ -155,6 +208,10 @@ impl PullTracker {
         self.open.retain(|request| Some(request.id) != id);
         match code {
             404 | 408 => StatusAction::Continue,
+            409 if contains_ignore_case(text, "size exceeds maxbytes") => {
+                self.next_bytes = usize::MAX;
+                StatusAction::Continue
+            }
             409 if contains_ignore_case(text, "consumer deleted") => {
                 StatusAction::Rebind("the consumer was deleted")
             }
@@ -230,7 +287,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_do_not_exceed_the_capacity() {
         let (mut pull, now) = pull();
-        let request = |id, messages| Some(PullRequest { id, messages });
+        let request = |id, messages| {
+            Some(PullRequest {
+                id,
+                messages,
+                max_bytes: None,
+            })
+        };
         assert_eq!(pull.next_request(14, now), request(0, 10));
         assert_eq!(
             pull.next_request(14, now),
@@ -256,6 +319,31 @@ mod tests {
             "a small request is sent if no other is open"
         );
         assert_eq!(pull.next_request(0, now), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_ends_when_its_bytes_are_used_up() {
+        let (mut pull, now) = pull();
+        pull.set_room(Room {
+            total_bytes: 2000,
+            held_bytes: 0,
+            max_payload: 2000,
+            max_request_bytes: usize::MAX,
+        });
+        let next = |pull: &mut PullTracker| {
+            let request = pull.next_request(10, now).unwrap();
+            (request.messages, request.max_bytes)
+        };
+        assert_eq!(next(&mut pull), (10, Some(1000)));
+        for _ in 0..4 {
+            pull.on_bytes(250);
+            pull.on_message(now);
+        }
+        assert_eq!(next(&mut pull), (10, Some(1000)));
+        let text = "Message Size Exceeds MaxBytes";
+        let action = pull.on_status(Some(1), 409, text, Some(10), now);
+        assert_eq!(action, StatusAction::Continue);
+        assert_eq!(next(&mut pull), (1, None));
     }
 
     #[tokio::test(start_paused = true)]

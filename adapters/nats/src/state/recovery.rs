@@ -57,7 +57,7 @@ impl ConsumerState {
 pub(crate) struct Recovery {
     pub(crate) missing: u32,
     /// The highest sequence that may be missing.
-    max_missing_seq: u64,
+    pub(crate) max_missing_seq: u64,
     /// When the server will have queued all missing messages for redelivery.
     expired_at: Instant,
     /// A new message has arrived, so the server had nothing to redeliver.

@@ -26,5 +26,7 @@ const BATCH: usize = 64;
 const MAX_BACKLOG_BYTES: usize = 1 << 20;
 
 pub(crate) fn has_capacity(source: &SourceHandle) -> bool {
-    source.backlog() < BATCH && source.backlog_bytes() < MAX_BACKLOG_BYTES
+    source.backlog() < BATCH
+        && source.backlog_bytes() < MAX_BACKLOG_BYTES
+        && !source.is_window_full()
 }

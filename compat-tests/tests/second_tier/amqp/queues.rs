@@ -376,16 +376,16 @@ async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client:
 
 pub(crate) async fn shutdown_loses_nothing(rabbit: &Rabbit, client: &Client) {
     client.queue("a17").await;
-    client.put_numbers("a17", 500).await;
+    client.put_numbers("a17", 250).await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("a17", Outcome::Receipt);
     probe.hold();
     let mut config = source("a17");
-    config.prefetch = 500;
+    config.prefetch = 250;
     let harness =
         Harness::start(broker(&rabbit.url()), route_table, vec![config], Vec::new()).await;
-    assert!(eventually(|| probe.held() == 500, TIMEOUT).await);
-    probe.release(200);
+    assert!(eventually(|| probe.held() == 250, TIMEOUT).await);
+    probe.release(100);
     let start = Instant::now();
     harness.stop().await;
     let elapsed = start.elapsed();
@@ -395,7 +395,7 @@ pub(crate) async fn shutdown_loses_nothing(rabbit: &Rabbit, client: &Client) {
     );
     assert_eq!(
         client.ready("a17").await,
-        300,
+        150,
         "the unfinished messages are back in the queue"
     );
 }

@@ -136,7 +136,7 @@ pub(crate) async fn permissions_and_password_changes_take_effect(rabbit: &Rabbit
     harness.stop().await;
 }
 
-/// Stops with a thousand messages in flight and a thousand queued. The next run gets the rest,
+/// Stops with 250 messages in flight and 1,750 queued. The next run gets the rest,
 /// without duplicates.
 pub(crate) async fn early_shutdown_loses_nothing(rabbit: &Rabbit, client: &Client) {
     client.queue("moved").await;
@@ -144,7 +144,7 @@ pub(crate) async fn early_shutdown_loses_nothing(rabbit: &Rabbit, client: &Clien
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("moved", Outcome::Receipt);
     let mut config = source("moved");
-    config.prefetch = 1000;
+    config.prefetch = 250;
     let run = || {
         Harness::start(
             broker(&rabbit.url()),
@@ -155,7 +155,7 @@ pub(crate) async fn early_shutdown_loses_nothing(rabbit: &Rabbit, client: &Clien
     };
     probe.hold();
     let harness = run().await;
-    assert!(eventually(|| probe.held() == 1000, TIMEOUT).await);
+    assert!(eventually(|| probe.held() == 250, TIMEOUT).await);
     tokio::join!(harness.stop(), async { probe.release_all() });
     let harness = run().await;
     let mut seen = BTreeSet::new();

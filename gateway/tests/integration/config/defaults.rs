@@ -152,18 +152,23 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
 }
 
 #[test]
-fn buffer_and_prefetch_follow_the_memory_limit() {
-    for (memory, keys, buffer_mib, prefetch) in [
-        ("1GiB", "", 16, 128),
-        ("1GiB", "max_message_bytes = '16MiB'", 16, 16),
-        ("96MiB", "", 16, 16),
-        ("96MiB", "overflow = 'spill'", 8, 8),
-        ("48MiB", "max_message_bytes = '16MiB'", 8, 1),
-        ("48MiB", "buffer.bytes = '32MiB'", 32, 8),
+fn buffer_and_window_follow_the_memory_limit() {
+    for (memory, keys, mebibytes) in [
+        ("1GiB", "", [16, 128, 128]),
+        ("1GiB", "max_message_bytes = '1KiB'", [16, 128, 128]),
+        ("1GiB", "max_message_bytes = '16MiB'", [16, 256, 128]),
+        ("96MiB", "", [16, 16, 16]),
+        ("96MiB", "overflow = 'spill'", [8, 8, 8]),
+        ("48MiB", "max_message_bytes = '16MiB'", [4, 4, 16]),
+        ("48MiB", "buffer.bytes = '32MiB'", [32, 4, 4]),
     ] {
         let keys = format!("{keys}\n[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'");
         let settings = route(QUEUE, TO_CLIENTS, &keys).settings();
-        assert_eq!(settings.buffer_bytes, buffer_mib << 20, "{keys}");
-        assert_eq!(settings.max_prefetch, prefetch, "{keys}");
+        let bytes = [
+            settings.buffer_bytes,
+            settings.window_bytes,
+            settings.max_read_bytes,
+        ];
+        assert_eq!(bytes, mebibytes.map(|size| size << 20), "{keys}");
     }
 }

@@ -23,6 +23,7 @@ use super::binding::Binding;
 use super::convert::{from_properties, short_string, table, to_properties};
 use super::error::{ClientError, map_error};
 use super::heartbeat::{HeartbeatMonitor, Pace};
+use super::read_window::{ReadWindow, ReadWindows};
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
 use crate::amqp091::config::{Exchange, Queue};
@@ -32,6 +33,7 @@ use crate::amqp091::config::{Exchange, Queue};
 pub(crate) struct Connection {
     inner: lapin::Connection,
     returns: ReturnTracker,
+    windows: ReadWindows,
     pub(super) heartbeat: HeartbeatMonitor,
 }
 
@@ -39,11 +41,13 @@ impl Connection {
     pub(super) const fn new(
         inner: lapin::Connection,
         returns: ReturnTracker,
+        windows: ReadWindows,
         heartbeat: HeartbeatMonitor,
     ) -> Self {
         Self {
             inner,
             returns,
+            windows,
             heartbeat,
         }
     }
@@ -77,6 +81,17 @@ impl Connection {
             returns,
             frame_max,
         })
+    }
+
+    /// Limits the deliveries of a new channel to `max_bytes` in memory, or one of `max_body_bytes`.
+    pub(crate) fn read_window(
+        &self,
+        channel: &Channel,
+        max_bytes: usize,
+        max_body_bytes: usize,
+    ) -> ReadWindow {
+        self.windows
+            .open(channel.inner.id(), max_bytes, max_body_bytes)
     }
 
     /// Returns the connection's future events. Call this only once, because `lapin` buffers events

@@ -8,7 +8,8 @@
 //! deeply.
 //!
 //! Method and content header frames are buffered until they are complete, and then repaired. Body
-//! and heartbeat frames pass through unchanged.
+//! and heartbeat frames pass through unchanged, except for bodies that do not fit into their
+//! [window](super::read_window).
 
 use std::io;
 use std::pin::Pin;
@@ -21,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 use super::heartbeat::{HeartbeatMonitor, Pace};
+use super::read_window::ReadWindows;
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::INVALID_UTF8_MARKER;
 use crate::topic::ID;
@@ -31,6 +33,7 @@ const FRAME_HEADER_SIZE: usize = 7;
 const READ_CHUNK_SIZE: usize = 64 << 10;
 /// The largest content header that `lapin` parses. RabbitMQ relays those that exceed `frame_max`.
 const MAX_CONTENT_HEADER_SIZE: usize = (16 << 20) + FRAME_HEADER_SIZE + 1;
+const HEADER_FRAME: u8 = 2;
 const BODY_FRAME: u8 = 3;
 /// `basic.deliver`.
 const DELIVER: (u16, u16) = (60, 60);
@@ -65,10 +68,17 @@ impl<S> SanitizedStream<S> {
                 buffer: BytesMut::new(),
                 ready: 0,
                 passthrough: 0,
+                skipped: 0,
+                skipping_channels: Vec::new(),
                 max_frame,
                 returns,
+                windows: ReadWindows::default(),
             },
         }
+    }
+
+    pub(super) fn windows(&self) -> ReadWindows {
+        self.sanitizer.windows.clone()
     }
 }
 
@@ -114,6 +124,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
             }
             // A broker without 0-9-1 answers with its own protocol header. [AMQP10 2.2]
             if sanitizer.passthrough == 0
+                && sanitizer.skipped == 0
                 && let [b'A', b'M', b'Q', b'P', _, 1, 0, ..] = *sanitizer.buffer
             {
                 is_amqp10.store(true, Ordering::Relaxed);
@@ -164,8 +175,13 @@ struct FrameSanitizer {
     ready: usize,
     /// The remaining bytes of the current frame, if it needs no inspection.
     passthrough: usize,
+    /// The remaining bytes of the current frame, if it is part of a skipped body.
+    skipped: usize,
+    /// The channels whose current body is skipped.
+    skipping_channels: Vec<u16>,
     max_frame: usize,
     returns: ReturnTracker,
+    windows: ReadWindows,
 }
 
 impl FrameSanitizer {
@@ -184,6 +200,16 @@ impl FrameSanitizer {
                 }
                 continue;
             }
+            if self.skipped > 0 {
+                let size = self.skipped.min(rest);
+                self.buffer.copy_within(self.ready + size.., self.ready);
+                self.buffer.truncate(self.ready + rest - size);
+                self.skipped -= size;
+                if self.skipped > 0 {
+                    return has_other_frame;
+                }
+                continue;
+            }
             if rest < FRAME_HEADER_SIZE {
                 return has_other_frame;
             }
@@ -196,15 +222,24 @@ impl FrameSanitizer {
             has_other_frame |= frame[0] != BODY_FRAME;
             let inspect = match frame[0] {
                 1 => frame_len <= self.max_frame,
-                2 => frame_len <= MAX_CONTENT_HEADER_SIZE,
+                HEADER_FRAME => frame_len <= MAX_CONTENT_HEADER_SIZE,
                 _ => false,
             };
-            if !inspect {
+            let channel = u16::from_be_bytes([frame[1], frame[2]]);
+            if frame[0] == BODY_FRAME && self.skipping_channels.contains(&channel) {
+                self.skipped = frame_len;
+            } else if !inspect {
                 self.passthrough = frame_len;
             } else if rest < frame_len {
                 return has_other_frame;
             } else {
-                let channel = u16::from_be_bytes([frame[1], frame[2]]);
+                if frame[0] == HEADER_FRAME {
+                    self.skipping_channels.retain(|other| *other != channel);
+                    let header = &mut frame[FRAME_HEADER_SIZE..frame_len - 1];
+                    if !admit_body(header, channel, &self.windows) {
+                        self.skipping_channels.push(channel);
+                    }
+                }
                 if pace == Pace::Slow && channel == 0 {
                     clear_proposed_heartbeat(&mut frame[FRAME_HEADER_SIZE..frame_len - 1]);
                 }
@@ -218,6 +253,20 @@ impl FrameSanitizer {
             }
         }
     }
+}
+
+/// Returns whether to read the body of a content header. If not, sets its size to 0.
+fn admit_body(header: &mut [u8], channel: u16, windows: &ReadWindows) -> bool {
+    // The size follows the class and the weight. [AMQP091 4.2.6.1]
+    let Some(size) = header.get_mut(4..).and_then(<[u8]>::first_chunk_mut::<8>) else {
+        return true;
+    };
+    let bytes = usize::try_from(u64::from_be_bytes(*size)).unwrap_or(usize::MAX);
+    let is_admitted = windows.admit(channel, bytes);
+    if !is_admitted {
+        size.fill(0);
+    }
+    is_admitted
 }
 
 /// Removes the heartbeat interval from `connection.tune`. The client has the last word on it, but
@@ -508,6 +557,37 @@ mod tests {
             !returns.take(1, "us.new", "id-2"),
             "the second header belongs to a delivery, not to a return"
         );
+    }
+
+    #[tokio::test]
+    async fn body_that_does_not_fit_is_skipped() {
+        let sized = |bytes: usize| {
+            let mut header = header(b"h", b"id");
+            header[FRAME_HEADER_SIZE + 11] = u8::try_from(bytes).unwrap();
+            [deliver(b"key"), header].concat()
+        };
+        let mut other_channel = frame(BODY_FRAME, b"other");
+        other_channel[2] = 2;
+        let like_amqp10 = frame(BODY_FRAME, b"AMQP\0\x01\0\0");
+        let small = [sized(2), frame(BODY_FRAME, b"ok")].concat();
+        let wire = [
+            &*sized(16),
+            &like_amqp10,
+            &other_channel,
+            &like_amqp10,
+            &small,
+        ]
+        .concat();
+        let expected = [sized(0), other_channel, small].concat();
+        for chunk in 1..=wire.len() {
+            let reader = ChunkedReader { rest: &wire, chunk };
+            let mut stream =
+                SanitizedStream::new(reader, 4096, ReturnTracker::default(), heartbeat());
+            let _window = stream.windows().open(1, 10, 10);
+            let mut out = Vec::new();
+            stream.read_to_end(&mut out).await.unwrap();
+            assert_eq!(out, expected, "{chunk}");
+        }
     }
 
     #[tokio::test]

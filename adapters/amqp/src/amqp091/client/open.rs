@@ -105,6 +105,7 @@ async fn handshake(
         returns.clone(),
         heartbeat_monitor.clone(),
     );
+    let windows = stream.windows();
     let is_amqp10 = Arc::clone(&stream.is_amqp10);
     let stream = Mutex::new(Some(stream.compat()));
     // Called only once, because `lapin`'s automatic recovery is disabled.
@@ -117,7 +118,7 @@ async fn handshake(
     };
     lapin::Connection::connector(uri, Runtime::new(runtime_parts), connect, properties)
         .await
-        .map(|inner| Connection::new(inner, returns, heartbeat_monitor))
+        .map(|inner| Connection::new(inner, returns, windows, heartbeat_monitor))
         .map_err(|error| match error.kind() {
             _ if is_amqp10.load(Ordering::Relaxed) => {
                 Disconnect::new(DisconnectKind::Refused, ONLY_AMQP10).broken()

@@ -24,8 +24,8 @@ use self::session::{ConsumeSession, SessionEnd};
 use super::headers::PropertyMapper;
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::client::Pace;
 use crate::amqp091::client::topology::argument_table;
+use crate::amqp091::client::{Body, Pace, ReadWindow};
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
     Queue, QueueSource, ReceivedMessage, Value,
@@ -37,6 +37,9 @@ use crate::topic::AMQP;
 /// How long an operator who deletes a queue has to create it again with other arguments, before the
 /// source declares it.
 const REDECLARE_DELAY: Duration = Duration::from_secs(3);
+/// The prefetch count for which a source asks even if that many messages of the largest size would
+/// not fit into its window. It is lowered when they do not.
+const MIN_PREFETCH: usize = 16;
 
 /// The source of one route.
 pub(crate) struct QueueConsumer {
@@ -68,8 +71,13 @@ impl QueueConsumer {
         origin: Arc<SessionRef>,
     ) -> Result<Self, RouteTableError> {
         let handle = cx.source(&config.route.id)?;
-        // `lapin` reads and buffers every delivery that the prefetch count allows.
-        config.prefetch = config.prefetch.min(handle.settings().max_prefetch);
+        let mut fitting = handle.settings().window_messages();
+        if !ends_with_consumer(&config) {
+            fitting = fitting.max(MIN_PREFETCH);
+        }
+        config.prefetch = config
+            .prefetch
+            .min(u16::try_from(fitting).unwrap_or(u16::MAX));
         let position = StreamPosition::new(config.route.name.clone(), config.stream_offset)
             .reporting_to(&handle);
         Ok(Self {
@@ -183,7 +191,15 @@ impl QueueConsumer {
         let topology = self.config.topology.clone().with_generated_name(&queue);
         let route = self.config.route.name.clone();
         let is_watched = topology.needs_watching();
-        let mut session = ConsumeSession::new(self, &channel, &queue);
+        let settings = self.handle.settings();
+        // Messages cannot return to a queue that ends with its consumer.
+        let max_bytes = if ends_with_consumer(&self.config) {
+            usize::MAX
+        } else {
+            settings.window_bytes
+        };
+        let window = connection.read_window(&channel, max_bytes, settings.max_read_bytes);
+        let mut session = ConsumeSession::new(self, &channel, &window, &queue);
         let end = tokio::select! {
             biased;
             end = session.run(stop, drain) => end,
@@ -193,7 +209,23 @@ impl QueueConsumer {
         // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
         channel.close().await;
         drop(session);
+        self.lower_prefetch(&window);
         end
+    }
+
+    /// Lowers the prefetch count if deliveries have overrun `window`, and returns whether they have.
+    /// The count is never raised again, because each overrun returns messages to the queue.
+    fn lower_prefetch(&mut self, window: &ReadWindow) -> bool {
+        let Some(largest_body) = window.take_overrun() else {
+            return false;
+        };
+        let settings = self.handle.settings();
+        let fitting = settings.window_bytes / largest_body.max(settings.max_message_bytes);
+        let fitting = u16::try_from(fitting).unwrap_or(u16::MAX);
+        let prefetch = fitting.min(self.config.prefetch / 2).max(1);
+        self.config.prefetch = prefetch;
+        info!(route = %self.config.route.name, prefetch, "prefetch lowered to fit the memory budget");
+        true
     }
 
     /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may
@@ -251,18 +283,17 @@ impl QueueConsumer {
 
     /// Returns whether the source should stop consuming and return its messages to the queue.
     fn should_release(&self) -> bool {
-        // The broker deletes an auto-delete queue, and its messages, with its last consumer.
-        let would_be_deleted = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
-        let config = &self.config;
-        self.handle.is_suspended()
-            && !config
-                .topology
-                .queue(&config.queue)
-                .is_some_and(would_be_deleted)
+        self.handle.is_suspended() && !ends_with_consumer(&self.config)
     }
 
     /// Converts a message and hands it to the route.
-    fn push(&mut self, tag: Option<AckTag>, message: &mut ReceivedMessage, now: Instant) {
+    fn push(
+        &mut self,
+        tag: Option<AckTag>,
+        message: &mut ReceivedMessage,
+        body: Option<Body>,
+        now: Instant,
+    ) {
         if self.last_topic.as_str() != &*message.routing_key {
             self.last_topic = Topic::new(&AMQP, &*message.routing_key);
         }
@@ -270,7 +301,11 @@ impl QueueConsumer {
         envelope.at_most_once = self.is_at_most_once();
         envelope.redeliverable = !envelope.at_most_once;
         envelope.session = Some(Arc::clone(&self.origin));
-        let filled = self.fill_envelope(message, &mut envelope);
+        let mut filled = self.fill_envelope(message, &mut envelope);
+        if let Some(Body::TooLarge(bytes)) = body {
+            let reason = format!("the message has {bytes} bytes, and its payload was not kept");
+            filled = Err((DropCause::TooLarge, reason));
+        }
         match self.check_reply_to(message).and(filled) {
             Ok(()) => self.handle.push(tag, envelope),
             Err((cause, reason)) => {
@@ -335,6 +370,15 @@ impl QueueConsumer {
         }
         Ok(())
     }
+}
+
+/// Returns whether the broker deletes the queue, and its messages, with its last consumer.
+fn ends_with_consumer(config: &QueueSource) -> bool {
+    let is_temporary = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
+    config
+        .topology
+        .queue(&config.queue)
+        .is_some_and(is_temporary)
 }
 
 /// Returns whether the broker rejected the offset argument. A message that was moved from a stream

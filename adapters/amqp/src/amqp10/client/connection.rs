@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
+use weida_engine::engine::RouteSettings;
 use weida_net::{
     BrokerUrl, Disconnect, DisconnectKind, Progress, Stream, dial_broker, with_timeout,
 };
@@ -22,9 +23,6 @@ use crate::broker::{Mechanism, tls_failure, vhost};
 
 /// How long to wait for the broker while ending sessions or closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The largest message that is buffered even if its route rejects it, so that it can be
-/// dead-lettered. Larger ones are discarded as they arrive.
-const MAX_MESSAGE_BYTES: usize = 128 << 20;
 
 /// The broker's software, as its `open` names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,15 +249,14 @@ impl BrokerConnection {
             }
             return Err(ClientError::Unsuitable(mismatch));
         }
-        self.machine.discard_above(link, MAX_MESSAGE_BYTES);
+        self.set_discard_threshold(link, RouteSettings::MAX_READ_BYTES);
         Ok((link, attach))
     }
 
-    /// Raises the link's discard threshold so that payloads of `payload_bytes` are buffered.
-    pub(crate) fn raise_discard_threshold(&mut self, link: LinkId, payload_bytes: usize) {
+    /// Makes the link buffer payloads of `payload_bytes`, and discard larger ones as they arrive.
+    pub(crate) fn set_discard_threshold(&mut self, link: LinkId, payload_bytes: usize) {
         let bytes = payload_bytes.saturating_add(SECTION_OVERHEAD_BYTES);
-        self.machine
-            .discard_above(link, bytes.max(MAX_MESSAGE_BYTES));
+        self.machine.discard_above(link, bytes);
     }
 
     /// Returns the error for the link that was detached last.

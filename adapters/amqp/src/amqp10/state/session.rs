@@ -31,7 +31,7 @@ pub(super) struct Session {
     incoming_window: u32,
     /// The size of the incoming window when it was last opened.
     window: u32,
-    max_window: u32,
+    pub(super) max_window: u32,
     max_window_bytes: usize,
     /// The largest transfer since the window was last opened.
     largest_frame: usize,

@@ -11,7 +11,7 @@ use super::{
     SourceOptions, State,
 };
 use crate::engine::ack::{Ack, AckAction};
-use crate::engine::settings::Overflow;
+use crate::engine::settings::{Overflow, RouteSettings};
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 use crate::metrics::RetryCause;
 
@@ -243,10 +243,13 @@ impl RouteCore {
         if is_held && !source_may_spool {
             return Admission::Wait;
         }
+        let size = message.size + ENTRY_OVERHEAD;
         if message.verdict.is_some() {
             // A message whose outcome is already decided needs memory only while its dead letter is
             // written.
-            if self.dead_letters.len() >= self.settings.max_in_flight.max(1) {
+            let fits = options.replay || self.buffered_bytes() + size <= self.settings.buffer_bytes;
+            let max_writes = if fits { self.settings.max_in_flight } else { 1 };
+            if self.dead_letters.len() >= max_writes.max(1) {
                 return Admission::Wait;
             }
             return Admission::Queue;
@@ -266,14 +269,17 @@ impl RouteCore {
             || (whole_route && (is_behind || !self.is_connected()))
             || (route_spools && self.settings.store_first);
 
-        let size = message.size + ENTRY_OVERHEAD;
         // A message that is queued in memory would overtake the unread rows.
         let is_spool_drained = self.spool.cursor == self.next_seq;
         if is_spool_drained && !prefers_spool && !is_held && self.has_capacity(size) {
             return Admission::Queue;
         }
         if whole_route || key_spools {
-            if !self.spool.has_capacity(size, self.settings.buffer_bytes) {
+            let max_bytes = RouteSettings::spool_write_bytes(
+                self.settings.buffer_bytes,
+                self.settings.overflow,
+            );
+            if !self.spool.has_capacity(size, max_bytes) {
                 return Admission::Wait;
             }
             return Admission::Spill { whole_route };

@@ -174,7 +174,7 @@ impl RouteCore {
                 } else if is_overtaken {
                     has_waited(SPOOL_KEY_AFTER)
                 } else {
-                    let smallest_window = MIN_WINDOW.min(self.settings.max_prefetch.into());
+                    let smallest_window = MIN_WINDOW.min(self.settings.window_messages());
                     self.entries.len() >= smallest_window && has_waited(LOOK_AHEAD_AFTER)
                 }
             }

@@ -24,7 +24,6 @@ use super::keys::Queue;
 use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
-use crate::engine::settings::RouteSettings;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
@@ -35,7 +34,7 @@ const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
 const MAX_SPILLING: usize = 1024;
 /// The most rows in one read, and in one write.
-pub(super) const READ_ROWS: usize = RouteSettings::SPOOL_READ_ROWS;
+pub(super) const READ_ROWS: usize = 128;
 const APPEND_ROWS: usize = 1024;
 /// The most rows that the reader skips.
 pub(super) const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
@@ -49,6 +48,8 @@ pub(super) struct Spool {
     /// The messages that are only on disk, and their payload bytes.
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    /// The size of the largest of those messages. `None` if this process has not seen all of them.
+    pub(super) largest: Option<usize>,
     /// The values of `messages` and `bytes` when a message was last delivered.
     pub(super) at_last_delivery: (u64, u64),
     /// The approximate arrival time of the oldest message that is only on disk.
@@ -102,6 +103,7 @@ impl Spool {
             cursor: contents.range.start,
             messages: contents.messages,
             bytes: contents.bytes,
+            largest: None,
             at_last_delivery: (contents.messages, contents.bytes),
             oldest: now,
             spilling: Queue::default(),
@@ -282,6 +284,15 @@ impl RouteCore {
         usize::try_from(mean).unwrap_or(usize::MAX).max(1)
     }
 
+    /// Returns how many rows may be read. Together they exceed the buffer by one message at most.
+    fn fitting_rows(&self) -> usize {
+        let settings = &self.settings;
+        let free = settings.buffer_bytes.saturating_sub(self.buffered_bytes());
+        // The next rows may be far larger than the mean.
+        let largest = self.spool.largest.unwrap_or(settings.max_message_bytes);
+        (free / self.row_bytes()).min(free / largest.max(1) + 1)
+    }
+
     fn next_read(&self) -> Option<Rows> {
         let spool = &self.spool;
         if spool.cursor == self.next_seq && self.keys.needs_refill.is_empty() {
@@ -298,10 +309,7 @@ impl RouteCore {
             return None;
         }
         let used = self.buffered_bytes();
-        let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
-        // The next rows may be far larger than the mean.
-        let max_rows = READ_ROWS.min(self.settings.max_prefetch.into());
-        let mut limit = self.free_slots().min(fitting).min(max_rows);
+        let mut limit = self.free_slots().min(self.fitting_rows()).min(READ_ROWS);
         // An empty route reads a row even if it is larger than the buffer.
         if used == 0 {
             limit = limit.max(1);
@@ -421,6 +429,10 @@ impl RouteCore {
         let entry = self.entries.remove(index);
         if self.spool.messages == 0 {
             self.spool.oldest = entry.envelope.received_at;
+            self.spool.largest = Some(0);
+        }
+        if let Some(largest) = &mut self.spool.largest {
+            *largest = entry.size.max(*largest);
         }
         self.spool.messages += 1;
         self.spool.bytes += entry.envelope.spooled_bytes();

@@ -38,6 +38,7 @@ impl RouteCore {
         self.spool.oldest = oldest.unwrap_or(self.spool.oldest);
         self.spool.messages += added.messages;
         self.spool.bytes += added.bytes;
+        self.spool.largest = None;
         // The route continues as after a restart with these rows.
         self.spool.at_last_delivery = (self.spool.messages, self.spool.bytes);
         self.newest_delivered = 0;

@@ -1,6 +1,7 @@
 //! Tests with a slow destination, a source's window, and messages without acknowledgements.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::*;
 
@@ -160,4 +161,167 @@ async fn whole_message_stands_for_too_many_failed_parts() {
     let dead_letters = route.dead_letters();
     assert_eq!(dead_letters.len(), 101);
     assert!(dead_letters.contains(&(7, DropCause::BadPayload)));
+}
+
+/// Splits each message into 5,000 parts, each of which takes `steps` and grows to `payload`.
+#[derive(Debug)]
+struct CostlyParts {
+    steps: u64,
+    payload: bytes::Bytes,
+    taken: AtomicU64,
+}
+
+impl CostlyParts {
+    fn new(steps: u64, part_bytes: usize) -> Arc<Self> {
+        Arc::new(Self {
+            steps,
+            payload: vec![1; part_bytes].into(),
+            taken: AtomicU64::new(0),
+        })
+    }
+}
+
+impl RouteFilter for CostlyParts {
+    fn apply(&self, envelope: &mut Envelope, _: Option<&RouteId>) -> Result<(), (Outcome, Reason)> {
+        self.taken.fetch_add(self.steps, Relaxed);
+        envelope.payload = self.payload.clone();
+        Ok(())
+    }
+
+    fn splits(&self) -> bool {
+        true
+    }
+
+    fn split(&self, _: &Envelope, _: bool) -> Option<Parts> {
+        Some(Box::new((0..5000).map(|_| message("a", 1))))
+    }
+
+    fn steps_on_thread(&self) -> u64 {
+        self.taken.load(Relaxed)
+    }
+
+    fn start_span(&self, _: &mut Envelope) -> Option<Box<dyn Span>> {
+        None
+    }
+}
+
+impl Route {
+    /// Completes each delivery with the outcome for its position, and returns their number.
+    async fn complete_all(&mut self, outcome: impl Fn(usize) -> Outcome) -> usize {
+        let mut count = 0;
+        loop {
+            self.acks().await;
+            let deliveries = self.take().await;
+            if deliveries.is_empty() && self.source.backlog() == 0 {
+                return count;
+            }
+            for delivery in deliveries {
+                self.sink.complete([(delivery.id, outcome(count))]);
+                count += 1;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_and_bytes_of_parts_are_limited_for_the_whole_message() {
+    let whole = [(7, DropCause::TooLarge)];
+    for (steps, part_bytes, sent, dead_letters) in [
+        (1000, 1000, 5000, &[][..]),
+        (1_000_000, 1, 21, &whole),
+        (0, 1 << 20, 129, &whole),
+    ] {
+        let mut route = Route::new(|_| {});
+        route.engine.set_filter(CostlyParts::new(steps, part_bytes));
+        route.send("a", [7]);
+        assert_eq!(route.complete_all(|_| Outcome::Accepted).await, sent);
+        assert_eq!(route.dead_letters(), dead_letters);
+        assert_eq!(route.source.outstanding(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parts_that_the_destination_rejects_add_limited_dead_letters() {
+    // The parts that are already in the route add to the limits of 100 and 1,000.
+    for (tag, rejects_one_in, limit) in [(Some(7), 1, 700), (None, 1, 700), (Some(7), 3, 1400)] {
+        let mut route = Route::new(|settings| {
+            settings.buffer_messages = 10;
+            settings.keeps_received = true;
+        });
+        route.engine.set_filter(CostlyParts::new(0, 1));
+        route.source.push(tag, message("a", 7));
+        assert_eq!(route.source.outstanding(), tag.iter().count());
+        let outcome = |position: usize| match position % rejects_one_in {
+            0 => Outcome::Refused(Refusal::Rejected),
+            _ => Outcome::Accepted,
+        };
+        route.complete_all(outcome).await;
+        let dead_letters = route.dead_letters();
+        assert!(dead_letters.len() < limit, "{}", dead_letters.len());
+        assert!(dead_letters.contains(&(7, DropCause::RefusedByDestination)));
+    }
+}
+
+fn large_message(number: u8, bytes: usize) -> Envelope {
+    let mut envelope = message("a", number);
+    envelope.payload = vec![number; bytes].into();
+    envelope
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_messages_wait_for_room_in_the_buffer() {
+    let mut route = Route::new(|settings| settings.buffer_bytes = 3000);
+    for number in 0..20 {
+        let envelope = large_message(number, 2000);
+        route.source.reject(None, envelope, DropCause::TooLarge, "");
+    }
+    route.source.acks(&mut route.acks).now_or_never();
+    assert_eq!(route.source.backlog(), 19);
+    route.acks().await;
+    assert_eq!(route.dead_letters().len(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spool_is_read_by_the_size_of_its_largest_message() {
+    const BUFFER: usize = 100_000;
+    const LARGE: usize = 40_000;
+    for large_messages in [0, 10] {
+        let mut route = Route::new(|settings| {
+            settings.overflow = Overflow::Spill;
+            settings.buffer_bytes = BUFFER;
+        });
+        route.sink.set_state(disconnected());
+        for number in 0..large_messages {
+            route.push(large_message(number, LARGE));
+        }
+        route.send("a", large_messages..=255);
+        assert_eq!(route.acks().await.len(), 256);
+        route.sink.set_state(ConnectionState::Connected);
+        let first = route.take().await;
+        sleep(SECOND / 10).await;
+        let counters = route.engine.counters();
+        let in_flight = first.iter().map(|delivery| delivery.envelope.payload.len());
+        let queued = usize::try_from(counters.queued_bytes - counters.spooled_bytes).unwrap();
+        assert!(in_flight.sum::<usize>() + queued <= BUFFER + LARGE);
+        assert!(large_messages > 0 || first.len() >= 128, "{}", first.len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_route_spools_the_backlog_that_no_source_has() {
+    for (redeliverable, spooled) in [(false, 5), (true, 0)] {
+        let mut route = Route::new(|_| {});
+        route.engine.set_paused(true);
+        for number in 0..5 {
+            let mut envelope = message("a", number);
+            envelope.redeliverable = redeliverable;
+            route.source.push(None, envelope);
+        }
+        route.acks().await;
+        assert_eq!(route.source.backlog(), 5);
+        route.engine.drain();
+        route.engine.finished().await;
+        route.engine.close();
+        assert_eq!(route.engine.counters().spooled, spooled);
+    }
 }

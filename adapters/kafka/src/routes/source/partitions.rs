@@ -9,8 +9,8 @@ use weida_engine::{AckTag, DropCause, SourceHandle};
 use weida_net::Disconnect;
 
 use crate::client::fetcher::{Fetched, Wanted};
-use crate::client::records::FetchedRecords;
-use crate::client::{ClientError, ConsumerRecord, explain};
+use crate::client::records::{FetchedRecord, FetchedRecords};
+use crate::client::{ClientError, explain};
 use crate::routes::headers::to_envelope;
 use crate::state::offsets::{Advance, Offsets, Position};
 
@@ -215,6 +215,7 @@ impl Partitions {
         busy.rotate_left(next);
         let share = self.share(busy.len(), handle.settings());
         let max_decoded = handle.settings().window_bytes / 2;
+        let max_bytes = handle.settings().max_read_bytes;
         for index in busy {
             let decoded: usize = self
                 .states
@@ -223,14 +224,15 @@ impl Partitions {
                 .filter_map(|(_, state)| state.fetched.as_deref())
                 .map(FetchedRecords::decoded_bytes)
                 .sum();
-            while let Some(record) = self.next_record(index, share, decoded < max_decoded, now) {
+            let may_decode = decoded < max_decoded;
+            while let Some(record) = self.next_record(index, share, may_decode, max_bytes, now) {
                 self.push(&record, handle, now);
                 self.last_fed = index;
                 let backlog = Load {
                     messages: handle.backlog(),
                     bytes: handle.backlog_bytes(),
                 };
-                if !backlog.is_below(FEED) {
+                if !backlog.is_below(FEED) || handle.is_window_full() {
                     return;
                 }
             }
@@ -260,22 +262,26 @@ impl Partitions {
         index: i32,
         share: Load,
         may_decode: bool,
+        max_bytes: usize,
         now: Instant,
-    ) -> Option<ConsumerRecord> {
+    ) -> Option<FetchedRecord> {
         let state = self.states.get_mut(&index)?;
         if !state.in_route.is_below(share) {
             return None;
         }
         let fetched = state.fetched.as_mut()?;
         let result = loop {
-            if let Some(record) = fetched.next_record() {
-                return Some(record);
-            }
-            if !may_decode {
-                return None;
+            match fetched.next_record(max_bytes) {
+                Ok(Some(record)) => {
+                    state.failure = None;
+                    return Some(record);
+                }
+                Ok(None) if may_decode => {}
+                Ok(None) => return None,
+                Err(error) => break Err(error),
             }
             match fetched.decode_batch() {
-                Ok(true) => state.failure = None,
+                Ok(true) => {}
                 result => break result,
             }
         };
@@ -289,7 +295,8 @@ impl Partitions {
         None
     }
 
-    fn push(&mut self, record: &ConsumerRecord, handle: &mut SourceHandle, now: Instant) {
+    fn push(&mut self, fetched: &FetchedRecord, handle: &mut SourceHandle, now: Instant) {
+        let record = &fetched.record;
         let tag = self.offsets.hold(record.partition, record.offset);
         let (envelope, converted) = to_envelope(record, now);
         let bytes = envelope.payload.len() + envelope.headers.bytes();
@@ -300,6 +307,13 @@ impl Partitions {
         if let Some(state) = self.states.get_mut(&record.partition) {
             state.in_route.messages += 1;
             state.in_route.bytes += bytes;
+        }
+        if let Some(bytes) = fetched.skipped_bytes {
+            let reason = format!(
+                "the record at offset {} of partition {} has {bytes} bytes, and was not kept",
+                record.offset, record.partition
+            );
+            return handle.reject(Some(tag), envelope, DropCause::TooLarge, reason);
         }
         match converted {
             Ok(()) => handle.push(Some(tag), envelope),

@@ -142,6 +142,8 @@ pub(crate) struct BoundConsumer {
     pub(crate) longest_wait: Duration,
     /// Maximum number of deliveries, or `None` for no limit.
     pub(crate) max_deliver: Option<u64>,
+    /// The largest `max_bytes` that a pull request may have.
+    pub(crate) max_request_bytes: usize,
 }
 
 impl BoundConsumer {
@@ -572,12 +574,17 @@ fn to_bound_consumer(
         return Err(reason::misconfigured(message));
     }
     let max_deliver = actual.get("max_deliver").and_then(Value::as_u64);
+    let max_request_bytes = actual.get("max_bytes").and_then(Value::as_u64);
+    let max_request_bytes = max_request_bytes.and_then(|bytes| usize::try_from(bytes).ok());
     Ok(BoundConsumer {
         stream: spec.stream.clone(),
         name: name.into(),
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|max_deliver| *max_deliver > 0),
+        max_request_bytes: max_request_bytes
+            .filter(|bytes| *bytes > 0)
+            .unwrap_or(usize::MAX),
     })
 }
 
@@ -623,6 +630,7 @@ pub(crate) async fn create_watch_consumer(
         ack_wait: Duration::from_secs(30),
         longest_wait: Duration::from_secs(30),
         max_deliver: None,
+        max_request_bytes: usize::MAX,
     })
 }
 

@@ -48,6 +48,7 @@ impl StoredMessage {
             header_error: self.headers.as_ref().err().copied(),
             headers: self.headers.unwrap_or_default(),
             status: None,
+            size: self.payload.len(),
             payload: self.payload,
         }
     }

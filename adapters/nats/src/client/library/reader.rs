@@ -143,6 +143,8 @@ pub(crate) struct IncomingMessage {
     /// The code and description, if this is a status message.
     pub(crate) status: Option<(u16, String)>,
     pub(crate) payload: Bytes,
+    /// The size that counts toward the `max_bytes` of a pull request.
+    pub(crate) size: usize,
 }
 
 impl IncomingMessage {
@@ -167,6 +169,7 @@ impl IncomingMessage {
             headers: headers.unwrap_or_default(),
             status: status.map(|code| (code, message.description.unwrap_or_default())),
             payload,
+            size: message.length,
         }
     }
 }

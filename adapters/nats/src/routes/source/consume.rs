@@ -87,11 +87,22 @@ impl StreamSource {
         }
     }
 
-    /// Returns the most messages that may be requested or unacknowledged.
-    fn max_pending(&self) -> u32 {
-        self.spec
-            .in_flight
-            .min(self.source.settings().max_prefetch.into())
+    /// Offers redelivered messages to the route before their recovery has ended, if they exceed
+    /// what this route can have lost in a restart. Another client has then left them.
+    fn limit_recovered(&mut self, max_missing_seq: u64) {
+        let settings = self.source.settings();
+        let max_bytes = settings.buffer_bytes + settings.window_bytes + 2 * settings.max_read_bytes;
+        let recovered = self
+            .received
+            .iter()
+            .filter(|(seq, _)| *seq <= max_missing_seq);
+        let bytes = recovered.map(|(_, message)| message.envelope.payload.len());
+        if bytes.sum::<usize>() > max_bytes {
+            let is_new = |(seq, _): &mut (u64, ConvertedMessage)| *seq > max_missing_seq;
+            let new = self.received.extract_if(.., is_new).collect();
+            self.offer_received();
+            self.received = new;
+        }
     }
 
     fn set_id_salt(&mut self, name: &str) {

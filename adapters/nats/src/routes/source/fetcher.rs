@@ -7,10 +7,10 @@ use weida_net::{Disconnect, SlowStart};
 use super::advisory::is_advisory;
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, Received,
-    RequestError, ServerNotice, SubscriptionReader, reason, subscribe_denied,
+    RequestError, ServerDetails, ServerNotice, SubscriptionReader, reason, subscribe_denied,
 };
 use crate::codec::Subject;
-use crate::state::{PullOptions, PullRequest, PullTracker, StatusAction};
+use crate::state::{PullOptions, PullRequest, PullTracker, Room, StatusAction};
 
 /// Sends the pull requests for one consumer on one connection.
 pub(super) struct Fetcher {
@@ -81,11 +81,14 @@ impl Fetcher {
 
     async fn send(&self, client: &ClientHandle, pull: PullRequest) -> Result<(), RequestError> {
         let options = PullOptions::new(pull.messages);
-        let request = serde_json::json!({
+        let mut request = serde_json::json!({
             "batch": pull.messages,
             "expires": u64::try_from(options.expires.as_nanos()).unwrap_or(u64::MAX),
             "idle_heartbeat": u64::try_from(options.heartbeat.as_nanos()).unwrap_or(u64::MAX),
         });
+        if let Some(max_bytes) = pull.max_bytes {
+            request["max_bytes"] = max_bytes.into();
+        }
         let reply = format!("{}.{}", self.inbox, pull.id);
         let request = request.to_string().into();
         client
@@ -121,6 +124,16 @@ impl Fetcher {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Returns the memory that `source` has for the messages of a consumer.
+pub(super) fn room(source: &SourceHandle, bound: &BoundConsumer, server: &ServerDetails) -> Room {
+    Room {
+        total_bytes: source.settings().window_bytes,
+        held_bytes: source.backlog_bytes(),
+        max_payload: server.max_payload,
+        max_request_bytes: bound.max_request_bytes,
     }
 }
 

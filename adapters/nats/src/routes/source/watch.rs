@@ -27,7 +27,7 @@ pub(super) use self::forwarded::ForwardedKeys;
 use self::forwarded::MAX_KEYS;
 use super::consume::PoisonDetector;
 use super::convert::{ConvertedMessage, Converter};
-use super::fetcher::{Fetcher, on_status};
+use super::fetcher::{Fetcher, on_status, room};
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
     LibraryConnection, RequestError, create_watch_consumer, reason,
@@ -198,8 +198,8 @@ impl BucketSource {
         loop {
             self.forwarded.save().await;
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
-            let limit = MAX_IN_FLIGHT.min(self.source.settings().max_prefetch.into());
-            let capacity = limit.saturating_sub(waiting);
+            let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
+            pull.set_room(room(&self.source, bound, &connection.server_info));
             fetcher.check_progress(client, &mut pull, &self.source);
             fetcher.request(client, &mut pull, capacity).await?;
             let silent_at = pull.heartbeat_deadline();
@@ -220,6 +220,7 @@ impl BucketSource {
                         on_status(&mut pull, &message, *code, text)?;
                         continue;
                     }
+                    pull.on_bytes(message.size);
                     fetcher.on_message(&mut pull, Instant::now());
                     self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }

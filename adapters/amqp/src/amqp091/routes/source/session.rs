@@ -27,6 +27,7 @@ use tracing::debug;
 use weida_engine::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
 
 use super::QueueConsumer;
+use crate::amqp091::client::{Body, ReadWindow};
 use crate::amqp091::routes::headers::{PropertyBuilder, error_properties};
 use crate::amqp091::routes::sleep_until_some;
 use crate::amqp091::routes::source::acks::AckBatcher;
@@ -78,6 +79,7 @@ struct Requester {
 pub(super) struct ConsumeSession<'a> {
     source: &'a mut QueueConsumer,
     channel: &'a Channel,
+    window: &'a ReadWindow,
     queue: &'a str,
     phase: Phase,
     consumer: Option<Consumer>,
@@ -96,12 +98,18 @@ pub(super) struct ConsumeSession<'a> {
 }
 
 impl<'a> ConsumeSession<'a> {
-    pub(super) fn new(source: &'a mut QueueConsumer, channel: &'a Channel, queue: &'a str) -> Self {
+    pub(super) fn new(
+        source: &'a mut QueueConsumer,
+        channel: &'a Channel,
+        window: &'a ReadWindow,
+        queue: &'a str,
+    ) -> Self {
         Self {
             is_stream: source.config.stream_offset.is_some()
                 || source.config.arguments.contains_key(STREAM_OFFSET),
             source,
             channel,
+            window,
             queue,
             phase: Phase::Idle,
             consumer: None,
@@ -212,6 +220,11 @@ impl<'a> ConsumeSession<'a> {
         if self.phase == Phase::Idle {
             self.requeue().await?;
             if !self.source.handle.is_suspended() {
+                if self.source.lower_prefetch(self.window) {
+                    self.channel
+                        .set_prefetch(self.source.config.prefetch)
+                        .await?;
+                }
                 let options = self.source.consume_options();
                 self.consumer = Some(self.channel.consume(self.queue, options).await?);
                 self.source.position.on_subscribed(Instant::now());
@@ -253,10 +266,17 @@ impl<'a> ConsumeSession<'a> {
     ) -> Verdict {
         let source = &mut *self.source;
         self.unacked.delivered(tag);
+        let body = self.window.body(tag);
+        if body == Some(Body::NoRoom) {
+            self.window.release(tag);
+            self.to_requeue.push(tag);
+            return Verdict::Skip;
+        }
         let verdict = source
             .position
             .on_delivery(tag, stream_message(&message), now);
         if verdict != Verdict::Forward {
+            self.window.release(tag);
             self.unacked.complete(tag);
             return verdict;
         }
@@ -265,11 +285,13 @@ impl<'a> ConsumeSession<'a> {
         source.push(
             (is_request || !is_at_most_once).then_some(tag),
             &mut message,
+            body,
             now,
         );
         if is_at_most_once {
             source.connection.backoff.reset();
             source.position.on_finished(tag);
+            self.window.release(tag);
             self.unacked.complete(tag);
         }
         if is_request && let Some(reply_to) = message.properties.reply_to.take() {
@@ -285,7 +307,12 @@ impl<'a> ConsumeSession<'a> {
         verdict
     }
 
-    fn on_ack(&mut self, ack: Ack) {
+    fn on_ack(&mut self, mut ack: Ack) {
+        let is_incomplete = matches!(self.window.release(ack.tag), Some(Body::TooLarge(_)));
+        // Our dead letter has no payload, so the queue's own dead-lettering must still apply.
+        if is_incomplete && ack.action == AckAction::Acknowledge {
+            ack.action = AckAction::Reject;
+        }
         let is_final = ack.action != AckAction::Requeue || self.source.is_at_most_once();
         if is_final {
             self.source.connection.backoff.reset();
@@ -367,7 +394,9 @@ impl<'a> ConsumeSession<'a> {
         };
         self.channel.cancel(&consumer).await?;
         while let Some(delivery) = poll_fn(|cx| consumer.poll_next(cx)).await {
-            self.to_requeue.push(delivery?.tag);
+            let tag = delivery?.tag;
+            self.window.release(tag);
+            self.to_requeue.push(tag);
         }
         Ok(())
     }

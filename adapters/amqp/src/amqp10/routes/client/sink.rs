@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_engine::engine::RouteSettings;
 use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
     HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
@@ -168,7 +169,9 @@ impl NodeWriter {
         let request = LinkRequest::reply_reader(&format!("{}.answers", self.link_name));
         let (link, attach) = connection.attach(request).await?;
         connection.machine().set_credit_window(link, REPLY_CREDIT);
-        connection.raise_discard_threshold(link, self.config.route.max_message_bytes);
+        // A discarded reply could not be matched to its request.
+        let max_bytes = self.config.route.max_message_bytes;
+        connection.set_discard_threshold(link, max_bytes.max(RouteSettings::MAX_READ_BYTES));
         // Some brokers accept the link without creating an address.
         let address = attach.source.and_then(|source| source.address);
         Ok(PendingRequests::with_address(

@@ -167,7 +167,7 @@ fn random_settings(random: &mut StdRng) -> RouteSettings {
         buffer_messages: random.random_range(4..40),
         buffer_bytes: [4 << 10, 1 << 20, 1 << 20][random.random_range(0..3)],
         max_in_flight: random.random_range(1..12),
-        max_prefetch: [1, 3, u16::MAX][random.random_range(0..3)],
+        max_message_bytes: [16 << 20, 5 << 20, 8][random.random_range(0..3)],
         overflow: if spills {
             Overflow::Spill
         } else {

@@ -60,12 +60,13 @@ pub(super) async fn fetch_missing(
     let Ok(state) = consumer_state(api, bound).await else {
         return;
     };
-    let capacity = source.pending.capacity(source.max_pending());
+    let capacity = source.pending.capacity(source.spec.in_flight);
+    let mut free_bytes = source.source.settings().window_bytes;
     let mut remaining = state.missing(&source.pending).min(capacity.into());
     let mut seq = state.ack_floor;
     for _ in 0..MAX_INSPECTED {
         seq += 1;
-        if remaining == 0 || seq > state.last_stream_seq {
+        if remaining == 0 || free_bytes == 0 || seq > state.last_stream_seq {
             return;
         }
         if source.pending.contains(seq) {
@@ -85,6 +86,7 @@ pub(super) async fn fetch_missing(
         }
         info!(%stream, seq, "fetched a message that was in transit at repeated disconnects");
         let message = stored.into_delivery(bound.ack_subject(1, seq, seq));
+        free_bytes = free_bytes.saturating_sub(message.size);
         source.receive(message, Instant::now(), metrics);
         remaining -= 1;
     }

@@ -26,7 +26,7 @@ use crate::client::{
     watch_consumer,
 };
 use crate::codec::Subject;
-use crate::routes::source::fetcher::{Fetcher, on_status};
+use crate::routes::source::fetcher::{Fetcher, on_status, room};
 use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.
@@ -436,7 +436,7 @@ impl<'a> ConsumerSession<'a> {
 
     /// Passes received messages to the route, and pulls as many as it has capacity for.
     async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
-        let mut limit = self.consumer.max_pending();
+        let mut limit = self.consumer.spec.in_flight;
         if self.consumer.source.is_suspended() {
             limit = 0;
         }
@@ -474,9 +474,27 @@ impl<'a> ConsumerSession<'a> {
         };
         self.fetcher
             .check_progress(&self.client, &mut pulling.pull, &self.consumer.source);
+        self.update_room(pulling);
         self.fetcher
             .request(&self.client, &mut pulling.pull, capacity)
             .await
+    }
+
+    /// Tells the pull tracker how much memory the source has left.
+    fn update_room(&mut self, pulling: &mut Pulling) {
+        if let Some(recovery) = &pulling.recovery {
+            self.consumer.limit_recovered(recovery.max_missing_seq);
+        }
+        let mut room = room(
+            &self.consumer.source,
+            &self.bound,
+            &self.connection.server_info,
+        );
+        // A redelivery that exceeds `max_bytes` loses its place in the order.
+        if pulling.recovery.is_some() {
+            room.max_request_bytes = 0;
+        }
+        pulling.pull.set_room(room);
     }
 
     /// Reads messages that have reached `max_deliver` directly from the stream.
@@ -491,7 +509,13 @@ impl<'a> ConsumerSession<'a> {
             let found = self.request(scan.run(&api, &bound, &filters)).await?;
             self.consumer.exhausted.on_scan(found);
         }
+        let source = &self.consumer.source;
+        let mut free_bytes = source
+            .settings()
+            .window_bytes
+            .saturating_sub(source.backlog_bytes());
         while self.consumer.pending.capacity(limit) > 0
+            && free_bytes > 0
             && let Some(seq) = self.consumer.exhausted.first()
         {
             if !self.consumer.pending.contains(seq) && !self.consumer.pending.was_confirmed(seq) {
@@ -501,6 +525,7 @@ impl<'a> ConsumerSession<'a> {
                 {
                     Ok(Some(message)) => {
                         self.context.metrics.max_deliveries.inc();
+                        free_bytes = free_bytes.saturating_sub(message.size);
                         self.consumer
                             .receive(message, Instant::now(), &self.context.metrics);
                     }
@@ -563,6 +588,7 @@ impl<'a> ConsumerSession<'a> {
                 on_status(pull, &message, *code, text)?;
                 continue;
             }
+            pull.on_bytes(message.size);
             self.fetcher.on_message(pull, now);
             let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) else {
                 continue;

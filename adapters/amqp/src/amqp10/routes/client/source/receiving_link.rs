@@ -124,6 +124,8 @@ impl<'a> ReceivingLink<'a> {
         let mut drain_deadline = None;
         let mut acks = Vec::new();
         let mut partial_bytes = 0;
+        let window_bytes = self.source.settings().window_bytes;
+        connection.machine().limit_windows(window_bytes);
         self.apply_window(connection);
         loop {
             let now = Instant::now();
