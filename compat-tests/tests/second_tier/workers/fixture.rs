@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use lapin::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,6 +29,13 @@ pub(crate) enum Source {
     /// The stream `IN` at the destination's server.
     Nats,
     Rabbit(Box<(Rabbit, rabbit::Client)>),
+    /// RabbitMQ 4, over AMQP 1.0.
+    Amqp10(Box<(Rabbit, rabbit::Client)>),
+    RabbitStream(Box<(Rabbit, rabbit::Client)>),
+    /// A PUSH socket at this address. Another gateway feeds it from the stream `IN`.
+    Zmq(SocketAddr),
+    /// The queue `/in` of another gateway at this address, which fills it from the stream `IN`.
+    Weida(SocketAddr),
     Mqtt {
         port: u16,
         broker: Box<(Process, TempDir)>,
@@ -46,6 +54,55 @@ impl Source {
         let client = rabbit.client().await;
         client.queue("in").await;
         Self::Rabbit(Box::new((rabbit, client)))
+    }
+
+    pub(crate) async fn amqp10() -> Self {
+        let rabbit = Rabbit::start_version_4_with("").await;
+        let client = rabbit.client().await;
+        client.queue("in").await;
+        Self::Amqp10(Box::new((rabbit, client)))
+    }
+
+    pub(crate) async fn rabbit_stream() -> Self {
+        let rabbit = Rabbit::start().await;
+        let client = rabbit.client().await;
+        create_stream(&client).await;
+        Self::RabbitStream(Box::new((rabbit, client)))
+    }
+
+    /// Returns the client of a RabbitMQ broker.
+    pub(crate) fn rabbit_client(&self) -> Option<&rabbit::Client> {
+        match self {
+            Self::Rabbit(rabbit) | Self::Amqp10(rabbit) | Self::RabbitStream(rabbit) => {
+                Some(&rabbit.1)
+            }
+            Self::Kafka(_) | Self::Nats | Self::Mqtt { .. } | Self::Zmq(_) | Self::Weida(_) => None,
+        }
+    }
+
+    /// Starts the gateway that serves this source, if it needs one.
+    async fn start_upstream(&self, server: &NatsServer) -> Option<Gateway> {
+        let sink = match self {
+            Self::Zmq(address) => format!(
+                "to = {{ listener = 'push' }}
+                 [[listener]]\nname = 'push'\nprotocol = 'zmq'\npattern = 'push'
+                 bind = 'tcp://{address}'\nauth = ['anonymous']
+                 [[acl]]\nprincipals = ['anonymous']\nlistener = 'push'\nsubscribe = ['']"
+            ),
+            Self::Weida(address) => format!(
+                "to = {{ weida = '/in', pattern = 'queue' }}
+                 [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '{address}'
+                 [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\nsubscribe = ['/in']"
+            ),
+            _ => return None,
+        };
+        let tables = format!(
+            "[store]\nmin_free_disk = '0B'
+             [[broker]]\nname = 'nats'\nurl = '{}'
+             [[route]]\nname = 'up'\nfrom = {{ broker = 'nats', stream = 'IN' }}\n{sink}",
+            server.url()
+        );
+        Some(Gateway::run(&base_config(&tables)).await)
     }
 
     pub(crate) async fn mqtt() -> Self {
@@ -69,8 +126,23 @@ impl Source {
     }
 }
 
+/// Creates the RabbitMQ stream `in`.
+pub(crate) async fn create_stream(client: &rabbit::Client) {
+    let mut arguments = FieldTable::default();
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("stream".into()),
+    );
+    client.queue_with("in", arguments).await;
+}
+
 pub(crate) struct Fixture {
     pub(crate) source: Source,
+    upstream: Option<Gateway>,
+    /// The length to which payloads are padded.
+    pub(crate) payload_bytes: usize,
+    /// How many messages first arrived after a later one.
+    pub(crate) overtaken: usize,
     server: NatsServer,
     pub(crate) nats: async_nats::Client,
     arrivals: async_nats::Subscriber,
@@ -93,6 +165,9 @@ impl Fixture {
                 .unwrap();
         }
         Self {
+            upstream: source.start_upstream(&server).await,
+            payload_bytes: 0,
+            overtaken: 0,
             source,
             server,
             nats,
@@ -113,21 +188,38 @@ impl Fixture {
 
     /// Returns the table of the broker `source`.
     pub(crate) fn source_table(&self) -> String {
+        let mut keys = "";
         let url = match &self.source {
             Source::Kafka(kafka) => format!("kafka://{}", kafka.direct[0]),
             Source::Nats => self.server.url(),
-            Source::Rabbit(rabbit) => rabbit.0.url(),
+            Source::Rabbit(rabbit) | Source::RabbitStream(rabbit) => rabbit.0.url(),
+            Source::Amqp10(rabbit) => {
+                keys = "protocol = 'amqp10'\n";
+                rabbit.0.url()
+            }
+            Source::Zmq(address) => {
+                keys = "protocol = 'zmq'\npattern = 'pull'\n";
+                format!("tcp://{address}")
+            }
+            Source::Weida(_) => return String::new(),
             Source::Mqtt { port, .. } => format!("mqtt://127.0.0.1:{port}"),
         };
-        format!("[[broker]]\nname = 'source'\nurl = '{url}'\n")
+        format!("[[broker]]\nname = 'source'\nurl = '{url}'\n{keys}")
     }
 
     /// Returns the tables of a worker whose route has these keys in `from`.
     pub(crate) fn tables(&self, from: &str, destination: SocketAddr) -> String {
+        let from = match (&self.source, &self.upstream) {
+            (Source::Weida(_), Some(upstream)) => {
+                format!("weida = '{}/in', {from}", upstream.weida)
+            }
+            _ => format!("broker = 'source', {from}"),
+        };
+        let from = from.trim_end_matches(", ");
         format!(
             "{}[[broker]]\nname = 'sink'\nurl = 'nats://{destination}'
              [[route]]\nname = 'work'
-             from = {{ broker = 'source', {from} }}
+             from = {{ {from} }}
              to = {{ broker = 'sink', subject = 'out', expect_stream = 'OUT' }}\n",
             self.source_table()
         )
@@ -138,22 +230,31 @@ impl Fixture {
         let numbers = self.sent..self.sent + BATCH;
         self.sent = numbers.end;
         self.missing.extend(numbers.clone());
-        let payloads = numbers.clone().map(|number| number.to_string());
+        let padding = " ".repeat(self.payload_bytes);
+        let payloads = numbers.clone().map(|number| format!("{number}{padding}"));
         match &self.source {
             Source::Kafka(kafka) => {
-                let records =
-                    Vec::from_iter(payloads.map(|text| json!({ "key": text, "value": text })));
+                let records = Vec::from_iter(
+                    payloads.map(|text| json!({ "key": text.split(' ').next(), "value": text })),
+                );
                 kafka
                     .client
                     .call(json!(["produce", "in", records, {}]))
                     .await;
             }
-            Source::Nats => {
+            Source::Nats | Source::Zmq(_) | Source::Weida(_) => {
                 for payload in payloads {
                     self.nats.request("in", payload.into()).await.unwrap();
                 }
             }
-            Source::Rabbit(rabbit) => rabbit.1.put_range("in", numbers).await,
+            Source::Rabbit(rabbit) | Source::Amqp10(rabbit) | Source::RabbitStream(rabbit) => {
+                if padding.is_empty() {
+                    return rabbit.1.put_range("in", numbers).await;
+                }
+                for payload in payloads {
+                    rabbit.1.put("in", &payload).await;
+                }
+            }
             Source::Mqtt { port, .. } => {
                 let lines = Vec::from_iter(payloads).join("\n") + "\n";
                 let arguments = ["-p", &port.to_string(), "-t", "in", "-q", "1", "-l"];
@@ -192,8 +293,11 @@ impl Fixture {
             let Ok(Some(message)) = timeout(STEP, self.arrivals.next()).await else {
                 panic!("{step}: {:?} of {} are missing", self.missing, self.sent);
             };
-            let number = str::from_utf8(&message.payload).unwrap().parse().unwrap();
-            self.missing.remove(&number);
+            let digits = message.payload.split(|byte| *byte == b' ').next().unwrap();
+            let number = str::from_utf8(digits).unwrap().parse().unwrap();
+            if self.missing.remove(&number) && self.arrived.last() > Some(&number) {
+                self.overtaken += 1;
+            }
             self.arrived.insert(number);
         }
     }
@@ -210,6 +314,7 @@ impl Worker {
     pub(crate) async fn start(tables: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let base = base_config("[store]\nmin_free_disk = '0B'");
+        let base = base.replace("[gateway]", "[gateway]\nallow_inline_secrets = true");
         let gateway = Gateway::run_in(folder.path().into(), &format!("{base}{tables}")).await;
         Self {
             gateway,
