@@ -1,11 +1,12 @@
 //! Deadlines that measure the time without progress, so that a slow line is not taken for a dead one.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The times at which a connection last moved bytes. Clones refer to the same connection.
 ///
@@ -21,19 +22,32 @@ struct Shared {
     flushed: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Times {
     received: Option<Instant>,
+    received_bytes: u64,
     sent: Option<Instant>,
     flushed: Option<Instant>,
 }
 
 impl Progress {
+    /// More bytes than the pings and heartbeats of an idle connection have while a request waits.
+    pub const MIN_BYTES: u64 = 1024;
+    /// The longest wait for an answer while other data moves, because the request may have been
+    /// lost. The slowest supported line carries a message of 1 MiB in this time.
+    pub const MAX_DELAY: Duration = Duration::from_secs(300);
+
     /// Returns when the peer last showed that it is alive, by sending or acknowledging bytes.
     #[must_use]
     pub fn last(&self) -> Option<Instant> {
         let times = self.0.times.lock();
         times.received.max(times.sent)
+    }
+
+    /// Returns the number of bytes that have arrived.
+    #[must_use]
+    pub fn received_bytes(&self) -> u64 {
+        self.0.times.lock().received_bytes
     }
 
     /// Returns when the answer to a request that was queued at `queued_at` is overdue. The `limit`
@@ -44,6 +58,29 @@ impl Progress {
         sent.map_or(queued_at, |sent| sent.max(queued_at)) + limit
     }
 
+    /// Awaits an answer that may wait behind large messages in either direction. Returns `None` if
+    /// no data has moved for `limit`, or after [`MAX_DELAY`](Self::MAX_DELAY).
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe if `answer` is.
+    pub async fn timeout<T>(&self, limit: Duration, answer: impl Future<Output = T>) -> Option<T> {
+        let started_at = Instant::now();
+        let mut answer = pin!(answer);
+        loop {
+            let before = *self.0.times.lock();
+            if let Ok(answer) = timeout(limit, &mut answer).await {
+                return Some(answer);
+            }
+            let after = *self.0.times.lock();
+            let has_moved = after.sent > before.sent
+                || after.received_bytes >= before.received_bytes + Self::MIN_BYTES;
+            if !has_moved || started_at.elapsed() >= Self::MAX_DELAY {
+                return None;
+            }
+        }
+    }
+
     /// Waits until a large write has left the kernel's buffer after `since`.
     pub(crate) async fn flushed(&self, since: Instant) {
         let flushed = self.0.flushed.notified();
@@ -52,8 +89,10 @@ impl Progress {
         }
     }
 
-    pub(crate) fn record_received(&self) {
-        self.0.times.lock().received = Some(Instant::now());
+    pub(crate) fn record_received(&self, bytes: usize) {
+        let mut times = self.0.times.lock();
+        times.received = Some(Instant::now());
+        times.received_bytes += bytes as u64;
     }
 
     pub(crate) fn record_sent(&self) {
@@ -63,5 +102,39 @@ impl Progress {
     pub(crate) fn record_flushed(&self) {
         self.0.times.lock().flushed = Some(Instant::now());
         self.0.flushed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn answer_is_awaited_while_data_moves() {
+        let limit = Duration::from_secs(5);
+        let heartbeat: fn(&Progress) = |progress| progress.record_received(8);
+        let download: fn(&Progress) = |progress| progress.record_received(4000);
+        for (step, steps, expected) in [
+            (heartbeat, 1000, limit),
+            (download, 30, limit * 7),
+            (Progress::record_sent, 30, limit * 7),
+            (download, 1000, Progress::MAX_DELAY),
+        ] {
+            let progress = Progress::default();
+            let traffic = async {
+                for _ in 0..steps {
+                    sleep(Duration::from_millis(990)).await;
+                    step(&progress);
+                }
+                pending::<()>().await;
+            };
+            let started_at = Instant::now();
+            assert_eq!(progress.timeout(limit, traffic).await, None);
+            assert_eq!(started_at.elapsed(), expected);
+        }
     }
 }

@@ -6,9 +6,11 @@
 //! read on each tick of the timer.
 
 mod batching;
+mod user_timeout;
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tracing::debug;
 
 use self::batching::ReadBatching;
+use self::user_timeout::UserTimeout;
 use crate::Progress;
 
 /// The timer rounds this up to its next tick, which is about 1 ms away.
@@ -40,6 +43,7 @@ pub struct Socket {
     /// Whether a write waits for the reactor, so that the socket must not leave it.
     is_write_blocked: bool,
     progress: Progress,
+    user_timeout: UserTimeout,
     /// The bytes written since the last flush, if a flush waits for them to leave.
     unflushed: Option<usize>,
 }
@@ -53,6 +57,16 @@ enum Mode {
     Closed,
 }
 
+impl Mode {
+    fn as_fd(&self) -> Option<BorrowedFd<'_>> {
+        match self {
+            Self::Reactor(socket) => Some(socket.as_fd()),
+            Self::Timer(socket) => Some(socket.as_fd()),
+            Self::Closed => None,
+        }
+    }
+}
+
 impl From<TcpStream> for Socket {
     fn from(socket: TcpStream) -> Self {
         if let Err(error) = limit_unsent(&socket) {
@@ -63,6 +77,7 @@ impl From<TcpStream> for Socket {
             batching: None,
             is_write_blocked: false,
             progress: Progress::default(),
+            user_timeout: UserTimeout::new(),
             unflushed: None,
         }
     }
@@ -79,14 +94,19 @@ fn limit_unsent(socket: &TcpStream) -> io::Result<()> {
     SockRef::from(socket).set_send_buffer_size(MAX_UNSENT * 8)
 }
 
+fn is_writable(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut sockets = [PollFd::new(&socket, PollFlags::OUT)];
+    Ok(poll(&mut sockets, Some(&Timespec::default()))? > 0)
+}
+
 /// Waits until the kernel has few unsent bytes.
 fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     // tokio takes a socket for writable until an operation says otherwise.
     let check = || {
-        let mut sockets = [PollFd::new(socket, PollFlags::OUT)];
-        match poll(&mut sockets, Some(&Timespec::default()))? {
-            0 => Err(io::ErrorKind::WouldBlock.into()),
-            _ => Ok(()),
+        if is_writable(socket.as_fd())? {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::WouldBlock.into())
         }
     };
     loop {
@@ -120,6 +140,12 @@ impl Socket {
         self.is_write_blocked = is_blocked;
     }
 
+    fn poll_user_timeout(&mut self, cx: &mut Context<'_>) {
+        if let Some(socket) = self.mode.as_fd() {
+            self.user_timeout.poll(socket, cx);
+        }
+    }
+
     pub(crate) fn batch_reads(&mut self) {
         let timer = Box::pin(sleep(NEXT_TICK));
         self.batching = Some((ReadBatching::new(Instant::now()), timer));
@@ -148,6 +174,7 @@ impl Socket {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        self.poll_user_timeout(cx);
         let written = match (&mut self.mode, data) {
             (Mode::Reactor(socket), [bytes]) => Pin::new(socket).poll_write(cx, bytes),
             (Mode::Reactor(socket), _) => Pin::new(socket).poll_write_vectored(cx, data),
@@ -178,12 +205,13 @@ impl AsyncRead for Socket {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.poll_user_timeout(cx);
         let room = buf.remaining();
         loop {
             match (&mut this.mode, &mut this.batching) {
                 (Mode::Reactor(socket), batching) => {
                     if Pin::new(socket).poll_read(cx, buf)?.is_ready() {
-                        this.progress.record_received();
+                        this.progress.record_received(room - buf.remaining());
                         if let Some((batching, _)) = batching {
                             batching.on_read(room - buf.remaining());
                         }
@@ -199,7 +227,7 @@ impl AsyncRead for Socket {
                     match socket.read(buf.initialize_unfilled()) {
                         Ok(bytes) => {
                             buf.advance(bytes);
-                            this.progress.record_received();
+                            this.progress.record_received(bytes);
                             batching.on_read(bytes);
                             if bytes < room {
                                 this.on_empty()?;
