@@ -247,7 +247,6 @@ impl HttpClient {
                 () = release_when_sent(permit, &connection, started_at) => overdue.await,
                 () = &mut overdue => {}
             }
-            self.uploads.on_timeout();
         };
         let result = tokio::select! {
             biased;
@@ -262,6 +261,7 @@ impl HttpClient {
                 self.reset();
             }
         })?;
+        self.uploads.on_response(bytes, started_at.elapsed());
         if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
             self.record_use(connection, &usage);
         }

@@ -23,6 +23,8 @@ pub struct SlowStart {
     min: usize,
     max: usize,
     window: usize,
+    /// The time in which a window should be transferred.
+    target: Duration,
     /// The amount that was transferred after `since`.
     transferred: usize,
     since: Instant,
@@ -36,6 +38,7 @@ impl SlowStart {
             min,
             max: max.max(min),
             window: min,
+            target: TARGET,
             transferred: 0,
             since: now,
         }
@@ -51,8 +54,8 @@ impl SlowStart {
     pub fn record(&mut self, amount: usize, now: Instant) {
         self.transferred = self.transferred.saturating_add(amount);
         let elapsed = now - self.since;
-        let window = if elapsed >= TARGET {
-            let carried = self.transferred as u128 * TARGET.as_millis() / elapsed.as_millis();
+        let window = if elapsed >= self.target {
+            let carried = self.transferred as u128 * self.target.as_millis() / elapsed.as_millis();
             usize::try_from(carried).unwrap_or(usize::MAX)
         } else if self.transferred >= self.window {
             self.transferred.saturating_mul(2)
@@ -104,6 +107,17 @@ impl Uploads {
     #[must_use]
     pub const fn window(&self) -> usize {
         self.window.window()
+    }
+
+    /// Returns whether the window is as small as it gets.
+    pub(crate) const fn is_minimal(&self) -> bool {
+        self.window() == Self::MIN_WINDOW
+    }
+
+    /// Sets the part of an upload's time that the peer needs to answer, and that therefore does
+    /// not indicate a slow line.
+    pub(crate) fn set_answer_time(&mut self, time: Duration) {
+        self.window.target = TARGET + time;
     }
 
     /// Adds an upload.
