@@ -27,6 +27,8 @@ mod limits;
 mod names;
 mod subject;
 
+#[cfg(feature = "client")]
+pub(crate) use self::borrowed::MessageHead;
 pub use self::borrowed::{MessageRef, PublishRef};
 pub use self::control::{ClientOp, ControlOp};
 pub use self::error::{HeaderError, NameError, Violation};

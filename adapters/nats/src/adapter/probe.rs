@@ -33,6 +33,7 @@ pub(super) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         stop: CancellationToken::new(),
         drain: Duration::ZERO,
         is_only_server: true,
+        server: None,
     };
     let route = None;
     let (mut connection, found) = match connect(spec, &context).await {

@@ -17,14 +17,16 @@ use async_nats::ServerInfo;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
-use weida_net::{Disconnect, DisconnectKind, Stream};
+use weida_net::{Disconnect, DisconnectKind, Progress, Stream};
 
 use super::Broker;
 use super::library::RequestError;
 use super::notice::ServerNotice;
 use super::server_details::ServerDetails;
 use crate::client::reason;
-use crate::codec::{ClientOp, ControlOp, MessageRef, PublishRef, QueueGroup, Subject, Violation};
+use crate::codec::{
+    ClientOp, ControlOp, MessageHead, MessageRef, PublishRef, QueueGroup, Subject, Violation,
+};
 use crate::metrics::BrokerMetrics;
 
 /// The read buffer starts at `MIN_READ` bytes and doubles up to `MAX_READ` while reads fill it.
@@ -147,6 +149,17 @@ impl Connection {
     /// Returns whether the write buffer has space for another publish.
     pub(crate) fn is_writable(&self) -> bool {
         self.write.len() < MAX_WRITE
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        self.stream.progress()
+    }
+
+    /// Returns the head of the message that is arriving. Drain [`next_event`](Self::next_event)
+    /// first.
+    pub(crate) fn incomplete_message(&self) -> Option<MessageHead<'_>> {
+        let (head, body) = MessageHead::parse(&self.read[self.parsed..]).ok()??;
+        (body.len() < head.total_bytes).then_some(head)
     }
 
     /// Writes queued operations and reads, until the write buffer has been flushed or data has

@@ -6,13 +6,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{ConnectionState, Untrusted};
-use weida_net::Disconnect;
+use weida_net::{BrokerUrl, Disconnect};
 
-use super::broker::Connect;
+use super::broker::{Broker, Connect};
 use super::connection::{Connection, Event};
 use super::library::{ClientHandle, ConnectionEvent, LibraryConnection};
 use super::notice::ServerNotice;
@@ -60,9 +61,21 @@ pub(crate) struct ConnectionContext {
     pub(crate) drain: Duration,
     /// Whether no other server is known.
     pub(crate) is_only_server: bool,
+    /// The server that the handler is connected to.
+    pub(crate) server: Option<(Arc<Broker>, BrokerUrl)>,
 }
 
 impl ConnectionContext {
+    /// Opens a further connection to the handler's server.
+    pub(crate) fn connect_again(&self) -> BoxFuture<'static, Result<Connection, Disconnect>> {
+        let server = self.server.clone();
+        let metrics = Arc::clone(&self.metrics);
+        Box::pin(async move {
+            let (broker, url) = server.ok_or(reason::LOST)?;
+            broker.connect(&url, &metrics).await
+        })
+    }
+
     /// Counts and logs a notice. Fails if the server is shutting down and another one is known.
     pub(crate) fn record(&self, notice: &ServerNotice) -> Result<(), Disconnect> {
         match notice {
@@ -97,8 +110,8 @@ impl ConnectionContext {
         mut on_message: impl FnMut(MessageRef<'_>),
     ) -> Result<(), Disconnect> {
         let ping = connection.ping();
-        let limit = connection.response_timeout;
-        let confirmed = timeout(limit, async {
+        let progress = connection.progress();
+        let confirmed = progress.timeout(connection.response_timeout, async {
             loop {
                 match connection.next_event()? {
                     None => connection.drive_io().await?,

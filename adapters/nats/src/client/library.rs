@@ -12,11 +12,13 @@
 //!   subjects.
 //! - It forgets a subscription before the server has removed it. A reader unsubscribes only when no
 //!   message is in transit.
+//! - Its pings take a long download for silence. `keepalive` replaces them.
 //!
 //! One limitation remains: a message with a malformed header block closes the connection. Every
 //! route has its own connection, so no other route is affected.
 
 mod handle;
+mod keepalive;
 mod reader;
 
 use std::future::ready;
@@ -37,6 +39,7 @@ use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
 pub(crate) use self::handle::{ClientHandle, OutgoingMessage, Received, RequestError};
 pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
 
+use self::keepalive::Keepalive;
 use super::Broker;
 use super::broker::Connect;
 use super::login::{Login, warn_if_expiring};
@@ -91,9 +94,11 @@ impl Connect for LibraryConnection {
         let echo_subject = client.new_inbox();
         let echo = client.subscribe(echo_subject.clone()).await;
         let echo = echo.map_err(|_closed| reason::LOST)?;
+        let client = ClientHandle::new(client, &echo_subject, broker);
         let mut connection = Self {
-            client: ClientHandle::new(client, &echo_subject, broker),
+            client: client.clone(),
             events: EventReceiver {
+                keepalive: Keepalive::new(client, broker.nats.ping_interval.get()),
                 echo,
                 echo_subject: echo_subject.into(),
                 notices,
@@ -168,7 +173,7 @@ fn options(
         .name("weida-gateway")
         .connection_timeout(broker.connect_timeout)
         .request_timeout(Some(broker.nats.answer_timeout.get()))
-        .ping_interval(broker.nats.ping_interval.get())
+        .ping_interval(keepalive::NEVER)
         .custom_inbox_prefix(&broker.nats.inbox_prefix)
         .subscription_capacity(SUBSCRIPTION_CAPACITY)
         .client_capacity(CLIENT_CAPACITY)
@@ -262,6 +267,7 @@ pub(crate) struct EventReceiver {
     echo: Subscriber,
     echo_subject: Box<str>,
     notices: mpsc::Receiver<ServerNotice>,
+    keepalive: Keepalive,
 }
 
 /// An event of a [`LibraryConnection`].
@@ -273,7 +279,7 @@ pub(crate) enum ConnectionEvent {
     Echo,
     /// The server denied the publish of the echo message.
     EchoDenied,
-    /// The connection has closed.
+    /// The connection has closed, or the server no longer responds.
     Closed,
 }
 
@@ -294,6 +300,7 @@ impl EventReceiver {
                 Some(_) => ConnectionEvent::Echo,
                 None => ConnectionEvent::Closed,
             },
+            () = self.keepalive.expired() => ConnectionEvent::Closed,
         }
     }
 }

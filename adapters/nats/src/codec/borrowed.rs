@@ -45,6 +45,44 @@ impl<'a> MessageRef<'a> {
     ///
     /// Returns the [`Violation`] that ends the connection.
     pub fn parse(src: &'a [u8]) -> Result<Option<(Self, usize)>, Violation> {
+        let Some((head, body)) = MessageHead::parse(src)? else {
+            return Ok(None);
+        };
+        let body_bytes = head.total_bytes.saturating_add(CRLF.len());
+        let Some((body, rest)) = body.split_at_checked(body_bytes) else {
+            return Ok(None);
+        };
+        let body = body.strip_suffix(CRLF).ok_or(Violation::PayloadEnd)?;
+        let (headers, payload) = body
+            .split_at_checked(head.header_bytes)
+            .ok_or(Violation::HeaderPastEnd)?;
+        let message = Self {
+            subject: head.subject,
+            sid: head.sid,
+            reply: head.reply,
+            headers,
+            payload,
+        };
+        Ok(Some((message, src.len().saturating_sub(rest.len()))))
+    }
+}
+
+/// The first line of a `MSG` or `HMSG` operation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MessageHead<'a> {
+    pub(crate) subject: &'a [u8],
+    sid: &'a [u8],
+    pub(crate) reply: Option<&'a [u8]>,
+    header_bytes: usize,
+    /// The size of the headers and the payload.
+    pub(crate) total_bytes: usize,
+}
+
+impl<'a> MessageHead<'a> {
+    /// Parses the line at the start of `src`, and returns it with the bytes that follow. Returns
+    /// `None` if it is incomplete.
+    #[inline]
+    pub(crate) fn parse(src: &'a [u8]) -> Result<Option<(Self, &'a [u8])>, Violation> {
         let max_bytes = MAX_LINE_BYTES;
         let line_end = memchr::memchr(b'\n', src);
         if line_end.unwrap_or(src.len()) > max_bytes.saturating_add(1) {
@@ -79,21 +117,14 @@ impl<'a> MessageRef<'a> {
                 max_bytes: MAX_PAYLOAD_BYTES,
             });
         }
-        let Some((body, rest)) = body.split_at_checked(total.saturating_add(CRLF.len())) else {
-            return Ok(None);
-        };
-        let body = body.strip_suffix(CRLF).ok_or(Violation::PayloadEnd)?;
-        let (headers, payload) = body
-            .split_at_checked(header_bytes)
-            .ok_or(Violation::HeaderPastEnd)?;
-        let message = Self {
+        let head = Self {
             subject,
             sid,
             reply,
-            headers,
-            payload,
+            header_bytes,
+            total_bytes: total,
         };
-        Ok(Some((message, src.len().saturating_sub(rest.len()))))
+        Ok(Some((head, body)))
     }
 }
 

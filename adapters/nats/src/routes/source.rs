@@ -5,12 +5,14 @@
 //! | `convert` | converts a NATS message into an envelope |
 //! | `subscribe` | reads core subjects and replies to requesters |
 //! | `fetcher` | sends pull requests to a consumer |
+//! | `download` | receives one large message on a connection of its own |
 //! | `consume` | reads a durable consumer, acknowledging after the route |
 //! | `watch` | reads the values of a bucket |
 
 mod advisory;
 mod consume;
 mod convert;
+mod download;
 mod fetcher;
 mod subscribe;
 mod watch;

@@ -83,6 +83,7 @@ struct OpenRequest {
     remaining: u32,
     /// At least what is left of its `max_bytes`.
     remaining_bytes: Option<usize>,
+    sent_at: Instant,
     /// When the server will have expired the request, even if no status arrives.
     expires_at: Instant,
 }
@@ -163,6 +164,7 @@ impl PullTracker {
             id,
             remaining: messages,
             remaining_bytes: max_bytes,
+            sent_at: now,
             expires_at: now + self.options.expires + self.options.heartbeat * 2,
         });
         Some(PullRequest {
@@ -170,6 +172,19 @@ impl PullTracker {
             messages,
             max_bytes,
         })
+    }
+
+    /// Returns whether a message that arrives now may have been in transit for `time`, and has
+    /// certainly been for some time, because the server has ended the oldest open request.
+    pub(crate) fn is_late(&self, time: Duration, now: Instant) -> bool {
+        let time = time.max(self.options.expires + GRACE_PERIOD);
+        let mut open = self.open.iter();
+        open.any(|request| request.sent_at + time <= now)
+    }
+
+    /// Returns whether a request is open, and its heartbeats are overdue.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.grace.is_some() || self.heartbeat_deadline().is_some_and(|at| at <= now)
     }
 
     /// Records a received message. A message does not identify its pull request, so only the total

@@ -19,6 +19,7 @@ mod probe;
 mod remote;
 mod requests;
 mod shutdown;
+mod slow_lines;
 mod streams;
 mod subjects;
 #[path = "../integration/support.rs"]

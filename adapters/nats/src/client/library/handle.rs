@@ -11,9 +11,11 @@ use async_nats::client::{PublishErrorKind, RequestErrorKind};
 use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::debug;
+use weida_net::Progress;
 
 use super::reader::IncomingMessage;
 use crate::client::Broker;
@@ -22,15 +24,13 @@ use crate::codec::Subject;
 /// Number of recently denied subjects to keep for pending requests.
 const MAX_DENIALS: usize = 64;
 
-/// More bytes than the pings and heartbeats of an idle connection have.
-const PROGRESS_BYTES: u64 = 1024;
-/// The longest wait for a reply while other data arrives. The request may have been lost.
-const MAX_REPLY_DELAY: Duration = Duration::from_secs(120);
+/// A message is a long download once it has taken this time, and this much of it has arrived.
+const LONG_DOWNLOAD: (Duration, u64) = (Duration::from_secs(1), 16 << 10);
 
 /// The totals that a connection has received.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Received {
-    bytes: u64,
+    pub(super) bytes: u64,
     messages: u64,
 }
 
@@ -41,7 +41,7 @@ impl Received {
     }
 
     const fn has_grown(self, before: Self) -> bool {
-        self.bytes >= before.bytes + PROGRESS_BYTES
+        self.bytes >= before.bytes + Progress::MIN_BYTES
     }
 }
 
@@ -55,6 +55,8 @@ struct Inner {
     inbox_prefix: Box<str>,
     denials: Denials,
     response_timeout: Duration,
+    /// The first reading of the totals after the last complete message.
+    last_message: Mutex<(Received, Instant)>,
 }
 
 /// A message to publish.
@@ -95,6 +97,7 @@ impl ClientHandle {
             echo: echo.into(),
             inbox_prefix: format!("{}.", broker.nats.inbox_prefix).into(),
             denials: Denials::default(),
+            last_message: Mutex::new((Received::default(), Instant::now())),
             response_timeout: broker.nats.answer_timeout.get(),
         }))
     }
@@ -152,10 +155,23 @@ impl ClientHandle {
 
     pub(crate) fn received(&self) -> Received {
         let statistics = self.0.client.statistics();
-        Received {
+        let received = Received {
             bytes: statistics.in_bytes.load(Ordering::Relaxed),
             messages: statistics.in_messages.load(Ordering::Relaxed),
+        };
+        let mut last_message = self.0.last_message.lock();
+        if received.messages > last_message.0.messages {
+            *last_message = (received, Instant::now());
         }
+        received
+    }
+
+    /// Returns whether the last bytes that arrived belong to a long download that is incomplete.
+    pub(crate) fn is_in_long_download(&self) -> bool {
+        let (time, bytes) = LONG_DOWNLOAD;
+        let received = self.received();
+        let (before, since) = *self.0.last_message.lock();
+        received.bytes >= before.bytes + bytes && since.elapsed() >= time
     }
 
     /// Sends a request and waits for its reply. `limit` is the time without incoming data, because
@@ -167,7 +183,7 @@ impl ClientHandle {
     ) -> Result<IncomingMessage, RequestError> {
         let request = Request::new()
             .payload(message.payload.clone())
-            .timeout(Some(limit.max(MAX_REPLY_DELAY)));
+            .timeout(Some(limit.max(Progress::MAX_DELAY)));
         let mut reply = pin!(self.send_request(message.subject.as_str(), request));
         loop {
             let before = self.received();

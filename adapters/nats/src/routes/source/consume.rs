@@ -5,6 +5,7 @@
 //! connection can acknowledge them.
 
 mod gap;
+mod large;
 mod max_deliver;
 mod poison;
 mod session;
@@ -19,10 +20,12 @@ use weida_engine::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
+use self::large::LargeMessages;
 use self::max_deliver::ExhaustedMessages;
 pub(super) use self::poison::PoisonDetector;
 use self::session::ConsumerSession;
 use super::convert::{ConvertedMessage, Converter};
+use super::download::ADVICE;
 use crate::client::{
     BoundConsumer, ConnectionContext, ConnectionHandler, ConsumerSpec, IncomingMessage,
     LibraryConnection,
@@ -56,6 +59,9 @@ pub(crate) struct StreamSource {
     was_reset: bool,
     exhausted: ExhaustedMessages,
     poison: PoisonDetector,
+    large: LargeMessages,
+    /// The highest stream sequence that has arrived.
+    newest_seq: u64,
 }
 
 impl StreamSource {
@@ -84,6 +90,8 @@ impl StreamSource {
             was_reset: false,
             exhausted: ExhaustedMessages::default(),
             poison: PoisonDetector::default(),
+            large: LargeMessages::default(),
+            newest_seq: 0,
         }
     }
 
@@ -103,6 +111,24 @@ impl StreamSource {
             self.offer_received();
             self.received = new;
         }
+    }
+
+    /// Reports that the source is connected, or that it has postponed messages.
+    fn set_connected(&self) {
+        let state = match self.pending.postponed().next() {
+            None => ConnectionState::Connected,
+            Some(first) => {
+                let reason = format!(
+                    "message {} of stream {} is too large to cross the line before the server \
+                     closes the connection, so later ones pass it ({} postponed); {ADVICE}",
+                    first.stream_seq,
+                    first.stream(),
+                    self.pending.postponed().count(),
+                );
+                ConnectionState::Reconnecting(reason.into())
+            }
+        };
+        self.source.set_state(state);
     }
 
     fn set_id_salt(&mut self, name: &str) {
@@ -133,7 +159,9 @@ impl StreamSource {
             self.was_reset = true;
             self.source = self.source.fork();
             self.pending = PendingAcks::default();
+            self.newest_seq = 0;
         }
+        self.newest_seq = self.newest_seq.max(ack_subject.stream_seq);
         let is_new = self.pending.insert(ack_subject.clone());
         if is_new {
             let mut converted =
@@ -216,6 +244,11 @@ impl ConnectionHandler for StreamSource {
         };
         if disconnect.kind == DisconnectKind::Lost {
             self.poison.on_connection_lost(Instant::now());
+            if connection.client.is_in_long_download() {
+                self.large.on_lost_in_download(Instant::now());
+                // Its open requests would bring the message to the next connection too.
+                self.inbox = None;
+            }
         }
         connection.client.flush().await;
         disconnect

@@ -1,10 +1,13 @@
 //! Sends pull requests to a consumer, and handles its status messages.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 use weida_engine::SourceHandle;
 use weida_net::{Disconnect, SlowStart};
 
 use super::advisory::is_advisory;
+use super::download::DownloadRequest;
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, Received,
     RequestError, ServerDetails, ServerNotice, SubscriptionReader, reason, subscribe_denied,
@@ -51,6 +54,11 @@ impl Fetcher {
         pull: &mut PullTracker,
         capacity: u32,
     ) -> Result<(), Disconnect> {
+        // The messages may have arrived while the caller waited for a reply behind them. A new
+        // request would get another copy of those that have outlasted their `ack_wait`.
+        if pull.is_overdue(Instant::now()) {
+            return Ok(());
+        }
         let window = u32::try_from(self.window.window()).unwrap_or(u32::MAX);
         while let Some(request) = pull.next_request(capacity.min(window), Instant::now()) {
             self.send(client, request)
@@ -60,23 +68,41 @@ impl Fetcher {
         Ok(())
     }
 
+    /// Prepares the download of the next message on a connection of its own.
+    pub(super) fn download(
+        &self,
+        client: &ClientHandle,
+        ack_wait: Option<Duration>,
+        source: &SourceHandle,
+    ) -> DownloadRequest {
+        DownloadRequest {
+            pull_subject: self.pull_subject.clone(),
+            inbox: client.new_inbox(),
+            ack_wait,
+            route: source.fork(),
+        }
+    }
+
     pub(super) fn on_message(&mut self, pull: &mut PullTracker, now: Instant) {
         pull.on_message(now);
         self.window.record(1, now);
     }
 
-    /// Keeps the requests and the route active while a large message arrives.
+    /// Keeps the requests and the route active while a large message arrives. Returns whether one
+    /// does.
     pub(super) fn check_progress(
         &mut self,
         client: &ClientHandle,
         pull: &mut PullTracker,
         source: &SourceHandle,
-    ) {
+    ) -> bool {
         let before = std::mem::replace(&mut self.received, client.received());
-        if self.received.is_within_message(before) {
+        let is_arriving = self.received.is_within_message(before);
+        if is_arriving {
             pull.on_progress(Instant::now());
             source.report_progress();
         }
+        is_arriving
     }
 
     async fn send(&self, client: &ClientHandle, pull: PullRequest) -> Result<(), RequestError> {

@@ -21,6 +21,7 @@ use weida_engine::{
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
+use super::download::{ADVICE, describe};
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
 };
@@ -32,6 +33,9 @@ use crate::routes::reply::{from_failure, from_reply};
 /// Replies are dropped while the write buffer exceeds this size, which means that the server is not
 /// reading.
 const MAX_BUFFERED_REPLIES: usize = 64 << 20;
+
+/// The size from which one message can keep a slow line busy for seconds.
+const LARGE_MESSAGE_BYTES: usize = 16 << 10;
 
 /// How long a queue subscription stays open at a server in lame duck mode, so that its replacement
 /// can propagate through the cluster first.
@@ -118,6 +122,10 @@ impl SubjectSource {
                         }
                     }
                 }
+            }
+            let arriving = connection.incomplete_message();
+            if arriving.is_some_and(|head| head.total_bytes >= LARGE_MESSAGE_BYTES) {
+                self.source.report_progress();
             }
             self.write_replies(connection, &context.metrics);
             tokio::select! {
@@ -383,6 +391,14 @@ impl ConnectionHandler for SubjectSource {
             if disconnect.kind == DisconnectKind::LameDuck {
                 self.previous = Some((connection, Arc::clone(&context.metrics)));
                 self.read_previous(Ok(()));
+            } else if disconnect.kind == DisconnectKind::Lost
+                && let Some(head) = connection.incomplete_message()
+            {
+                let reason = format!(
+                    "the connection ended in a message of {}; if the line is slow, {ADVICE}",
+                    describe(head)
+                );
+                self.source.report_gap(None, reason);
             }
             return disconnect;
         }

@@ -27,6 +27,7 @@ pub(super) use self::forwarded::ForwardedKeys;
 use self::forwarded::MAX_KEYS;
 use super::consume::PoisonDetector;
 use super::convert::{ConvertedMessage, Converter};
+use super::download::{self, ADVICE, CutOffMessage, Downloaded};
 use super::fetcher::{Fetcher, on_status, room};
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
@@ -81,6 +82,11 @@ pub(crate) struct BucketSource {
     /// Whether the next check replaces the watch, to send values again.
     must_restart: bool,
     poison: PoisonDetector,
+    /// The revision of the last delivery of any watch.
+    last_delivered: u64,
+    /// Set after a connection was lost in a long download. Up to the first revision above this one,
+    /// each value is downloaded on a connection of its own.
+    download_past: Option<u64>,
 }
 
 impl BucketSource {
@@ -116,6 +122,8 @@ impl BucketSource {
             has_lost_all: false,
             must_restart: false,
             poison: PoisonDetector::default(),
+            last_delivered: 0,
+            download_past: None,
         }
     }
 
@@ -193,6 +201,7 @@ impl BucketSource {
         context.round_trip(connection).await?;
         let mut pull = PullTracker::new(PullOptions::new(MAX_IN_FLIGHT), Instant::now());
         let mut expected_seq = 1;
+        let mut download = None;
         let mut next_check = pin!(sleep(CHECK_INTERVAL));
         self.source.set_state(ConnectionState::Connected);
         loop {
@@ -201,7 +210,11 @@ impl BucketSource {
             let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
             pull.set_room(room(&self.source, bound, &connection.server_info));
             fetcher.check_progress(client, &mut pull, &self.source);
-            fetcher.request(client, &mut pull, capacity).await?;
+            if self.download_past.is_none() {
+                fetcher.request(client, &mut pull, capacity).await?;
+            } else if download.is_none() && self.source.backlog() == 0 {
+                download = Some(fetcher.download(client, None, &self.source).start(context));
+            }
             let silent_at = pull.heartbeat_deadline();
             let watchdog = sleep_until(silent_at.unwrap_or_else(Instant::now));
             tokio::select! {
@@ -224,6 +237,19 @@ impl BucketSource {
                     fetcher.on_message(&mut pull, Instant::now());
                     self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }
+                downloaded = download::finished(&mut download) => match downloaded {
+                    Downloaded::Complete(message) => {
+                        self.on_message(message, &mut expected_seq, &context.metrics)?;
+                    }
+                    Downloaded::CutOff(message) => {
+                        // The line is at fault if this connection has ended too.
+                        let echo = client.round_trip(client.response_timeout());
+                        context.drive(connection, echo).await?;
+                        expected_seq += 1;
+                        self.skip(&message);
+                    }
+                    Downloaded::Nothing => self.download_past = None,
+                },
                 () = &mut next_check => {
                     let checked = if may_check {
                         context.drive(connection, self.check(api)).await?
@@ -371,7 +397,26 @@ impl BucketSource {
             Resent::Value.mark(&mut converted.envelope);
             self.offer(converted, change);
         }
-        self.last_revision = self.last_revision.max(revision);
+        self.advance(ack_subject);
+    }
+
+    /// Reports a value that is too large for the line, and continues after it.
+    fn skip(&mut self, message: &CutOffMessage) {
+        let reason = format!(
+            "skipped a value of {}, which is too large to cross the line before the server closes \
+             the connection; {ADVICE}",
+            message.description
+        );
+        self.source.report_gap(Some(1), reason);
+        self.advance(&message.ack_subject);
+    }
+
+    /// Moves the watch's position past a delivery.
+    fn advance(&mut self, ack_subject: &AckSubject) {
+        let revision = ack_subject.stream_seq;
+        self.last_revision = self.last_revision.max(Some(revision));
+        self.last_delivered = revision;
+        self.download_past.take_if(|past| revision > *past);
         if ack_subject.pending == 0 {
             self.resending.clear();
             self.is_listing = false;
@@ -452,7 +497,11 @@ impl ConnectionHandler for BucketSource {
     ) -> Disconnect {
         let disconnect = into_disconnect(self.run(&mut connection, context).await);
         if disconnect.kind == DisconnectKind::Lost {
-            self.poison.on_connection_lost(Instant::now());
+            if connection.client.is_in_long_download() {
+                self.download_past = Some(self.last_delivered);
+            } else {
+                self.poison.on_connection_lost(Instant::now());
+            }
         }
         self.forwarded.save().await;
         disconnect

@@ -19,6 +19,7 @@ use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
 use super::gap::{GapDetector, Jump};
+use super::large::Attempt;
 use super::{StreamSource, max_deliver, poison};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
@@ -26,8 +27,9 @@ use crate::client::{
     watch_consumer,
 };
 use crate::codec::Subject;
+use crate::routes::source::download::{self, ADVICE, Download, Downloaded};
 use crate::routes::source::fetcher::{Fetcher, on_status, room};
-use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
+use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.
 const BATCH_SIZE: usize = 256;
@@ -44,6 +46,8 @@ const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of stream sequences for which immediate redelivery is requested after a
 /// reconnect.
 const MAX_REDELIVERY_REQUESTS: u64 = 16_384;
+/// How long the server waits before it redelivers a postponed message, unless that is renewed.
+const HOLD_TIME: Duration = Duration::from_secs(300);
 
 enum Phase {
     /// Not subscribed. `since` is `None` at the start of a connection.
@@ -63,6 +67,27 @@ struct Pulling {
     /// consumer.
     last_consumer_seq: Option<u64>,
     gaps: GapDetector,
+    /// The last message whose [redelivery was delayed](delay_redelivery) since the last pull.
+    late: Option<Subject>,
+}
+
+impl Pulling {
+    /// Records a delivery, and returns the jump before it if that may be a loss.
+    fn on_delivery(
+        &mut self,
+        ack_subject: &AckSubject,
+        is_new: bool,
+        is_shared: &mut Option<bool>,
+    ) -> Option<Jump> {
+        let last = self.last_consumer_seq.replace(ack_subject.consumer_seq);
+        if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
+            *is_shared = Some(true);
+        }
+        if let Some(recovery) = &mut self.recovery {
+            recovery.on_message(ack_subject.stream_seq, is_new);
+        }
+        self.gaps.on_delivery(ack_subject)
+    }
 }
 
 impl Phase {
@@ -91,6 +116,12 @@ pub(super) struct ConsumerSession<'a> {
     /// Whether no other client reads the consumer. If so, its unacknowledged messages were lost in
     /// transit to this gateway, and their redelivery can be requested at once.
     is_sole_reader: bool,
+    /// A message that arrives on a connection of its own. The session does not pull meanwhile.
+    download: Option<Download>,
+    /// The postponed message that `download` has asked for.
+    retried_seq: Option<u64>,
+    /// When the redelivery of the postponed messages was last delayed.
+    held_at: Option<Instant>,
     /// Set at shutdown: the time until which the route may finish its messages.
     drain_until: Option<Instant>,
 }
@@ -136,8 +167,14 @@ impl<'a> ConsumerSession<'a> {
         let confirmations = confirmations.map_err(|_closed| reason::LOST)?;
         context.round_trip(connection).await?;
         if consumer.poison.is_suspected(Instant::now(), bound.ack_wait) {
-            let fetching = poison::fetch_missing(consumer, &api, &bound, &context.metrics);
-            context.drive(connection, fetching).await?;
+            // The JSON API would send a large message too, which would end this connection.
+            if consumer.pending.postponed().next().is_some() {
+                consumer.large.on_lost_in_download(Instant::now());
+            }
+            if !consumer.large.is_loss_unexplained() {
+                let fetching = poison::fetch_missing(consumer, &api, &bound, &context.metrics);
+                context.drive(connection, fetching).await?;
+            }
             consumer.poison.reset();
         }
         let advisories = max_deliver::subscribe(&client, &bound).await;
@@ -155,7 +192,7 @@ impl<'a> ConsumerSession<'a> {
         if state.waiting_pulls == 0 {
             consumer.inbox = None;
         }
-        consumer.source.set_state(ConnectionState::Connected);
+        consumer.set_connected();
         Ok(Self {
             is_sole_reader: consumer.spec.exclusive || consumer.is_shared == Some(false),
             fetcher: Fetcher::new(&api, &bound)?,
@@ -168,6 +205,9 @@ impl<'a> ConsumerSession<'a> {
             bound,
             ack_inbox,
             confirmations,
+            download: None,
+            retried_seq: None,
+            held_at: None,
             drain_until: None,
         })
     }
@@ -220,6 +260,11 @@ impl<'a> ConsumerSession<'a> {
                 }
                 () = consumer.source.acks(&mut consumer.acks) => consumer.apply_route_acks(),
                 message = phase.next() => self.on_message(&mut phase, message).await?,
+                downloaded = download::finished(&mut self.download) => {
+                    if let Phase::Pulling(pulling) = &mut phase {
+                        self.on_downloaded(pulling, downloaded).await?;
+                    }
+                }
                 Some(advisory) = self.advisories.next() => {
                     consumer.exhausted.on_advisory(&self.bound, &advisory);
                 }
@@ -279,6 +324,7 @@ impl<'a> ConsumerSession<'a> {
             Phase::Pulling(mut pulling) if is_releasing => {
                 pulling.reader.unsubscribe(&self.client);
                 consumer.inbox = None;
+                self.download = None;
                 return Ok(Phase::Unsubscribing(pulling.reader));
             }
             Phase::Pulling(pulling) => pulling,
@@ -318,7 +364,10 @@ impl<'a> ConsumerSession<'a> {
             }
             Phase::Pulling(pulling) => {
                 due[1] = pulling.pull.heartbeat_deadline();
-                due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
+                // A download leaves little of the line for the requests of a recovery.
+                if self.download.is_none() {
+                    due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
+                }
             }
             Phase::Unsubscribing(_) => {}
         }
@@ -336,6 +385,9 @@ impl<'a> ConsumerSession<'a> {
 
     fn on_timeout(&mut self, phase: &mut Phase) -> Result<(), Disconnect> {
         let now = Instant::now();
+        if let Phase::Pulling(pulling) = phase {
+            self.check_progress(pulling);
+        }
         for seq in self.consumer.pending.expire(now) {
             warn!(
                 seq,
@@ -345,12 +397,20 @@ impl<'a> ConsumerSession<'a> {
         let Phase::Pulling(pulling) = phase else {
             return Ok(());
         };
-        self.fetcher
-            .check_progress(&self.client, &mut pulling.pull, &self.consumer.source);
         if pulling.pull.is_silent(now) {
             return Err(reason::silent("the consumer stopped responding"));
         }
         Ok(())
+    }
+
+    /// Extends the deadlines of everything that waits behind a large message.
+    fn check_progress(&mut self, pulling: &mut Pulling) {
+        let StreamSource {
+            source, pending, ..
+        } = &mut *self.consumer;
+        if (self.fetcher).check_progress(&self.client, &mut pulling.pull, source) {
+            pending.extend_deadlines(Instant::now() + self.client.response_timeout());
+        }
     }
 
     async fn state(&mut self) -> Result<ConsumerState, Disconnect> {
@@ -389,7 +449,11 @@ impl<'a> ConsumerSession<'a> {
         };
         let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
         let is_sole_reader = std::mem::take(&mut self.is_sole_reader);
-        if recovery.is_some() && is_sole_reader && state.waiting_pulls == 0 {
+        // A download must get the message that ended the connection, even if that repeats some
+        // that other clients hold.
+        let may_request =
+            is_sole_reader && state.waiting_pulls == 0 || self.consumer.large.is_loss_unexplained();
+        if recovery.is_some() && may_request {
             self.request_redelivery(&state).await?;
         }
         self.consumer.is_shared.get_or_insert(false);
@@ -402,6 +466,7 @@ impl<'a> ConsumerSession<'a> {
             recovery,
             last_consumer_seq: None,
             gaps: GapDetector::new(&state),
+            late: None,
         }))
     }
 
@@ -409,27 +474,45 @@ impl<'a> ConsumerSession<'a> {
     /// pending.
     async fn request_redelivery(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
         let last = state.last_stream_seq;
-        let first = state
-            .ack_floor
-            .max(last.saturating_sub(MAX_REDELIVERY_REQUESTS))
-            + 1;
+        // A postponed message holds the ack floor back, far behind the messages in transit.
+        let StreamSource {
+            pending,
+            newest_seq,
+            ..
+        } = &*self.consumer;
+        let may_be_newer = state.missing(pending) <= last.saturating_sub(*newest_seq);
+        let floor = if may_be_newer && pending.postponed().next().is_some() {
+            *newest_seq
+        } else {
+            state.ack_floor
+        };
+        let first = floor.max(last.saturating_sub(MAX_REDELIVERY_REQUESTS)) + 1;
         let missing = (first..=last).filter(|seq| !self.consumer.pending.contains(*seq));
         let subjects = missing.map(|seq| self.bound.ack_subject(1, seq, state.last_consumer_seq));
         let mut subjects: Vec<Subject> = subjects.filter_map(|text| text.parse().ok()).collect();
+        if self.consumer.large.is_loss_unexplained() {
+            // Those that are already queued for redelivery would stay ahead of the large one.
+            for subject in &subjects {
+                delay_redelivery(&self.client, subject, self.bound.ack_wait).await?;
+            }
+        }
         let Some(last) = subjects.pop() else {
             return Ok(());
         };
         for subject in &subjects {
             send(&self.client, subject, AckKind::Nak, None).await?;
         }
-        // Once the last one is confirmed, a pull request gets these messages before any new one.
+        self.send_confirmed(last, AckKind::Nak).await
+    }
+
+    /// Sends an acknowledgement, and waits until the server has processed it and all earlier ones.
+    /// A pull request could otherwise overtake them.
+    async fn send_confirmed(&mut self, subject: Subject, kind: AckKind) -> Result<(), Disconnect> {
         let client = self.client.clone();
-        let nak = OutgoingMessage::new(last, AckKind::Nak.to_payload());
-        if let Err(error) = self
-            .request(client.request(&nak, client.response_timeout()))
-            .await?
-        {
-            debug!(%error, "redelivery request not confirmed");
+        let ack = OutgoingMessage::new(subject, kind.to_payload());
+        let request = client.request(&ack, client.response_timeout());
+        if let Err(error) = self.request(request).await? {
+            debug!(%error, ?kind, "acknowledgement not confirmed");
         }
         Ok(())
     }
@@ -442,11 +525,12 @@ impl<'a> ConsumerSession<'a> {
         }
         if let Some(recovery) = &mut pulling.recovery
             && recovery.check_at <= Instant::now()
+            && self.download.is_none()
         {
             let state = self.state().await?;
             if recovery.check(&state, &self.consumer.pending, Instant::now()) {
                 pulling.recovery = None;
-                self.consumer.source.set_state(ConnectionState::Connected);
+                self.consumer.set_connected();
             } else if recovery.is_slow() && !self.consumer.received.is_empty() {
                 let BoundConsumer { stream, name, .. } = &self.bound;
                 let missing = recovery.missing;
@@ -463,18 +547,28 @@ impl<'a> ConsumerSession<'a> {
             // Exhausted messages must be delivered before the messages received during recovery.
             self.fetch_exhausted(limit.saturating_mul(2)).await?;
         }
+        let is_recovering = pulling.recovery.is_some();
+        let is_downloading =
+            limit > 0 && self.download_if_due(&pulling.pull, is_recovering).await?;
         let now = Instant::now();
         let capacity = match &mut pulling.recovery {
+            Some(_) if is_downloading => 0,
             Some(recovery) if limit > 0 => recovery.pull_count(&self.consumer.pending, limit, now),
             Some(_) => 0,
             None => {
                 self.consumer.offer_received();
+                let limit = if is_downloading { 0 } else { limit };
                 self.consumer.pending.capacity(limit)
             }
         };
-        self.fetcher
-            .check_progress(&self.client, &mut pulling.pull, &self.consumer.source);
+        self.check_progress(pulling);
         self.update_room(pulling);
+        if pulling.late.is_some() && pulling.pull.requested() > 0 {
+            return Ok(());
+        }
+        if let Some(late) = pulling.late.take() {
+            self.send_confirmed(late, AckKind::Progress).await?;
+        }
         self.fetcher
             .request(&self.client, &mut pulling.pull, capacity)
             .await
@@ -497,9 +591,86 @@ impl<'a> ConsumerSession<'a> {
         pulling.pull.set_room(room);
     }
 
+    /// Starts a download that is due, once no pull request is open and the route has room. Returns
+    /// whether one is due or under way.
+    async fn download_if_due(
+        &mut self,
+        pull: &PullTracker,
+        is_recovering: bool,
+    ) -> Result<bool, Disconnect> {
+        if self.download.is_some() {
+            return Ok(true);
+        }
+        let StreamSource { large, pending, .. } = &*self.consumer;
+        let Some(attempt) = large.due(pending, self.bound.max_deliver, Instant::now()) else {
+            return Ok(false);
+        };
+        // The missing messages are queued for redelivery, and would arrive instead.
+        if attempt != Attempt::AfterLoss && is_recovering {
+            return Ok(false);
+        }
+        if pull.requested() > 0 || self.consumer.source.backlog() > 0 {
+            return Ok(true);
+        }
+        self.consumer.large.on_started(&attempt);
+        self.retried_seq = None;
+        if let Attempt::Retry(message) = attempt {
+            self.retried_seq = Some(message.stream_seq);
+            self.send_confirmed(message.subject, AckKind::Nak).await?;
+        }
+        let ack_wait = Some(self.bound.ack_wait);
+        let request = (self.fetcher).download(&self.client, ack_wait, &self.consumer.source);
+        self.download = Some(request.start(self.context));
+        Ok(true)
+    }
+
+    async fn on_downloaded(
+        &mut self,
+        pulling: &mut Pulling,
+        downloaded: Downloaded,
+    ) -> Result<(), Disconnect> {
+        // If the server has sent another message instead, this one is gone or follows as usual.
+        if let Some(seq) = self.retried_seq.take() {
+            self.consumer.pending.remove_postponed(seq);
+        }
+        let delivery = match downloaded {
+            Downloaded::Complete(message) => {
+                (self.consumer).receive(message, Instant::now(), &self.context.metrics)
+            }
+            Downloaded::CutOff(message) => {
+                // The line is at fault if this connection has ended too. A late reply is normal.
+                let client = self.client.clone();
+                self.request(client.round_trip(client.response_timeout()))
+                    .await?;
+                warn!(
+                    stream = %self.bound.stream,
+                    seq = message.ack_subject.stream_seq,
+                    content = %message.description,
+                    "postponed a message that the server cuts off on this line; {ADVICE}"
+                );
+                self.consumer.pending.postpone(message.ack_subject.clone());
+                self.consumer.large.on_cut_off(Instant::now());
+                self.hold_postponed().await?;
+                Some((message.ack_subject, true))
+            }
+            Downloaded::Nothing => None,
+        };
+        if self.consumer.pending.postponed().next().is_none() {
+            self.consumer.large.reset_delay();
+        }
+        self.consumer.set_connected();
+        let jump = delivery.and_then(|(ack_subject, is_new)| {
+            pulling.on_delivery(&ack_subject, is_new, &mut self.consumer.is_shared)
+        });
+        self.report_gaps(&mut pulling.gaps, jump.as_slice()).await
+    }
+
     /// Reads messages that have reached `max_deliver` directly from the stream.
     async fn fetch_exhausted(&mut self, limit: u32) -> Result<(), Disconnect> {
-        if !self.consumer.exhausted.has_work(&self.bound) {
+        // A large message that ends each connection must leave time for the others.
+        if !self.consumer.exhausted.has_work(&self.bound)
+            || self.consumer.large.was_lost_recently(Instant::now())
+        {
             return Ok(());
         }
         let api = self.api.clone();
@@ -573,36 +744,30 @@ impl<'a> ConsumerSession<'a> {
             }
             return Ok(());
         };
-        let Pulling {
-            reader,
-            pull,
-            recovery,
-            last_consumer_seq,
-            gaps,
-        } = &mut **pulling;
         let mut jumps = Vec::new();
-        let first = message.ok_or(reason::LOST)?;
-        let more = std::iter::from_fn(|| reader.try_next()).take(BATCH_SIZE);
-        for message in std::iter::once(first).chain(more) {
+        let mut next = Some(message.ok_or(reason::LOST)?);
+        for more in (0..=BATCH_SIZE).rev() {
+            let Some(message) = next else { break };
             if let Some((code, text)) = &message.status {
-                on_status(pull, &message, *code, text)?;
-                continue;
+                on_status(&mut pulling.pull, &message, *code, text)?;
+            } else {
+                let is_late = pulling.pull.is_late(self.bound.ack_wait / 2, now);
+                pulling.pull.on_bytes(message.size);
+                self.fetcher.on_message(&mut pulling.pull, now);
+                if let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) {
+                    let is_shared = &mut self.consumer.is_shared;
+                    jumps.extend(pulling.on_delivery(&ack_subject, is_new, is_shared));
+                    if is_late {
+                        // Its `ack_wait` may have ended in transit.
+                        delay_redelivery(&self.client, &ack_subject.subject, self.bound.ack_wait)
+                            .await?;
+                        pulling.late = Some(ack_subject.subject);
+                    }
+                }
             }
-            pull.on_bytes(message.size);
-            self.fetcher.on_message(pull, now);
-            let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) else {
-                continue;
-            };
-            jumps.extend(gaps.on_delivery(&ack_subject));
-            let last = last_consumer_seq.replace(ack_subject.consumer_seq);
-            if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
-                self.consumer.is_shared = Some(true);
-            }
-            if let Some(recovery) = recovery {
-                recovery.on_message(ack_subject.stream_seq, is_new);
-            }
+            next = (more > 0).then(|| pulling.reader.try_next()).flatten();
         }
-        self.report_gaps(gaps, &jumps).await
+        self.report_gaps(&mut pulling.gaps, &jumps).await
     }
 
     async fn report_gaps(
@@ -667,10 +832,27 @@ impl<'a> ConsumerSession<'a> {
     /// Restarts the `ack_wait` timer of all unacknowledged messages.
     async fn send_progress(&mut self) -> Result<(), Disconnect> {
         self.consumer.exhausted.resume();
-        let held = self.consumer.pending.unacked();
+        let is_hold_due = self.held_at.is_none_or(|at| at.elapsed() >= HOLD_TIME / 3);
+        if is_hold_due && self.download.is_none() {
+            self.hold_postponed().await?;
+        }
+        let pending = &self.consumer.pending;
+        let held = pending
+            .unacked()
+            .filter(|message| !pending.is_postponed(message.stream_seq));
         let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
         for subject in &subjects {
             send(&self.client, subject, AckKind::Progress, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the server from redelivering the postponed messages, also across a reconnect.
+    async fn hold_postponed(&mut self) -> Result<(), Disconnect> {
+        self.held_at = Some(Instant::now());
+        let delay = HOLD_TIME + self.bound.ack_wait;
+        for message in Vec::from_iter(self.consumer.pending.postponed().cloned()) {
+            delay_redelivery(&self.client, &message.subject, delay).await?;
         }
         Ok(())
     }
@@ -703,4 +885,16 @@ async fn send(
         .publish_plain(subject, kind.to_payload(), reply)
         .await;
     sent.map_err(|_closed| reason::LOST)
+}
+
+/// Sets the time until a message is redelivered. Unlike a progress acknowledgement, a delayed NAK
+/// also takes the message off the server's queue of redeliveries.
+async fn delay_redelivery(
+    client: &ClientHandle,
+    ack_subject: &Subject,
+    delay: Duration,
+) -> Result<(), Disconnect> {
+    let nak = format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos());
+    let sent = client.publish_plain(ack_subject, nak.into(), None);
+    sent.await.map_err(|_closed| reason::LOST)
 }
