@@ -6,6 +6,7 @@
 //! | `managed` | keeps one connection open |
 //! | `open` | dials the broker and performs the handshake |
 //! | `frame_sanitizer` | repairs incoming frames that `lapin` would treat as fatal |
+//! | `download` | predicts whether the broker will cut off a large message |
 //! | `heartbeat` | detects a silent broker |
 //! | `read_window` | limits the bytes of a channel's deliveries |
 //! | `returns` | matches `basic.return` to published messages |
@@ -18,6 +19,7 @@
 pub(crate) mod binding;
 mod connection;
 mod convert;
+mod download;
 mod error;
 mod frame_sanitizer;
 mod heartbeat;
@@ -33,6 +35,6 @@ pub(crate) use connection::{
     Channel, ChannelDelivery, Connection, ConnectionEvent, ConsumeOptions, Consumer, PublishResult,
     PublisherConfirm,
 };
-pub(crate) use heartbeat::Pace;
+pub(crate) use download::Pace;
 pub(crate) use open::open;
 pub(crate) use read_window::{Body, ReadWindow};

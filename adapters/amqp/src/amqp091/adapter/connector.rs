@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::config::Count;
 use weida_engine::{ComponentContext, RouteTableError, TaskScope};
 
+use crate::amqp091::client::Pace;
 use crate::amqp091::client::managed::{CLOSE_TIMEOUT, ConnectionSnapshot, ManagedConnection};
 use crate::amqp091::config::Broker;
 use crate::amqp091::endpoints::{ExchangeSink, QueueSource};
@@ -51,7 +52,7 @@ impl ConnectorConfig {
 /// stops reading from a connection that publishes, which would also hold up acknowledgements.
 pub struct Connector {
     connections: Vec<ManagedConnection>,
-    sources: Vec<(QueueConsumer, PositionStore)>,
+    sources: Vec<(QueueConsumer, PositionStore, ManagedConnection)>,
     sinks: Vec<ExchangePublisher>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
@@ -83,6 +84,7 @@ impl Connector {
             metrics: Arc::clone(&metrics),
             state: watch::Sender::new(ConnectionSnapshot::INITIAL),
             purpose,
+            pace: Pace::Normal,
         };
         let consuming = new_connection("reads");
         let publishing = new_connection("writes");
@@ -95,7 +97,11 @@ impl Connector {
             let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
-            sources.push((source, positions));
+            let slow = ManagedConnection {
+                pace: Pace::Slow,
+                ..new_connection("reads large messages")
+            };
+            sources.push((source, positions, slow));
         }
         for sink in config.sinks {
             let dedicated_connection =
@@ -156,8 +162,8 @@ impl Connector {
             connection_tasks.spawn(async move { connection.run(status, &stop).await });
         }
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
-        for (source, positions) in sources {
-            routes.spawn(source.run(positions, routes.token().clone(), drain));
+        for (source, positions, slow) in sources {
+            routes.spawn(source.run(positions, slow, routes.token().clone(), drain));
         }
         for sink in sinks {
             routes.spawn(sink.run(routes.token().clone(), drain));

@@ -18,11 +18,13 @@ use lapin::types::FieldTable;
 use lapin::{Event, ExchangeKind};
 use tokio::time::sleep;
 use weida_engine::SourceHandle;
+use weida_net::Progress;
 
 use super::binding::Binding;
 use super::convert::{from_properties, short_string, table, to_properties};
+use super::download::Pace;
 use super::error::{ClientError, map_error};
-use super::heartbeat::{HeartbeatMonitor, Pace};
+use super::heartbeat::HeartbeatMonitor;
 use super::read_window::{ReadWindow, ReadWindows};
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
@@ -34,7 +36,8 @@ pub(crate) struct Connection {
     inner: lapin::Connection,
     returns: ReturnTracker,
     windows: ReadWindows,
-    pub(super) heartbeat: HeartbeatMonitor,
+    heartbeat: HeartbeatMonitor,
+    pub(crate) progress: Progress,
 }
 
 impl Connection {
@@ -43,12 +46,14 @@ impl Connection {
         returns: ReturnTracker,
         windows: ReadWindows,
         heartbeat: HeartbeatMonitor,
+        progress: Progress,
     ) -> Self {
         Self {
             inner,
             returns,
             windows,
             heartbeat,
+            progress,
         }
     }
 
@@ -56,16 +61,33 @@ impl Connection {
         self.heartbeat.pace
     }
 
-    /// Keeps a route from showing as idle while a large message arrives.
-    pub(crate) async fn report_downloads(&self, route: SourceHandle) -> Infallible {
+    /// Records a consumer. If all queues outlast the connection, it ends as soon as a download needs
+    /// [`Pace::Slow`].
+    pub(crate) fn add_consumer(&self, is_queue_kept: bool) {
+        self.heartbeat.add_consumer(is_queue_kept);
+    }
+
+    /// Returns whether the connection has ended in a download on `channel` that needs
+    /// [`Pace::Slow`].
+    pub(crate) fn needs_slow_pace(&self, channel: &Channel) -> bool {
+        self.heartbeat.needs_slow_pace(channel.inner.id())
+    }
+
+    /// Waits until [`Pace::Slow`] is no longer needed.
+    pub(crate) async fn downloads_ended(&self) {
+        self.heartbeat.downloads_ended().await;
+    }
+
+    /// Keeps a route from showing as idle while a large message arrives on its channel.
+    pub(crate) async fn report_downloads(
+        &self,
+        channel: &Channel,
+        route: SourceHandle,
+    ) -> Infallible {
         const INTERVAL: Duration = Duration::from_secs(3);
         loop {
             sleep(INTERVAL).await;
-            if self
-                .heartbeat
-                .download(INTERVAL / 2)
-                .is_some_and(|at| at.elapsed() < INTERVAL)
-            {
+            if self.heartbeat.is_downloading(channel.inner.id(), INTERVAL) {
                 route.report_progress();
             }
         }
@@ -80,6 +102,7 @@ impl Connection {
             inner,
             returns,
             frame_max,
+            progress: self.progress.clone(),
         })
     }
 
@@ -184,6 +207,7 @@ pub(crate) struct Channel {
     inner: Arc<lapin::Channel>,
     returns: ReturnTracker,
     frame_max: usize,
+    pub(crate) progress: Progress,
 }
 
 /// The options of `basic.consume`.

@@ -21,7 +21,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use super::heartbeat::{HeartbeatMonitor, Pace};
+use super::download::{Pace, PartialBody};
+use super::heartbeat::HeartbeatMonitor;
 use super::read_window::ReadWindows;
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::INVALID_UTF8_MARKER;
@@ -107,8 +108,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
                 // buffer.
                 let limit = sanitizer.passthrough.min(out.remaining());
                 let mut part = ReadBuf::new(out.initialize_unfilled_to(limit));
-                ready!(heartbeat.record_read(Pin::new(&mut *inner).poll_read(cx, &mut part), cx))?;
-                let size = part.filled().len();
+                let read = Pin::new(&mut *inner).poll_read(cx, &mut part);
+                let read = read.map_ok(|()| part.filled().len());
+                let size = ready!(heartbeat.record_read(read, cx))?;
                 out.advance(size);
                 sanitizer.passthrough -= size;
                 return Poll::Ready(Ok(()));
@@ -130,8 +132,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
                 is_amqp10.store(true, Ordering::Relaxed);
                 return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
             }
-            if sanitizer.scan(heartbeat.pace) {
-                heartbeat.record_frame();
+            if let Some(body) = sanitizer.scan(heartbeat.pace) {
+                heartbeat.record_body(body);
             }
         }
     }
@@ -185,10 +187,10 @@ struct FrameSanitizer {
 }
 
 impl FrameSanitizer {
-    /// Advances `ready` over complete frames and over bytes that need no inspection. Returns whether
-    /// it has seen a frame other than a message body.
-    fn scan(&mut self, pace: Pace) -> bool {
-        let mut has_other_frame = false;
+    /// Advances `ready` over complete frames and over bytes that need no inspection. Returns the
+    /// rest of a message body that these bytes have begun.
+    fn scan(&mut self, pace: Pace) -> Option<PartialBody> {
+        let mut body = None;
         loop {
             let rest = self.buffer.len() - self.ready;
             if self.passthrough > 0 {
@@ -196,7 +198,7 @@ impl FrameSanitizer {
                 self.ready += size;
                 self.passthrough -= size;
                 if self.passthrough > 0 {
-                    return has_other_frame;
+                    return body;
                 }
                 continue;
             }
@@ -206,12 +208,12 @@ impl FrameSanitizer {
                 self.buffer.truncate(self.ready + rest - size);
                 self.skipped -= size;
                 if self.skipped > 0 {
-                    return has_other_frame;
+                    return body;
                 }
                 continue;
             }
             if rest < FRAME_HEADER_SIZE {
-                return has_other_frame;
+                return body;
             }
             let frame = &mut self.buffer[self.ready..];
             let size = u32::from_be_bytes([frame[3], frame[4], frame[5], frame[6]]);
@@ -219,7 +221,6 @@ impl FrameSanitizer {
             let frame_len = usize::try_from(size)
                 .unwrap_or(usize::MAX)
                 .saturating_add(FRAME_HEADER_SIZE + 1);
-            has_other_frame |= frame[0] != BODY_FRAME;
             let inspect = match frame[0] {
                 1 => frame_len <= self.max_frame,
                 HEADER_FRAME => frame_len <= MAX_CONTENT_HEADER_SIZE,
@@ -231,9 +232,15 @@ impl FrameSanitizer {
             } else if !inspect {
                 self.passthrough = frame_len;
             } else if rest < frame_len {
-                return has_other_frame;
+                return body;
             } else {
                 if frame[0] == HEADER_FRAME {
+                    let size = body_size(&frame[FRAME_HEADER_SIZE..frame_len]);
+                    let remaining_bytes = size.saturating_sub((rest - frame_len) as u64);
+                    body = (remaining_bytes > 0).then_some(PartialBody {
+                        channel,
+                        remaining_bytes,
+                    });
                     self.skipping_channels.retain(|other| *other != channel);
                     let header = &mut frame[FRAME_HEADER_SIZE..frame_len - 1];
                     if !admit_body(header, channel, &self.windows) {
@@ -267,6 +274,12 @@ fn admit_body(header: &mut [u8], channel: u16, windows: &ReadWindows) -> bool {
         size.fill(0);
     }
     is_admitted
+}
+
+/// Returns the body size of a content header, which follows its class and weight.
+fn body_size(header: &[u8]) -> u64 {
+    let size = header.get(4..).and_then(<[u8]>::first_chunk);
+    size.map_or(0, |size| u64::from_be_bytes(*size))
 }
 
 /// Removes the heartbeat interval from `connection.tune`. The client has the last word on it, but

@@ -1,9 +1,6 @@
-//! Ends a connection after two heartbeat intervals of silence. `lapin` checks only when it sends a
+//! Watches the reads of a connection, and ends it after two heartbeat intervals of silence, or in a
+//! [download](super::download) that is too slow. `lapin` checks for silence only when it sends a
 //! heartbeat, which can be up to half an interval late.
-//!
-//! RabbitMQ queues a whole message at its socket, and closes the connection if its next write then
-//! waits for 30 s. On a slow line, its own heartbeat or the next delivery therefore ends every
-//! download of a large message. The connection after such a loss is [`Pace::Slow`].
 
 use std::io;
 use std::sync::Arc;
@@ -13,23 +10,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The heartbeat interval at [`Pace::Slow`].
-pub(super) const SLOW_HEARTBEAT: Duration = Duration::from_secs(3600);
+use super::download::{Download, Pace, PartialBody};
+
 /// A message that has been arriving for this long counts as a long download.
 const LONG_DOWNLOAD: Duration = Duration::from_secs(10);
-/// How long a connection at [`Pace::Slow`] lasts without a long download. This also ends a dead one.
-const SLOW_PACE_LASTS: Duration = Duration::from_secs(40);
+/// How long a connection at [`Pace::Slow`] lasts without a long download.
+const SLOW_PACE_LASTS: Duration = Duration::from_secs(10);
+/// How often the end of [`Pace::Slow`] is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a connection lets the broker write while a message is on its way.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Pace {
-    #[default]
-    Normal,
-    /// No heartbeats, and one delivery for each consumer.
-    Slow,
-}
-
-/// The time of the last read from the broker. The stream updates it and the connection task watches
+/// The state of the reads from the broker. The stream updates it and the connection task watches
 /// it.
 #[derive(Debug, Clone)]
 pub(super) struct HeartbeatMonitor {
@@ -41,8 +31,9 @@ pub(super) struct HeartbeatMonitor {
 #[derive(Debug)]
 struct State {
     last_read: Instant,
-    /// The time of the last read that was not only a part of a message body.
-    last_frame: Instant,
+    download: Option<Download>,
+    /// Whether a download that is too slow ends the connection. `None` until it has a consumer.
+    may_give_up: Option<bool>,
     has_expired: bool,
     read_waker: Waker,
 }
@@ -51,7 +42,8 @@ impl HeartbeatMonitor {
     pub(super) fn new(heartbeat: Duration) -> Self {
         let state = State {
             last_read: Instant::now(),
-            last_frame: Instant::now(),
+            download: None,
+            may_give_up: None,
             has_expired: false,
             read_waker: Waker::noop().clone(),
         };
@@ -62,52 +54,80 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records and returns the result of a read, or returns an error once the monitor has
-    /// [expired](Self::expired).
-    pub(super) fn record_read<T>(
-        &self,
-        read: Poll<io::Result<T>>,
-        cx: &Context<'_>,
-    ) -> Poll<io::Result<T>> {
+    /// Records a consumer, and whether its queue outlasts the connection.
+    pub(super) fn add_consumer(&self, is_queue_kept: bool) {
         let mut state = self.state.lock();
-        match read {
-            _ if state.has_expired => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Ready(_) => state.last_read = Instant::now(),
+        let may_give_up = is_queue_kept && self.pace == Pace::Normal;
+        state.may_give_up = Some(may_give_up && state.may_give_up != Some(false));
+    }
+
+    /// Records and returns the result of a read, or returns an error once the connection has to
+    /// end.
+    pub(super) fn record_read(
+        &self,
+        read: Poll<io::Result<usize>>,
+        cx: &Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        let state = &mut *self.state.lock();
+        match &read {
+            Poll::Ready(Ok(bytes)) => {
+                state.last_read = Instant::now();
+                if let Some(download) = &mut state.download {
+                    download.on_read(*bytes as u64, state.last_read);
+                    state.has_expired |= download.is_too_slow() && state.may_give_up == Some(true);
+                }
+                (state.download).take_if(|download| download.body.remaining_bytes == 0);
+            }
+            Poll::Ready(Err(_)) => {}
             Poll::Pending => state.read_waker.clone_from(cx.waker()),
+        }
+        if state.has_expired {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         read
     }
 
-    /// Records that the last read had a frame other than a message body.
-    pub(super) fn record_frame(&self) {
+    /// Records that the last read has begun a message body.
+    pub(super) fn record_body(&self, body: PartialBody) {
         let mut state = self.state.lock();
-        state.last_frame = state.last_read;
+        state.download = Some(Download::new(body, state.last_read));
     }
 
-    /// Returns when the last bytes arrived, if they belong to a body that has taken `at_least`.
-    pub(super) fn download(&self, at_least: Duration) -> Option<Instant> {
+    /// Returns whether a body is arriving on `channel`, and has moved within `time`.
+    pub(super) fn is_downloading(&self, channel: u16, time: Duration) -> bool {
         let state = self.state.lock();
-        (state.last_read >= state.last_frame + at_least).then_some(state.last_read)
+        let is_on_channel = |download: Download| download.body.channel == channel;
+        state.download.is_some_and(is_on_channel) && state.last_read.elapsed() < time
     }
 
-    /// Returns the pace of the connection that replaces this one after it was lost.
-    pub(super) fn next_pace(&self) -> Pace {
-        match self.download(LONG_DOWNLOAD) {
-            Some(_) => Pace::Slow,
-            None => Pace::Normal,
-        }
+    /// Returns whether a body on `channel` is incomplete, and needs [`Pace::Slow`].
+    pub(super) fn needs_slow_pace(&self, channel: u16) -> bool {
+        let state = self.state.lock();
+        state.download.is_some_and(|download| {
+            let is_long = state.last_read >= download.started_at + LONG_DOWNLOAD;
+            download.body.channel == channel && (is_long || download.is_too_slow())
+        })
     }
 
-    /// Waits until [`Pace::Slow`] is no longer needed.
+    /// Waits until [`Pace::Slow`] is no longer needed. It does not end within a message.
     pub(super) async fn downloads_ended(&self) {
         let mut needed_at = Instant::now();
-        while needed_at.elapsed() < SLOW_PACE_LASTS {
-            sleep(LONG_DOWNLOAD / 4).await;
-            needed_at = self.download(LONG_DOWNLOAD).unwrap_or(needed_at);
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            match self.state.lock().download {
+                Some(download) if download.started_at.elapsed() >= LONG_DOWNLOAD => {
+                    needed_at = Instant::now();
+                }
+                // A small message is soon complete, and cheap to repeat.
+                Some(download) if download.started_at.elapsed() >= CHECK_INTERVAL => {}
+                Some(_) | None if needed_at.elapsed() >= SLOW_PACE_LASTS => return,
+                Some(_) | None => {}
+            }
         }
     }
 
-    /// Waits until the broker has been silent for too long, then fails the stream.
+    /// Waits until the broker has been silent for too long, then fails the stream. At
+    /// [`Pace::Slow`], silence counts only within a message.
     ///
     /// # Cancel safety
     ///
@@ -116,12 +136,24 @@ impl HeartbeatMonitor {
         loop {
             let last_read = self.state.lock().last_read;
             sleep_until(last_read + self.timeout).await;
-            let mut state = self.state.lock();
-            if state.last_read == last_read {
-                state.has_expired = true;
-                return state.read_waker.wake_by_ref();
+            if self.expire_if_silent(last_read) {
+                return;
+            }
+            if self.pace == Pace::Slow {
+                sleep(CHECK_INTERVAL).await;
             }
         }
+    }
+
+    fn expire_if_silent(&self, since: Instant) -> bool {
+        let mut state = self.state.lock();
+        let expects_data = self.pace == Pace::Normal || state.download.is_some();
+        let is_silent = expects_data && state.last_read == since;
+        if is_silent {
+            state.has_expired = true;
+            state.read_waker.wake_by_ref();
+        }
+        is_silent
     }
 }
 
@@ -133,25 +165,51 @@ mod tests {
 
     use super::*;
 
+    const BODY: PartialBody = PartialBody {
+        channel: 7,
+        remaining_bytes: 800_000,
+    };
+
+    /// Reads the body at 8 kB/s.
+    async fn download(monitor: &HeartbeatMonitor) -> io::Result<()> {
+        monitor.record_body(BODY);
+        for _ in 0..100 {
+            sleep(Duration::from_secs(1)).await;
+            poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(8000)), cx)).await?;
+        }
+        Ok(())
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn pace_is_slow_only_around_long_downloads() {
-        let monitor = HeartbeatMonitor::new(SLOW_HEARTBEAT);
-        let cx = Context::from_waker(Waker::noop());
-        let read = || assert!(monitor.record_read(Poll::Ready(Ok(())), &cx).is_ready());
-        sleep(LONG_DOWNLOAD).await;
-        read();
-        monitor.record_frame();
-        assert_eq!(monitor.next_pace(), Pace::Normal);
-        let started = Instant::now();
-        let download = async {
-            for _ in 0..20 {
-                sleep(LONG_DOWNLOAD).await;
-                read();
+    async fn slow_download_ends_a_connection_unless_a_queue_would_end_with_it() {
+        for (queues_kept, is_given_up) in [
+            (&[true, true][..], true),
+            (&[false, true], false),
+            (&[], false),
+        ] {
+            let monitor = HeartbeatMonitor::new(Duration::from_secs(10));
+            for is_kept in queues_kept {
+                monitor.add_consumer(*is_kept);
             }
-        };
-        tokio::join!(download, monitor.downloads_ended());
-        assert_eq!(monitor.next_pace(), Pace::Slow);
-        assert_eq!(started.elapsed(), LONG_DOWNLOAD * 20 + SLOW_PACE_LASTS);
+            assert_eq!(download(&monitor).await.is_err(), is_given_up);
+            assert_eq!(monitor.needs_slow_pace(BODY.channel), is_given_up);
+            assert!(!monitor.needs_slow_pace(BODY.channel + 1));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_pace_lasts_until_shortly_after_a_long_download() {
+        let mut monitor = HeartbeatMonitor::new(Duration::from_secs(1));
+        monitor.pace = Pace::Slow;
+        monitor.add_consumer(true);
+        let started = Instant::now();
+        tokio::select! {
+            (read, ()) = async { tokio::join!(download(&monitor), monitor.downloads_ended()) } => {
+                read.unwrap();
+            }
+            () = monitor.expired() => panic!("silence between messages is normal"),
+        }
+        assert!((109..=110).contains(&started.elapsed().as_secs()));
     }
 
     #[tokio::test(start_paused = true)]
@@ -160,10 +218,10 @@ mod tests {
         let start = Instant::now();
         let reading = async {
             sleep(Duration::from_secs(19)).await;
-            poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(())), cx))
+            poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(1)), cx))
                 .await
                 .unwrap();
-            poll_fn(|cx| monitor.record_read::<()>(Poll::Pending, cx)).await
+            poll_fn(|cx| monitor.record_read(Poll::Pending, cx)).await
         };
         let (read, ()) = tokio::join!(reading, monitor.expired());
         assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);

@@ -8,7 +8,6 @@
 //! delivery on a new connection.
 
 use std::borrow::Cow;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, info, warn};
 use weida_engine::ConnectionState;
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, keep_connected};
+use weida_net::{BrokerUrl, Disconnect, keep_connected};
 
 use super::{Connection, ConnectionEvent, Pace, open};
 use crate::amqp091::config::Broker;
@@ -41,8 +40,6 @@ pub(crate) struct ConnectionSnapshot {
     /// The state that routes report. An open connection is not `Connected` while the broker
     /// blocks publishing on it.
     pub(crate) state: ConnectionState,
-    /// The pace of the next connection.
-    pub(crate) next_pace: Pace,
 }
 
 impl ConnectionSnapshot {
@@ -50,7 +47,6 @@ impl ConnectionSnapshot {
         generation: 0,
         closed_generation: 0,
         connection: None,
-        next_pace: Pace::Normal,
         state: ConnectionState::Reconnecting(Cow::Borrowed("the broker was not reached yet")),
     };
 
@@ -70,6 +66,7 @@ pub(crate) struct ManagedConnection {
     pub(crate) state: watch::Sender<ConnectionSnapshot>,
     /// A suffix for the connection name that the broker displays.
     pub(crate) purpose: &'static str,
+    pub(crate) pace: Pace,
 }
 
 impl ManagedConnection {
@@ -122,8 +119,7 @@ impl weida_net::Connector for &ManagedConnection {
     type Connection = Connection;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Connection, Disconnect> {
-        let pace = self.state.borrow().next_pace;
-        open(&self.broker, url, self.purpose, pace).await
+        open(&self.broker, url, self.purpose, self.pace).await
     }
 
     async fn serve(
@@ -139,19 +135,13 @@ impl weida_net::Connector for &ManagedConnection {
                 closed_generation: state.closed_generation,
                 connection: Some(Arc::clone(&connection)),
                 state: ConnectionState::Connected,
-                next_pace: Pace::Normal,
             };
         });
-        let mut downloads_ended = pin!(connection.heartbeat.downloads_ended());
         let disconnect = loop {
             let event = tokio::select! {
                 biased;
                 () = link.shutdown.cancelled() => break Disconnect::SHUTDOWN,
                 () = link.status.reconnect_requested() => break Disconnect::REQUESTED,
-                () = &mut downloads_ended, if connection.pace() == Pace::Slow => {
-                    let reason = "reconnecting with heartbeats after a long download";
-                    break Disconnect::new(DisconnectKind::Requested, reason).with_retry(Retry::Now);
-                }
                 event = events.next() => event,
             };
             match event {
@@ -167,8 +157,6 @@ impl weida_net::Connector for &ManagedConnection {
                 }
                 ConnectionEvent::Closed(error) => {
                     self.metrics.set_blocked(false, Instant::now());
-                    let pace = connection.heartbeat.next_pace();
-                    self.state.send_modify(|snapshot| snapshot.next_pace = pace);
                     return error.to_disconnect().with_progress(true);
                 }
             }

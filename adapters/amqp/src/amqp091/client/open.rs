@@ -23,15 +23,18 @@ use weida_engine::config::{Count, Secret};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
 
 use super::connection::Connection;
+use super::download::Pace;
 use super::error::{ClientError, map_error};
 use super::frame_sanitizer::SanitizedStream;
-use super::heartbeat::{HeartbeatMonitor, Pace, SLOW_HEARTBEAT};
+use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;
 use crate::amqp091::config::{Broker, Mechanism};
 use crate::broker::{ONLY_AMQP10, tls_failure, vhost};
 
 /// The user name and password that brokers are installed with.
 const GUEST: &str = "guest";
+/// The heartbeat interval at [`Pace::Slow`].
+const SLOW_HEARTBEAT: Duration = Duration::from_secs(3600);
 
 impl Broker {
     pub(crate) fn user_name(&self) -> &str {
@@ -97,8 +100,9 @@ async fn handshake(
         .with_auth_provider(login);
     let runtime_parts = RuntimeParts::new(Tokio::current(), StreamReactor(Tokio::current()));
     let returns = ReturnTracker::default();
-    let mut heartbeat_monitor = HeartbeatMonitor::new(heartbeat);
+    let mut heartbeat_monitor = HeartbeatMonitor::new(broker.amqp.heartbeat.get());
     heartbeat_monitor.pace = pace;
+    let progress = stream.progress();
     let stream = SanitizedStream::new(
         stream,
         frame_max,
@@ -118,7 +122,7 @@ async fn handshake(
     };
     lapin::Connection::connector(uri, Runtime::new(runtime_parts), connect, properties)
         .await
-        .map(|inner| Connection::new(inner, returns, windows, heartbeat_monitor))
+        .map(|inner| Connection::new(inner, returns, windows, heartbeat_monitor, progress))
         .map_err(|error| match error.kind() {
             _ if is_amqp10.load(Ordering::Relaxed) => {
                 Disconnect::new(DisconnectKind::Refused, ONLY_AMQP10).broken()

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use weida_net::Progress;
+
 use super::binding::Binding;
 use super::value::{Table, Value};
 use super::{Channel, ClientError, Connection};
@@ -133,7 +135,7 @@ pub(crate) enum BrokerObject<'a> {
 impl BrokerObject<'_> {
     /// Checks that the object exists.
     pub(crate) async fn check(self, connection: &Connection) -> Result<(), ClientError> {
-        with_response_timeout(self.declare_passively(connection)).await
+        with_response_timeout(&connection.progress, self.declare_passively(connection)).await
     }
 
     /// Uses a separate channel, because an error closes it.
@@ -252,7 +254,7 @@ impl Topology {
         let Self::IfMissing(declared) = self else {
             return Ok(false);
         };
-        with_response_timeout(declared.declare_missing(connection)).await
+        with_response_timeout(&connection.progress, declared.declare_missing(connection)).await
     }
 
     /// Prepares `channel` to consume a queue. Returns its name, which the broker may have chosen.
@@ -264,10 +266,11 @@ impl Topology {
         match self {
             Self::Off => {}
             Self::Passive | Self::IfMissing(_) => {
-                with_response_timeout(channel.check_queue(name)).await?
+                with_response_timeout(&channel.progress, channel.check_queue(name)).await?
             }
             Self::Declare(declared) => {
-                let chosen = with_response_timeout(declared.declare(channel)).await?;
+                let chosen =
+                    with_response_timeout(&channel.progress, declared.declare(channel)).await?;
                 if name.is_empty()
                     && let Some(chosen) = chosen
                 {
@@ -287,11 +290,13 @@ impl Topology {
         match self {
             // The default exchange always exists, and cannot be declared.
             Self::Passive if !name.is_empty() => {
-                with_response_timeout(channel.check_exchange(name)).await
+                with_response_timeout(&channel.progress, channel.check_exchange(name)).await
             }
-            Self::Declare(declared) => with_response_timeout(declared.declare(channel))
-                .await
-                .map(drop),
+            Self::Declare(declared) => {
+                with_response_timeout(&channel.progress, declared.declare(channel))
+                    .await
+                    .map(drop)
+            }
             Self::Off | Self::Passive | Self::IfMissing(_) => Ok(()),
         }
     }
@@ -320,9 +325,10 @@ fn matches_topic(pattern: &str, routing_key: &str) -> bool {
 }
 
 async fn with_response_timeout<T>(
+    progress: &Progress,
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request)).await;
+    let result = progress.timeout(RESPONSE_TIMEOUT, Box::pin(request)).await;
     result.unwrap_or(Err(ClientError::Timeout))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use weida_engine::Backoff;
 
 use crate::amqp091::{Channel, ClientError, ConnectionSnapshot, Properties, PublishResult};
@@ -40,7 +40,7 @@ impl ReplyPublisher {
     ) -> Result<PublishResult, ClientError> {
         let (generation, channel) = self.channel().await?;
         let confirmed = channel.publish(exchange, routing_key, true, properties, payload);
-        let result = timeout(CONFIRM_TIMEOUT, confirmed).await;
+        let result = channel.progress.timeout(CONFIRM_TIMEOUT, confirmed).await;
         let result = result.unwrap_or(Err(ClientError::Timeout));
         if result.is_err() {
             let mut open = self.cached_channel.lock().await;

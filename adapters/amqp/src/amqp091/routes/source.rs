@@ -3,15 +3,19 @@
 //! Deliveries are acknowledged on the channel that delivered them. When that channel closes, the
 //! broker puts the unacknowledged ones back in their original order. A quorum queue counts each
 //! return against the message's delivery limit, so the source returns messages as rarely as it can.
+//!
+//! The sources of a broker share a connection. A source whose message is too large for the line
+//! moves to a connection of its own at [`Pace::Slow`], until such messages have stopped.
 
 mod acks;
 mod session;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
@@ -28,7 +32,7 @@ use crate::amqp091::client::topology::argument_table;
 use crate::amqp091::client::{Body, Pace, ReadWindow};
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
-    Queue, QueueSource, ReceivedMessage, Value,
+    ManagedConnection, Queue, QueueSource, ReceivedMessage, Value,
 };
 use crate::metrics::{BrokerMetrics, DroppedHeaders};
 use crate::stream::{PositionStore, STREAM_OFFSET, Start, StreamPosition};
@@ -58,6 +62,8 @@ pub(crate) struct QueueConsumer {
     missing_since: Option<Instant>,
     /// Whether this source has created the queue.
     has_created_queue: bool,
+    /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
+    needs_slow_pace: bool,
 }
 
 impl QueueConsumer {
@@ -91,6 +97,7 @@ impl QueueConsumer {
             found_in_generation: 0,
             missing_since: None,
             has_created_queue: false,
+            needs_slow_pace: false,
             config,
         })
     }
@@ -99,68 +106,117 @@ impl QueueConsumer {
     pub(crate) async fn run(
         mut self,
         positions: PositionStore,
+        slow: ManagedConnection,
         stop: CancellationToken,
         drain: Duration,
     ) {
         let recorder = positions.recorder().clone();
         let writer = positions.restore(&mut self.position).await;
-        let consuming = Box::pin(self.keep_consuming(recorder, stop, drain));
+        let consuming = Box::pin(self.keep_consuming(recorder, slow, stop, drain));
         tokio::join!(consuming, writer.run());
     }
 
     async fn keep_consuming(
         mut self,
         recorder: StateRecorder,
+        slow: ManagedConnection,
         stop: CancellationToken,
         drain: Duration,
     ) {
-        while let Some(connection) = self
-            .connection
-            .next(&stop, |state| self.handle.set_state(state))
-            .await
-        {
+        while let Some(connection) = self.next_connection(&stop).await {
             if self.config.owns_queue {
                 let queue = format!("queue {:?}", self.config.queue);
                 recorder.record(SourceState::AtBroker(queue));
             } else {
                 recorder.record_no_object();
             }
-            let route = self.handle.fork();
-            let end = tokio::select! {
-                end = self.consume(&connection, &stop, drain) => end,
-                never = connection.report_downloads(route) => match never {},
-            };
-            drop(connection);
-            match end {
-                Ok(SessionEnd::Stopped) => break,
-                Ok(SessionEnd::Released) | Err(ClientError::Lost) => {}
-                Ok(SessionEnd::Cancelled) => {
-                    self.metrics.consumer_cancelled.inc();
-                    let queue = &self.config.queue;
-                    let reason = format!("the broker cancelled the consumer of queue {queue:?}");
-                    self.report(ConnectionState::Reconnecting(reason.into()));
-                }
-                Err(error) => {
-                    if error.code() == Some(404) {
-                        self.missing_since.get_or_insert_with(Instant::now);
-                        self.position.on_missing();
-                    } else if rejects_offset(&error) {
-                        self.position.forget();
-                    }
-                    let action = format!("consume from queue {:?}", self.config.queue);
-                    self.report(failure_state(&action, &error));
-                }
+            let mut flow = self.serve(connection, &stop, drain).await;
+            if flow.is_continue() && self.needs_slow_pace {
+                flow = Box::pin(self.serve_slowly(&slow, &stop, drain)).await;
             }
-            self.metrics
-                .settle_stale
-                .inc_by(self.handle.outstanding() as u64);
-            // At-most-once messages in the backlog are already acknowledged, and have no tags.
-            if !self.is_at_most_once() || self.config.route.is_request {
-                self.handle.reset();
+            if flow.is_break() {
+                break;
             }
             self.connection.back_off(&stop).await;
         }
         self.handle.reset();
+    }
+
+    async fn next_connection(&mut self, stop: &CancellationToken) -> Option<Arc<Connection>> {
+        let report = |state| self.handle.set_state(state);
+        self.connection.next(stop, report).await
+    }
+
+    /// Consumes on one channel of a dedicated connection, unless that does not open in time.
+    async fn serve_slowly(
+        &mut self,
+        managed: &ManagedConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        info!(route = %self.config.route.name, "opening a connection for a long download");
+        let dedicated = SharedConnection::new(managed.subscribe());
+        let shared = std::mem::replace(&mut self.connection, dedicated);
+        // Each of the two connections counts its own generations.
+        self.found_in_generation = 0;
+        let consume = async {
+            let limit = managed.broker.connect_timeout();
+            match timeout(limit, self.next_connection(stop)).await {
+                Ok(Some(connection)) => self.serve(connection, stop, drain).await,
+                Ok(None) => ControlFlow::Break(()),
+                Err(_elapsed) => ControlFlow::Continue(()),
+            }
+        };
+        let flow = Box::pin(managed.run_during(consume)).await;
+        self.connection = shared;
+        self.found_in_generation = 0;
+        flow
+    }
+
+    /// Consumes on one channel until it ends. Returns `Break` if the source has stopped.
+    async fn serve(
+        &mut self,
+        connection: Arc<Connection>,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        self.needs_slow_pace = false;
+        let end = tokio::select! {
+            end = self.consume(&connection, stop, drain) => end,
+            // This also ends a dead connection, which has no heartbeats at this pace.
+            () = connection.downloads_ended(), if connection.pace() == Pace::Slow => {
+                Ok(SessionEnd::Released)
+            }
+        };
+        drop(connection);
+        match end {
+            Ok(SessionEnd::Stopped) => return ControlFlow::Break(()),
+            Ok(SessionEnd::Released) | Err(ClientError::Lost) => {}
+            Ok(SessionEnd::Cancelled) => {
+                self.metrics.consumer_cancelled.inc();
+                let queue = &self.config.queue;
+                let reason = format!("the broker cancelled the consumer of queue {queue:?}");
+                self.report(ConnectionState::Reconnecting(reason.into()));
+            }
+            Err(error) => {
+                if error.code() == Some(404) {
+                    self.missing_since.get_or_insert_with(Instant::now);
+                    self.position.on_missing();
+                } else if rejects_offset(&error) {
+                    self.position.forget();
+                }
+                let action = format!("consume from queue {:?}", self.config.queue);
+                self.report(failure_state(&action, &error));
+            }
+        }
+        self.metrics
+            .settle_stale
+            .inc_by(self.handle.outstanding() as u64);
+        // At-most-once messages in the backlog are already acknowledged, and have no tags.
+        if !self.is_at_most_once() || self.config.route.is_request {
+            self.handle.reset();
+        }
+        ControlFlow::Continue(())
     }
 
     fn report(&self, state: ConnectionState) {
@@ -190,7 +246,9 @@ impl QueueConsumer {
         let (channel, queue) = opened?;
         let topology = self.config.topology.clone().with_generated_name(&queue);
         let route = self.config.route.name.clone();
-        let is_watched = topology.needs_watching();
+        // The broker's response to a declaration would end a long download.
+        let is_watched = topology.needs_watching() && connection.pace() == Pace::Normal;
+        let downloads = connection.report_downloads(&channel, self.handle.fork());
         let settings = self.handle.settings();
         // Messages cannot return to a queue that ends with its consumer.
         let max_bytes = if ends_with_consumer(&self.config) {
@@ -204,12 +262,14 @@ impl QueueConsumer {
             biased;
             end = session.run(stop, drain) => end,
             never = topology.watch(connection, &route), if is_watched => match never {},
+            never = downloads => match never {},
         };
         // Closing ends the consumer and returns its messages in one step, so the next consumer of
         // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
         channel.close().await;
         drop(session);
         self.lower_prefetch(&window);
+        self.needs_slow_pace = end.is_err() && connection.needs_slow_pace(&channel);
         end
     }
 
@@ -256,6 +316,9 @@ impl QueueConsumer {
             Pace::Slow => 1,
         };
         channel.set_prefetch(prefetch).await?;
+        let is_temporary = |queue: &Queue| queue.auto_delete || queue.exclusive;
+        let declared = config.topology.queue(&config.queue);
+        connection.add_consumer(!config.queue.is_empty() && !declared.is_some_and(is_temporary));
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
     }
