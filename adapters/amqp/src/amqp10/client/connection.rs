@@ -231,6 +231,7 @@ impl BrokerConnection {
         let link = self.machine.attach(self.session, request.attach.clone(), 0);
         let link = link.ok_or(ClientError::Detached(None))?;
         let attach_timeout = self.attach_timeout;
+        let progress = self.progress.clone();
         let response = async {
             loop {
                 match self.next().await? {
@@ -240,7 +241,7 @@ impl BrokerConnection {
                 }
             }
         };
-        let response = timeout(attach_timeout, response);
+        let response = progress.timeout(attach_timeout, response);
         let (link, attach) = response.await.unwrap_or(Err(ClientError::Timeout))?;
         if let Err(mismatch) = request.check(&attach) {
             // Closing the link removes a new subscription that would collect every message.
