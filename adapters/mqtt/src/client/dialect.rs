@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
-use weida_net::DisconnectKind;
+use weida_net::{DisconnectKind, longest_transfer};
 
 use super::close_reason::CloseReason;
 use crate::codec::{ClientId, ReasonCode, TopicName, Version};
@@ -28,6 +28,8 @@ const CLOSES_IF_UNTRIED: u32 = 2;
 const CLOSES_IF_PROVEN: u32 = 16;
 /// A connection that the broker ends this soon may have been ended by its notification.
 const SHORT_CONNECTION: Duration = Duration::from_secs(2);
+/// The most that is added to that for the data in front of the broker's close.
+const MAX_CLOSE_DELAY: Duration = Duration::from_secs(60);
 /// Notifications are given up after this many short connections in a row.
 const MAX_SHORT_CONNECTIONS: u8 = 2;
 
@@ -204,15 +206,18 @@ impl Negotiation {
     /// Records the end of a connection.
     ///
     /// Delivered messages do not clear the notification of suspicion, because a broker may send
-    /// its queue, and handle further packets, before it closes the connection.
+    /// its queue, and handle further packets, before it closes the connection. On a slow line, the
+    /// close also waits behind the `received_bytes`.
     pub(super) fn disconnected(
         &mut self,
         dialect: Dialect,
         reason: &CloseReason,
         duration: Duration,
+        received_bytes: u64,
     ) {
-        let is_short =
-            dialect.notifies && reason.may_be_caused_by_message() && duration < SHORT_CONNECTION;
+        let transfer_time = longest_transfer(usize::try_from(received_bytes).unwrap_or(usize::MAX));
+        let limit = SHORT_CONNECTION + transfer_time.min(MAX_CLOSE_DELAY);
+        let is_short = dialect.notifies && reason.may_be_caused_by_message() && duration < limit;
         self.short_connections = if is_short {
             self.short_connections + 1
         } else {
@@ -231,4 +236,33 @@ impl Negotiation {
 /// Returns whether the broker objected to the content of CONNECT.
 fn is_objection(reason: &CloseReason) -> bool {
     reason.may_be_caused_by_message() || reason.kind == DisconnectKind::ProtocolError
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn notification_is_suspected_of_a_close_that_waited_behind_messages() {
+        let dialect = Dialect {
+            version: VersionChoice::V311,
+            is_bridge: true,
+            notifies: true,
+        };
+        for (seconds, received_bytes, keeps_notifying) in [
+            (1, 10, false),
+            (10, 10, true),
+            (10, 80_000, false),
+            (600, 1 << 30, true),
+        ] {
+            let mut negotiation = Negotiation::default();
+            for _ in 0..MAX_SHORT_CONNECTIONS {
+                negotiation.connected(dialect, Instant::now());
+                let duration = Duration::from_secs(seconds);
+                negotiation.disconnected(dialect, &CloseReason::LOST, duration, received_bytes);
+            }
+            let (proven, _) = negotiation.proven.unwrap();
+            assert_eq!(proven.notifies, keeps_notifying, "{seconds} s");
+        }
+    }
 }

@@ -358,8 +358,14 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let connected_at = Instant::now();
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
         let progress = D::progress(&accepted.stream);
-        let mut driver =
-            BrokerDriver::new(&mut self.session, accepted, progress, state, open, &updates);
+        let mut driver = BrokerDriver::new(
+            &mut self.session,
+            accepted,
+            progress.clone(),
+            state,
+            open,
+            &updates,
+        );
         let drained = async {
             open.shutdown.cancelled().await;
             sleep(drain).await;
@@ -380,7 +386,8 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         self.history.trial.disconnected(close_reason.kind);
 
         let negotiation = &mut self.history.negotiation;
-        negotiation.disconnected(dialect, &close_reason, connected_at.elapsed());
+        let duration = connected_at.elapsed();
+        negotiation.disconnected(dialect, &close_reason, duration, progress.received_bytes());
         let is_interrupted =
             self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
