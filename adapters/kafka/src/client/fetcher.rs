@@ -25,6 +25,8 @@ use crate::state::offsets::Position;
 /// The bounds on the size of a response. A larger batch is still returned, but alone.
 const MIN_FETCH_BYTES: usize = 16 << 10;
 const MAX_FETCH_BYTES: usize = 1 << 20;
+/// The batches per response at which the one that is cut off wastes at most an eighth of the line.
+const MIN_BATCHES: usize = 8;
 /// How long the broker waits for records.
 const MAX_WAIT_MS: i32 = 1500;
 const READ_COMMITTED: i8 = 1;
@@ -182,23 +184,9 @@ impl Fetcher {
         FetchResponse::decode_versioned(version, &mut response?)
     }
 
-    /// Returns the size of the next response.
-    fn max_bytes(&self) -> usize {
-        let max_bytes = self.window.window() * 2;
-        if max_bytes >= MAX_FETCH_BYTES {
-            return MAX_FETCH_BYTES;
-        }
-        // The broker cuts off the last batch, which then crosses the line again. It always returns
-        // the first one whole.
-        if self.batch_bytes * 8 > max_bytes {
-            1
-        } else {
-            max_bytes
-        }
-    }
-
     fn request(&self, topic: &TopicInfo, wanted: &[Wanted]) -> FetchRequest {
-        let max_bytes = i32::try_from(self.max_bytes()).unwrap_or(i32::MAX);
+        let max_bytes =
+            i32::try_from(max_bytes(self.window.window(), self.batch_bytes)).unwrap_or(i32::MAX);
         let mut of_topic = FetchTopicRequest::default();
         of_topic.topic.clone_from(&topic.name);
         of_topic.topic_id = Some(topic.topic_id);
@@ -219,6 +207,25 @@ impl Fetcher {
         request.isolation_level = READ_COMMITTED;
         request.topics.push(of_topic);
         request
+    }
+}
+
+/// Returns the size of the next response, given what the line carries in two seconds.
+///
+/// The broker cuts off the last batch, which then crosses the line again. It always returns the
+/// first one whole, but a request for each batch leaves the line idle for a round trip.
+fn max_bytes(window: usize, batch_bytes: usize) -> usize {
+    if window * 2 >= MAX_FETCH_BYTES {
+        return MAX_FETCH_BYTES;
+    }
+    // The batches of one producer have about the same size, so little is cut off after a multiple.
+    let batch_bytes = batch_bytes.max(1);
+    let batches = (window * 2 / batch_bytes).max(MIN_BATCHES);
+    let bytes = batches * batch_bytes + batch_bytes / MIN_BATCHES;
+    if bytes <= (window * 4).min(MAX_FETCH_BYTES) {
+        bytes
+    } else {
+        1
     }
 }
 
@@ -302,4 +309,23 @@ async fn list_offsets(
 
 fn partition_error(code: ErrorCode, topic: &TopicInfo, index: i32) -> KrafkaError {
     KrafkaError::broker(code, format!("partition {}-{index}", topic.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetches_keep_a_slow_line_busy_with_batches_of_any_size() {
+        let rate = 62_500;
+        let round_trip = 0.2;
+        for batch_bytes in (100..2 << 20).step_by(997) {
+            let response = max_bytes(rate * 2, batch_bytes).max(batch_bytes);
+            let whole_batches = response - response % batch_bytes;
+            let seconds = round_trip + response as f64 / rate as f64;
+            let share = whole_batches as f64 / seconds / rate as f64;
+            assert!(share > 0.8, "{batch_bytes}: {share}");
+            assert!(response == batch_bytes || seconds < 10.0, "{batch_bytes}");
+        }
+    }
 }
