@@ -17,7 +17,7 @@ use crate::faults::flow::{MessageSeries, parse, summarize};
 use crate::faults::pairs::{EditableRoutes, flow_name};
 
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.
-const RECOVERY: Duration = Duration::from_secs(90);
+pub(crate) const RECOVERY: Duration = Duration::from_secs(90);
 
 /// The interval at which flows without progress are printed.
 const SLOW: Duration = Duration::from_secs(10);

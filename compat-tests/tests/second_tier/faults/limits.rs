@@ -3,42 +3,33 @@
 #![expect(clippy::print_stderr, reason = "shows the progress of a long test")]
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use weida_compat_tests::report;
 use weida_testkit::memory_limit::MemoryLimit;
 use weida_testkit::relay::Direction;
-use weida_testkit::{NatsServer, NatsVersion, Signal, eventually, free_address, is_long};
+use weida_testkit::{Signal, eventually, is_long};
 
 use crate::faults::TestResult;
-use crate::faults::consumer::Consumer;
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver::{self, Driver, Fault};
-use crate::faults::flow::{Guarantee, MessageSeries};
-use crate::faults::pairs::{Selection, deploy};
-use crate::faults::producer::{BURST, Producer};
-use crate::faults::site::Site;
+use crate::faults::pairs::{AT_MOST_ONCE, Pairs, Selection, deploy};
+use crate::faults::producer::BURST;
 
 const MEMORY_BYTES: u64 = 128 << 20;
 /// Just below the default size limits of the gateway and of all brokers.
 const LARGEST: usize = 990_000;
+/// 500 kbit/s, in bytes per second.
+const CELLULAR_RATE: u64 = 62_500;
 /// The most bytes that a slow line may carry, relative to a fast one.
 const MAX_OVERHEAD: f64 = 1.3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backlogs_cross_slow_lines_in_little_memory() {
     let limit = MemoryLimit::new(MEMORY_BYTES);
-    let mut pairs = Box::pin(deploy(Selection::Limits)).await;
-    let gateway = &mut pairs.deployment.gateways[0];
-    match &limit {
-        Ok(limit) => gateway.limit_memory(limit),
-        Err(error) => {
-            eprintln!("the memory limit is configured, but not enforced: {error}");
-            pairs.routes.base_config += "[limits]\nmemory_high = '96MiB'\nmemory_max = '115MiB'\n";
-            gateway.configure(&pairs.routes.config());
-        }
-    }
+    let pairs = Box::pin(deploy_in_little_memory(Selection::Limits, &limit)).await;
     let mut driver = Driver::new(pairs.deployment, Some(pairs.routes), driver::seed());
     let result = Box::pin(run_backlogs(&mut driver)).await;
     let summary = driver.conclude(result).await;
@@ -47,6 +38,20 @@ async fn backlogs_cross_slow_lines_in_little_memory() {
         "faults on slow lines in 128 MiB",
         &summary.unwrap_or_else(|failure| panic!("{failure}")),
     );
+}
+
+async fn deploy_in_little_memory(selection: Selection, limit: &io::Result<MemoryLimit>) -> Pairs {
+    let mut pairs = Box::pin(deploy(selection)).await;
+    let gateway = &mut pairs.deployment.gateways[0];
+    match limit {
+        Ok(limit) => gateway.limit_memory(limit),
+        Err(error) => {
+            eprintln!("the memory limit is configured, but not enforced: {error}");
+            pairs.routes.base_config += "[limits]\nmemory_high = '96MiB'\nmemory_max = '115MiB'\n";
+            gateway.configure(&pairs.routes.config());
+        }
+    }
+    pairs
 }
 
 async fn run_backlogs(driver: &mut Driver) -> TestResult {
@@ -59,9 +64,9 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
 
     driver.lost_connections = true;
     let rates: &[u64] = if is_long() {
-        &[62_500, 16_000]
+        &[CELLULAR_RATE, 16_000]
     } else {
-        &[62_500]
+        &[CELLULAR_RATE]
     };
     for &rate in rates {
         for link in driver.deployment.links.values() {
@@ -72,7 +77,9 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
         for (link, bytes) in drain(driver, &sizes).await? {
             let fast = on_fast_line[&link];
             eprintln!("{link}: {bytes} bytes at {rate} B/s, and {fast} on a fast line");
-            if fast > LARGEST as u64 && bytes as f64 > fast as f64 * MAX_OVERHEAD {
+            // These routes never send a copy, but may drop other messages on each line.
+            let is_comparable = fast > LARGEST as u64 && !AT_MOST_ONCE.contains(&&*link);
+            if is_comparable && bytes as f64 > fast as f64 * MAX_OVERHEAD {
                 return Err(format!("{link} carried {bytes} bytes instead of {fast}").into());
             }
         }
@@ -85,15 +92,13 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
     driver.finish().await
 }
 
-/// Makes each at-least-once flow send messages of these sizes at once.
+/// Makes each flow send messages of these sizes at once.
 pub(super) fn add_backlogs(driver: &Driver, sizes: &[usize]) {
     for flow in driver.deployment.flows.all() {
-        if flow.guarantee == Guarantee::AtLeastOnce {
-            let mut record = flow.record();
-            // The current burst may already be on its way.
-            let first = record.acknowledged + BURST;
-            record.fillers.extend((first..).zip(sizes.iter().copied()));
-        }
+        let mut record = flow.record();
+        // The current burst may already be on its way.
+        let first = record.acknowledged + BURST;
+        record.fillers.extend((first..).zip(sizes.iter().copied()));
     }
 }
 
@@ -142,76 +147,33 @@ fn carried(driver: &Driver) -> BTreeMap<String, u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn spool_keeps_what_arrived_without_acknowledgements() {
-    let mut deployment = Deployment::new();
-    let nats_server = NatsServer::start(NatsVersion::Current).await;
-    let nats = ([127, 0, 0, 1], nats_server.port).into();
-    let plant = deployment.mosquitto("plant").await;
-    let hub = deployment.mosquitto("hub").await;
-    let uplink = deployment.tcp_proxy("hub", hub).await;
-    let [devices, zmq] = [(); 2].map(|()| free_address());
-    let mut config = format!(
-        "listener = [{{ name = 'devices', protocol = 'mqtt', bind = '{devices}', \
-                        auth = ['anonymous'] }}]
-         acl = [{{ principals = ['anonymous'], listener = 'devices', publish = ['#'] }}]
-         broker = [
-           {{ name = 'plant', url = 'mqtt://{plant}' }},
-           {{ name = 'hub', url = 'mqtt://{uplink}' }},
-           {{ name = 'nats', url = 'nats://{nats}' }},
-           {{ name = 'zmq', protocol = 'zmq', pattern = 'sub', url = 'tcp://{zmq}' }},
-         ]
-         gateway.data_dir = 'data'\n"
-    );
-    for (name, from, producer) in [
-        (
-            "listener",
-            "listener = 'devices', topic = 'a'",
-            Producer::MqttQos0(devices, "a".into()),
-        ),
-        (
-            "broker",
-            "broker = 'plant', topic = 'a'",
-            Producer::MqttQos0(plant, "a".into()),
-        ),
-        (
-            "subject",
-            "broker = 'nats', subject = 'a'",
-            Producer::Subject(nats, "a".into()),
-        ),
-        ("socket", "socket = 'zmq'", Producer::Zmq(zmq, "a")),
-    ] {
-        config += &format!(
-            "[[route]]\nname = '{name}'\nfrom = {{ {from} }}\n\
-             to = {{ broker = 'hub', topic = 'out/{name}' }}\noverflow = 'spill'\n"
-        );
-        deployment.spawn_producer(MessageSeries::new(name, Guarantee::AtLeastOnce), producer);
-    }
-    deployment.spawn_broker_consumer("hub", Consumer::MqttSession(hub, "out/#"));
-    let gateway = Site::new(deployment.dir.path(), "gateway");
-    gateway.configure(&config);
-    deployment.gateways.push(gateway);
-    let mut driver = Driver::new(deployment, None, driver::seed());
+    let limit = MemoryLimit::new(MEMORY_BYTES);
+    let pairs = Box::pin(deploy_in_little_memory(Selection::Qos0, &limit)).await;
+    let mut driver = Driver::new(pairs.deployment, None, driver::seed());
     let result = kill_in_blackout(&mut driver).await;
-    driver
-        .conclude(result)
-        .await
-        .unwrap_or_else(|failure| panic!("{failure}"));
+    let summary = driver.conclude(result).await;
+    drop(pairs.slow_brokers);
+    summary.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 async fn kill_in_blackout(driver: &mut Driver) -> TestResult {
+    for link in driver.deployment.links.values() {
+        link.slow_down(CELLULAR_RATE);
+    }
     driver.start().await?;
     let deployment = &mut driver.deployment;
-    deployment.links["hub"].set_silent(true);
+    set_destinations_silent(deployment, true);
     sleep(Duration::from_secs(3)).await;
     let flows = deployment.flows.all();
     let ends = Vec::from_iter(flows.iter().map(|flow| flow.record().acknowledged));
     // The last two seconds before a kill are not guaranteed. The third is for a busy machine.
     sleep(Duration::from_secs(3)).await;
     deployment.gateways[0].stop(Signal::Kill).await?;
-    deployment.links["hub"].set_silent(false);
+    set_destinations_silent(deployment, false);
     deployment.gateways[0].start().await?;
     for (flow, end) in flows.iter().zip(ends) {
         let missing = || flow.missing(end, &[], true);
-        if !eventually(|| missing().is_empty(), weida_testkit::TIMEOUT).await {
+        if !eventually(|| missing().is_empty(), driver::RECOVERY).await {
             return Err(format!("{}: lost: {:?}", flow.name, missing()).into());
         }
         if let Some(violation) = flow.violations(true).pop() {
@@ -219,4 +181,14 @@ async fn kill_in_blackout(driver: &mut Driver) -> TestResult {
         }
     }
     Ok(())
+}
+
+/// Starts or ends a blackout of all links except those of the sources, which would lose messages
+/// before the gateway has them.
+fn set_destinations_silent(deployment: &Deployment, is_silent: bool) {
+    for (name, link) in &deployment.links {
+        if !matches!(&**name, "mosquitto-in" | "subject") {
+            link.set_silent(is_silent);
+        }
+    }
 }

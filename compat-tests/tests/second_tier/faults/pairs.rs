@@ -113,6 +113,8 @@ pub(crate) enum Selection {
     Soak,
     /// The routes of the soak test, with small messages.
     Limits,
+    /// Routes that spill, from the sources without acknowledgements to the destinations with them.
+    Qos0,
 }
 
 impl Selection {
@@ -123,7 +125,10 @@ impl Selection {
 }
 
 /// The sources and destinations that have no acknowledgements.
-const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
+pub(crate) const AT_MOST_ONCE: &[&str] = &["subject", "zmq"];
+
+/// The sources of [`Selection::Qos0`], whose MQTT clients publish at QoS 0.
+const QOS_0_SOURCES: &[&str] = &["listener", "mosquitto", "subject", "zmq"];
 
 /// Settings that a route edit adds.
 const TUNINGS: &[&str] = &[
@@ -260,7 +265,7 @@ impl Route {
 
     fn flow(&self) -> MessageSeries {
         let guarantee = match (self.source, self.destination) {
-            _ if self.is_at_most_once() => Guarantee::AtMostOnce,
+            _ if self.is_at_most_once() && !self.spills => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
             ("listener" | "mosquitto" | "post" | "artemis5" | "rabbit5", "clean") => {
@@ -300,6 +305,18 @@ fn is_selected(source: &str, destination: &str, further: bool) -> bool {
         && (is_long() || source == destination || source == "listener" || destination == "session")
 }
 
+/// Returns whether a pair belongs to [`Selection::Qos0`]. Unless `WEIDA_LONG` is set, Kafka is left
+/// out, and the sources take turns at the destinations.
+fn is_qos_0_pair(source: &str, destination: &str) -> bool {
+    let index = DESTINATIONS
+        .iter()
+        .position(|(name, _)| *name == destination);
+    let has_turn = index.is_some_and(|index| QOS_0_SOURCES[index % QOS_0_SOURCES.len()] == source);
+    let keeps_messages = !AT_MOST_ONCE.contains(&destination) && destination != "clean";
+    let has_broker = !FURTHER_BROKERS.contains(&destination) || destination == "kafka" && is_long();
+    QOS_0_SOURCES.contains(&source) && keeps_messages && has_broker && (has_turn || is_long())
+}
+
 fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
     let further = selection == Selection::FurtherBrokers;
     let mut routes = Vec::new();
@@ -308,7 +325,14 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
             if *source == "weida" && to.ends_with("'push'") {
                 continue;
             }
-            if !selection.is_sample() && !is_selected(source, destination, further) {
+            let is_wanted = match selection {
+                Selection::Main | Selection::FurtherBrokers => {
+                    is_selected(source, destination, further)
+                }
+                Selection::Soak | Selection::Limits => true,
+                Selection::Qos0 => is_qos_0_pair(source, destination),
+            };
+            if !is_wanted {
                 continue;
             }
             let mut from = from.replace("HUB", hub);
@@ -329,6 +353,10 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 is_removable: kind == "spare",
                 is_removed: false,
             };
+            if selection == Selection::Qos0 {
+                routes.push(route("spill"));
+                continue;
+            }
             let first = route("block");
             if !first.is_at_most_once() {
                 routes.push(route("spill"));
@@ -422,7 +450,16 @@ pub(crate) struct Listeners {
 
 pub(crate) async fn deploy(selection: Selection) -> Pairs {
     let further = selection == Selection::FurtherBrokers;
-    let has_kafka = selection != Selection::Main;
+    let has_kafka = match selection {
+        Selection::Main => false,
+        Selection::Qos0 => is_long(),
+        Selection::FurtherBrokers | Selection::Soak | Selection::Limits => true,
+    };
+    let mqtt_producer = if selection == Selection::Qos0 {
+        Producer::MqttQos0
+    } else {
+        Producer::Mqtt
+    };
     let rabbit5 = free_address();
     let mqtt_plugin = format!("mqtt.listeners.tcp.1 = {rabbit5}");
     let (nats_server, rabbit_server, java_brokers, kafka) = tokio::join!(
@@ -528,8 +565,8 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     for route in &routes {
         let name = &route.name;
         let producer = match route.source {
-            "listener" => Producer::Mqtt(mqtt, format!("in/{name}/a")),
-            "mosquitto" => Producer::Mqtt(mosquitto_in, format!("in/{name}/a")),
+            "listener" => mqtt_producer(mqtt, format!("in/{name}/a")),
+            "mosquitto" => mqtt_producer(mosquitto_in, format!("in/{name}/a")),
             "nats" => Producer::Stream(nats, format!("in.{name}.a")),
             "rabbit" | "rabbit10" => {
                 rabbit_client.queue(name).await;
