@@ -28,7 +28,7 @@ group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd 
 group tools "Helm chart, Compose files, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
 group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq proton libzmq mq-bridge kafka haproxy nftables"
+group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
 group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
 

@@ -14,8 +14,8 @@ pub use plot::{PlotError, plots};
 pub use readme::readme;
 
 /// The benchmarks, in the order of the report.
-pub const BENCHMARKS: [&str; 8] = [
-    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster", "links",
+pub const BENCHMARKS: [&str; 9] = [
+    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster", "links", "lines",
 ];
 
 /// The reason why results cannot be published.

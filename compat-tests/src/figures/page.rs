@@ -87,6 +87,12 @@ NATS leaf node whose stream is the source of one at the hub. The emulated lines 
 (300 ms, 64 kbit/s). Bytes are IP bytes in both directions.
 ";
 
+const LINES: &str = "
+A backlog of 1 000 messages of 2 kB, to a broker (up) and from it (down), over a line with 500 kbit/s
+and a round trip of 80 ms. The results count only payload. The line is a TCP relay, so TCP and IP
+headers would take a further 3.5 %. Each case runs once.
+";
+
 /// Returns the paragraph that introduces a benchmark.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
@@ -98,6 +104,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "amqp" => AMQP,
         "cluster" => CLUSTER,
         "links" => LINKS,
+        "lines" => LINES,
         _ => "",
     }
 }
