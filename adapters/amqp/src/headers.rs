@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
+use weida_engine::message::fields::{self, AMQP_APP_ID, AMQP_TYPE, EXPIRY, TIME};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{Envelope, HeaderType, Headers, HeadersError, Trace};
 
@@ -14,8 +15,8 @@ use crate::topic::{PEER, TOPIC, VIA};
 // Both versions.
 pub(crate) const MESSAGE_ID: &str = "message-id";
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
-pub(crate) const CORRELATION_ID: &str = "amqp.correlation-id";
-pub(crate) const REPLY_TO: &str = "amqp.reply-to";
+pub(crate) const CORRELATION_ID: &str = fields::CORRELATION;
+pub(crate) const REPLY_TO: &str = fields::REPLY_TO;
 pub(crate) const PRIORITY: &str = "amqp.priority";
 /// The time to live that the sender set, in milliseconds.
 pub(crate) const EXPIRATION: &str = "amqp.expiration";
@@ -42,14 +43,19 @@ pub(crate) const ANNOTATION_PREFIX: &str = "amqp.annotation.";
 pub(crate) const KIND_ANNOTATION: &str = "x-basic-type";
 pub(crate) const APP_ID_ANNOTATION: &str = "x-basic-app-id";
 
-// The equivalents in MQTT 5. Correlation data is in base64url.
-pub(crate) const MQTT_CORRELATION: &str = "mqtt.correlation";
-pub(crate) const MQTT_RESPONSE_TOPIC: &str = "mqtt.response-topic";
-
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
-/// Set in the type code of an application header that is named like a property.
-const NOT_A_PROPERTY: u8 = 0x80;
+/// The headers without a prefix that hold a property. An application header may have such a name.
+const PROPERTIES: [&str; 8] = [
+    MESSAGE_ID,
+    CONTENT_ENCODING,
+    CORRELATION_ID,
+    REPLY_TO,
+    TIME,
+    EXPIRY,
+    AMQP_TYPE,
+    AMQP_APP_ID,
+];
 
 /// Appends [`PERSISTENT`] or [`DURABLE`], which every message from an AMQP source has.
 ///
@@ -92,11 +98,7 @@ pub(crate) fn push_application_header(
     text: &str,
     value_type: HeaderType,
 ) -> Result<(), HeadersError> {
-    let flag = match name {
-        MESSAGE_ID | CONTENT_ENCODING => NOT_A_PROPERTY,
-        _ => 0,
-    };
-    headers.push_typed(name, text, HeaderType::from_code(value_type.code() | flag))
+    headers.push_received(name, (text, value_type), &PROPERTIES)
 }
 
 /// Returns the trace context among the sender's text headers, which `get` looks up. Invalid and
@@ -127,12 +129,13 @@ pub(crate) enum Field<'a> {
 /// Iterates over the headers that a sink may write, with their values and types.
 pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str, HeaderType)> {
     let allowed = headers
-        .iter_typed()
-        .filter(|(name, ..)| !is_reserved(name, HeaderDirection::External));
-    allowed.map(|(name, text, value_type)| {
-        let code = value_type.code();
+        .outgoing()
+        .filter(|header| !is_reserved(header.name, HeaderDirection::External));
+    allowed.map(|header| {
+        let name = header.name;
         let is_property = match name {
-            MESSAGE_ID | CONTENT_ENCODING => code & NOT_A_PROPERTY == 0,
+            MESSAGE_ID | CONTENT_ENCODING | AMQP_TYPE | AMQP_APP_ID => !header.is_ordinary,
+            CORRELATION_ID | REPLY_TO | TIME | EXPIRY => header.field.is_some(),
             _ => is_protocol_field(name),
         };
         let field = if is_property {
@@ -140,7 +143,7 @@ pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str
         } else {
             Field::Application(name)
         };
-        (field, text, HeaderType::from_code(code & !NOT_A_PROPERTY))
+        (field, header.text, header.value_type)
     })
 }
 

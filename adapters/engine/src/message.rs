@@ -1,9 +1,11 @@
 //! A message on its way through a route, and the result of delivering it.
 //!
 //! An [`envelope`] holds a [`topic`], [`headers`] and a payload. A sink reports an [`outcome`] for
-//! it. [`names`] maps topics between protocols.
+//! it. [`names`] maps topics between protocols, and [`fields`] the properties that they share.
 
 pub mod envelope;
+pub mod fields;
+pub mod header_value;
 pub mod headers;
 pub mod id;
 pub mod limits;

@@ -173,13 +173,10 @@ fn table_of(expr: &Expr) -> Option<String> {
 
 /// Returns whether a message deletes a retained message or a key.
 pub(crate) fn is_deletion(envelope: &Envelope) -> bool {
-    let marks_state = |header| {
-        matches!(
-            header,
-            ("mqtt.retain", "1") | ("nats.kv-op", _) | ("kafka-tombstone", "true")
-        )
-    };
-    envelope.payload.is_empty() && envelope.headers.iter().any(marks_state)
+    // An empty value of a bucket deletes the retained message that mirrors it.
+    let is_empty_value =
+        envelope.payload.is_empty() && envelope.headers.get("nats.kv-op").is_some();
+    is_empty_value || envelope.is_deletion()
 }
 
 struct Resolver<'s, 'a> {

@@ -54,7 +54,7 @@ impl Replay {
             };
             envelope.pin_arrival();
             envelope.received_at = Instant::now();
-            envelope.expires_at = None;
+            envelope.clear_expiry();
             for source in &mut window.sources {
                 source.push(Some(number), envelope.clone());
             }

@@ -11,6 +11,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::RouteStats;
 use weida_engine::message::envelope::Sample;
+use weida_engine::message::fields::{EXPIRY, REQUEST_FIELDS};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
@@ -31,6 +32,7 @@ pub struct RouteRules {
     headers: HeaderChanges,
     /// The headers that the route removes, sets or computes. No sender's value of them passes.
     replaced_headers: HeaderNames,
+    removed_headers: HeaderNames,
     ordering_key: Option<Template>,
     /// Whether the route has `report`.
     reports: bool,
@@ -62,6 +64,7 @@ impl RouteRules {
                 .chain(&headers.remove)
                 .map(String::as_str)
                 .collect(),
+            removed_headers: headers.remove.iter().map(String::as_str).collect(),
             ordering_key: config.ordering_key.clone(),
             reports: config.options.report.is_some(),
             changes_messages: config.options.transform.is_some()
@@ -174,9 +177,15 @@ impl RouteRules {
         let value = changes
             .as_mut()
             .and_then(|changes| changes.reported_value.take());
+        envelope.read_expiry_header(now);
         if self.changes_messages && !is_final {
             envelope
                 .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
+            // The route may have set that header itself.
+            envelope.read_expiry_header(now);
+        }
+        if self.route.is_request {
+            envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
         if self.reports && has_topic && !is_final {
@@ -250,10 +259,28 @@ impl RouteRules {
         Ok(())
     }
 
+    fn remove_fields(&self, envelope: &mut Envelope) {
+        let removed = &self.headers.remove;
+        if removed.is_empty() {
+            return;
+        }
+        // A wildcard matches only headers, so that `*` does not make a command live forever.
+        let is_listed = |name: &str| removed.iter().any(|other| other.eq_ignore_ascii_case(name));
+        if is_listed("content-type") {
+            envelope.content_type = None;
+        }
+        if is_listed(EXPIRY) || is_listed("amqp.expiration") {
+            envelope.clear_expiry();
+        }
+        let is_http = self.route.topic.syntax().is_http_path();
+        envelope.remove_fields(|name| self.removed_headers.contains_any_spelling(name, is_http));
+    }
+
     fn change_headers(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         let HeaderChanges {
             set, content_type, ..
         } = &self.headers;
+        self.remove_fields(envelope);
         if let Some(content_type) = content_type {
             envelope.content_type = Some(content_type.as_str().into());
         }

@@ -109,18 +109,18 @@ impl RouteStorage {
     /// Sends a dead letter through `route`, and returns whether that route delivered it or
     /// dead-lettered it in turn.
     async fn forward(&self, route: &RouteEnds, dead_letter: &DeadLetter) -> bool {
-        let envelope = Envelope {
+        let mut envelope = Envelope {
             dead_letter: Some(Box::new(DeadLetterInfo {
                 reason: dead_letter.cause,
                 attempts: dead_letter.attempts,
                 route: self.settings.load().name.as_str().into(),
             })),
-            expires_at: None,
             redeliverable: true,
             received_at: Instant::now(),
             arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),
             ..Envelope::clone(&dead_letter.envelope)
         };
+        envelope.clear_expiry();
         let mut source = route.source();
         let mut acks = Vec::new();
         source.push(Some(0), envelope);

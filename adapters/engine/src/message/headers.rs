@@ -20,6 +20,24 @@ pub struct HeaderType(u8);
 impl HeaderType {
     /// Plain text.
     pub const TEXT: Self = Self(0);
+    /// Bytes, whose text is unpadded base64url.
+    pub const BINARY: Self = Self(b'x');
+    /// An AMQP 0-9-1 long string that is not UTF-8. Its text is that of [`BINARY`](Self::BINARY).
+    pub const OCTETS: Self = Self(b'S');
+    /// No value.
+    pub const NULL: Self = Self(b'V');
+    /// The bit of the code that marks an [ordinary](Self::ordinary) header.
+    const ORDINARY: u8 = 0x80;
+
+    /// Marks a header that is named like a [field](super::fields) or a property, but is not one.
+    #[must_use]
+    pub const fn ordinary(self) -> Self {
+        Self(self.0 | Self::ORDINARY)
+    }
+
+    pub(super) const fn unmarked(self) -> Self {
+        Self(self.0 & !Self::ORDINARY)
+    }
 
     /// Returns the type with this code. Unknown codes are preserved.
     #[must_use]
@@ -37,7 +55,7 @@ impl HeaderType {
 /// The headers of a message, in order and with repeats.
 ///
 /// Properties that only one protocol has are headers with that protocol's prefix, such as
-/// `mqtt.response-topic`. The total size is limited to [`MAX_HEADERS_BYTES`]. Clones share their
+/// `mqtt.retain`. The total size is limited to [`MAX_HEADERS_BYTES`]. Clones share their
 /// storage until one of them changes, so a source can reuse the headers of its previous message.
 #[derive(Debug, Clone, Default)]
 pub struct Headers(Option<Arc<Table>>);
@@ -124,6 +142,20 @@ impl Headers {
             }
         }
         before.len() - self.len()
+    }
+
+    /// Marks the headers with these names as [ordinary](HeaderType::ordinary).
+    pub fn mark_ordinary(&mut self, names: &[&str]) {
+        if !self.iter().any(|(name, _)| names.contains(&name)) {
+            return;
+        }
+        let before = std::mem::take(self);
+        for (name, value, mut value_type) in before.iter_typed() {
+            if names.contains(&name) {
+                value_type = value_type.ordinary();
+            }
+            self.append(name, value, value_type);
+        }
     }
 
     /// Returns the value of the first header with exactly this name.

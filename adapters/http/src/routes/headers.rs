@@ -2,9 +2,10 @@
 
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use weida_engine::message::header_value::{self, fits_line};
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
-use weida_engine::{Headers, HeadersError};
+use weida_engine::{HeaderType, Headers, HeadersError};
 
 use crate::codec::{is_framing, percent};
 
@@ -73,13 +74,10 @@ fn is_local(name: &str) -> bool {
         )
 }
 
-/// Returns `text` as a field value, with its control characters percent-encoded.
+/// Returns `text` as a field value. It is [encoded](header_value) if HTTP cannot carry it.
 pub(crate) fn value(text: &str) -> HeaderValue {
-    HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| {
-        let mut encoded = String::new();
-        percent::encode(text, |byte| !byte.is_ascii_control(), &mut encoded);
-        HeaderValue::try_from(encoded).expect("printable ASCII is a valid field value")
-    })
+    let text = header_value::to_text(text, HeaderType::TEXT, fits_line);
+    HeaderValue::from_bytes(text.as_bytes()).expect("the text has no control characters")
 }
 
 /// Returns `text` as a field name, with the characters that a name cannot have percent-encoded.
@@ -106,13 +104,14 @@ pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), Too
     if headers.len() > MAX_FIELDS {
         return Err(TooManyHeaders);
     }
-    for (text, content) in headers.iter() {
+    for header in headers.outgoing() {
+        let text = header.name;
         let field = match text.strip_prefix("gateway.") {
             Some(rest) => name(&format!("weida-{rest}")),
             None => name(text).filter(|name| !is_local(name.as_str())),
         };
         if let Some(field) = field {
-            let appended = fields.try_append(field, value(content));
+            let appended = fields.try_append(field, value(&header.to_text(fits_line)));
             appended.map_err(|_| TooManyHeaders)?;
         }
     }
@@ -134,7 +133,7 @@ pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
         }
         let latin1 = || String::from_iter(value.as_bytes().iter().copied().map(char::from));
         match str::from_utf8(value.as_bytes()) {
-            Ok(text) => headers.push(name, text)?,
+            Ok(text) => headers.push_received(name.as_str(), header_value::from_text(text), &[])?,
             Err(_) => headers.push(name, latin1())?,
         }
     }

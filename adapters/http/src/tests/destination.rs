@@ -47,7 +47,7 @@ async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_se
         ("content-type", Some("application/json")),
         ("weida-topic", Some("a b/ü?%23%2F")),
         ("weida-principal", Some("user:ann")),
-        ("unit", Some("%C2%B0C%0D%0Ahost: x")),
+        ("unit", Some("base64url:wrBDDQpob3N0OiB4")),
         ("odd%20name", Some("1")),
         ("x_forwarded_for", None),
         ("x_site", None),

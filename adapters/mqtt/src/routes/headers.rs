@@ -3,23 +3,22 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use tracing::debug;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::fields::{CORRELATION, DELETION, EXPIRY, Field, Header, REPLY_TO};
+use weida_engine::message::header_value;
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_engine::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
+use weida_engine::{
+    Envelope, HeaderType, Headers, HeadersError, Reply, RequestFailure, Trace, Via,
+};
 
 use super::topic::{ERROR, PEER, RESERVED_PREFIX, VIA, is_gateway_only};
 use crate::broker::session::message::seconds_left;
 use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
 
 const PAYLOAD_FORMAT: &str = "mqtt.pfi";
-const CORRELATION: &str = "mqtt.correlation";
-const RESPONSE_TOPIC: &str = "mqtt.response-topic";
-const AMQP_CORRELATION_ID: &str = "amqp.correlation-id";
-const AMQP_REPLY_TO: &str = "amqp.reply-to";
 const CONTENT_TYPE: &str = "mqtt.content-type";
 /// The Message Expiry Interval of a reply, in seconds.
 const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
@@ -29,6 +28,8 @@ const KV_OPERATION: &str = "nats.kv-op";
 /// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties.
 const TRACE_POSITION: &str = "mqtt.trace";
 const MAX_CONTENT_TYPE: usize = 256;
+/// The fields that MQTT has itself. A User Property of such a name is an ordinary header.
+const NATIVE_FIELDS: [&str; 4] = [DELETION, REPLY_TO, CORRELATION, EXPIRY];
 
 /// Removes the properties that only a gateway may set, except `weida-via`, which a configured
 /// broker passes on. Returns the number removed.
@@ -67,7 +68,7 @@ impl HeaderCache {
         mapped: MappedProperties<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), HeadersError> {
-        if !mapped.message.is_empty() {
+        if !mapped.message.is_empty() || mapped.is_deletion(envelope) {
             return mapped.fill(envelope);
         }
         let key = (mapped.qos, mapped.retained);
@@ -88,7 +89,7 @@ pub(super) struct MappedProperties<'a> {
     /// The QoS of the original publish, regardless of the route's.
     pub(super) qos: QoS,
     /// Whether this is a request route. The gateway then sends the reply itself, so the Response
-    /// Topic is not forwarded.
+    /// Topic and the Correlation Data are not forwarded.
     pub(super) is_request: bool,
     /// Whether the RETAIN flag is set and the route forwards it.
     pub(super) retained: bool,
@@ -97,6 +98,11 @@ pub(super) struct MappedProperties<'a> {
 }
 
 impl MappedProperties<'_> {
+    /// An empty retained message deletes the topic's value. [MQTT-3.3.1-6]
+    fn is_deletion(&self, envelope: &Envelope) -> bool {
+        self.retained && envelope.payload.is_empty()
+    }
+
     /// Fills the envelope.
     ///
     /// # Errors
@@ -105,6 +111,9 @@ impl MappedProperties<'_> {
         let message = self.message;
         if let Some(lifetime) = message.lifetime() {
             envelope.expires_at = Some(envelope.received_at + lifetime);
+        }
+        if self.is_deletion(envelope) {
+            envelope.mark_deletion()?;
         }
         let headers = &mut envelope.headers;
         let mut push = |name: &'static str, value: &str| headers.push(name, value);
@@ -125,13 +134,14 @@ impl MappedProperties<'_> {
         if message.payload_is_utf8 == Some(true) {
             push(PAYLOAD_FORMAT, "1")?;
         }
-        if let Some(data) = &message.correlation_data {
-            push(CORRELATION, &BASE64URL_NOPAD.encode(data))?;
-        }
-        if !self.is_request
-            && let Some(topic) = &message.response_topic
-        {
-            push(RESPONSE_TOPIC, topic.as_str())?;
+        if !self.is_request {
+            if let Some(data) = &message.correlation_data {
+                let (text, value_type) = header_value::from_bytes(data);
+                headers.push_typed(CORRELATION, text, value_type)?;
+            }
+            if let Some(topic) = &message.response_topic {
+                headers.push(REPLY_TO, topic.as_str())?;
+            }
         }
         let trace = TraceProperties::find(&message.user_properties);
         for (index, (name, value)) in message.user_properties.iter().enumerate() {
@@ -144,7 +154,7 @@ impl MappedProperties<'_> {
                 // A malformed value is ignored. The route decides whether the markers indicate a
                 // loop.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
-                _ => headers.push(name, value)?,
+                _ => headers.push_received(name, header_value::from_text(value), &NATIVE_FIELDS)?,
             }
         }
         envelope.trace = trace.map(|trace| Box::new(trace.trace));
@@ -209,8 +219,9 @@ pub(super) fn is_routed(message: &MessageProperties) -> bool {
 
 /// MQTT properties converted from an envelope or a reply.
 ///
-/// Text that is invalid in MQTT, or over which a client may close its connection, is omitted.
-/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4]
+/// Text that is invalid in MQTT, or over which a client may close its connection, is encoded.
+/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4] Text that is longer than an
+/// MQTT string is omitted.
 pub(super) struct ConvertedProperties {
     pub(super) properties: MessageProperties,
     /// Number of omitted values.
@@ -298,7 +309,9 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
         user_properties.filter(|(name, _)| *name != VIA && !is_gateway_only(name));
     let properties = properties.into_iter().flatten().chain(expiry);
     for (name, value) in properties.chain(user_properties) {
-        if reply.headers.push(name, value).is_err() {
+        let value = header_value::from_text(value);
+        let pushed = reply.headers.push_received(name, value, &NATIVE_FIELDS);
+        if pushed.is_err() {
             let failure = Some(RequestFailure::TooLarge);
             return Reply {
                 failure,
@@ -332,7 +345,12 @@ impl<'a> PropertiesBuilder<'a> {
     /// Maps `mqtt.*` headers back to their properties and plain headers to User Properties.
     /// Reserved headers and those of other protocols are omitted.
     fn restore(&mut self, headers: &'a Headers, payload: &[u8]) {
-        for (name, value, value_type) in headers.iter_typed() {
+        for header in headers.outgoing() {
+            if self.set_field(header, headers) {
+                continue;
+            }
+            let name = header.name;
+            let value = header.text;
             match name {
                 // A receiver may validate the payload and close the connection if it is not UTF-8.
                 // [MQTT5 3.3.2.3.2]
@@ -340,40 +358,41 @@ impl<'a> PropertiesBuilder<'a> {
                     self.omitted += 1
                 }
                 PAYLOAD_FORMAT => self.properties.payload_is_utf8 = (value == "1").then_some(true),
-                // `x` is the type of a binary AMQP value, which is in base64url too.
-                AMQP_CORRELATION_ID if value_type.code() != b'x' => {
-                    let is_short = value.len() <= usize::from(u16::MAX);
-                    let data = is_short.then(|| Bytes::copy_from_slice(value.as_bytes()));
-                    self.properties.correlation_data = data;
-                    if !is_short {
-                        self.omitted += 1;
-                    }
-                }
-                CORRELATION | AMQP_CORRELATION_ID => {
-                    let data = BASE64URL_NOPAD.decode(value.as_bytes()).ok();
-                    let data = data.filter(|data| data.len() <= usize::from(u16::MAX));
-                    if data.is_none() {
-                        self.omitted += 1;
-                    }
-                    self.properties.correlation_data = data.map(Bytes::from);
-                }
-                RESPONSE_TOPIC | AMQP_REPLY_TO => {
-                    self.properties.response_topic = TopicName::parse_strict(value).ok();
-                    if self.properties.response_topic.is_none() {
-                        self.omitted += 1;
-                    }
-                }
                 CONTENT_TYPE => self.content_type(Some(value)),
                 TRACE_POSITION => self.push_trace(value),
                 _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
-                _ => self.push(name, value),
+                _ => self.push(name, header.to_text(Utf8Bytes::is_valid_strict)),
             }
         }
     }
 
+    /// Sets the property for a field. Returns false if the header must become a User Property.
+    fn set_field(&mut self, header: Header<'_>, headers: &Headers) -> bool {
+        match header.field {
+            Some(Field::ReplyTo) => {
+                self.properties.response_topic = TopicName::parse_strict(header.text).ok();
+                self.properties.response_topic.is_some()
+            }
+            Some(Field::Correlation) => {
+                let data = header.bytes();
+                let fits = data.len() <= usize::from(u16::MAX);
+                self.properties.correlation_data = fits.then(|| data.into_owned().into());
+                fits
+            }
+            // Few subscribers see the RETAIN flag of a live message, so a deletion from another
+            // protocol keeps its header too.
+            Some(Field::Deletion) => headers.get(RETAIN).is_some(),
+            Some(Field::Expiry(_)) => true,
+            Some(Field::Time(_)) | None => false,
+        }
+    }
+
     fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
-        let name = name.into();
+        let mut name = name.into();
         let value = value.into();
+        if !Utf8Bytes::is_valid_strict(&name) {
+            name = header_value::encode_name(&name).into_owned().into();
+        }
         if Utf8Bytes::is_valid_strict(&name) && Utf8Bytes::is_valid_strict(&value) {
             self.user_properties.push((name, value));
         } else {
@@ -394,7 +413,8 @@ impl<'a> PropertiesBuilder<'a> {
 
     fn content_type(&mut self, text: Option<&str>) {
         let Some(text) = text else { return };
-        self.properties.content_type = Utf8Bytes::parse_strict(text).ok();
+        let text = header_value::to_text(text, HeaderType::TEXT, Utf8Bytes::is_valid_strict);
+        self.properties.content_type = Utf8Bytes::parse_strict(&text).ok();
         if self.properties.content_type.is_none() {
             self.omitted += 1;
         }
@@ -475,7 +495,7 @@ mod tests {
         assert_eq!(mapped.content_type.as_deref(), Some("text/plain"));
         assert_eq!(mapped.trace.as_ref().unwrap().parent, trace);
         assert_eq!(mapped.headers.get("mqtt.qos"), Some("1"));
-        assert_eq!(mapped.headers.get("mqtt.correlation"), Some("AP8Q"));
+        assert_eq!(mapped.headers.get(CORRELATION), Some("AP8Q"));
         let now = mapped.received_at;
         mapped.via.push([7; 8]).unwrap();
         let back = from_envelope(&mapped, now).properties;
@@ -583,13 +603,13 @@ mod tests {
     }
 
     #[test]
-    fn amqp_correlation_id_and_reply_address_are_mapped() {
+    fn correlation_and_reply_address_are_mapped() {
         for (text, code) in [("abc", 0), ("YWJj", b'x')] {
             let mut mapped = envelope();
-            let kind = weida_engine::HeaderType::from_code(code);
+            let kind = HeaderType::from_code(code);
             let headers = &mut mapped.headers;
-            headers.push_typed(AMQP_CORRELATION_ID, text, kind).unwrap();
-            headers.push(AMQP_REPLY_TO, "answers").unwrap();
+            headers.push_typed(CORRELATION, text, kind).unwrap();
+            headers.push(REPLY_TO, "answers").unwrap();
             let properties = from_envelope(&mapped, mapped.received_at).properties;
             assert_eq!(properties.correlation_data.unwrap(), "abc");
             assert_eq!(properties.response_topic.unwrap().as_str(), "answers");
@@ -597,7 +617,26 @@ mod tests {
     }
 
     #[test]
-    fn text_that_could_disconnect_clients_is_omitted() {
+    fn user_property_that_is_named_like_a_field_is_unchanged() {
+        let pairs = [
+            (REPLY_TO, "a"),
+            (CORRELATION, "b"),
+            (DELETION, "true"),
+            (EXPIRY, "1"),
+            ("number", "base64url:AAAAAQ"),
+        ];
+        let sent = MessageProperties {
+            user_properties: user_properties(&pairs),
+            ..MessageProperties::default()
+        };
+        let mut mapped = envelope();
+        map_into(&sent, QoS::AtMostOnce, &mut mapped).unwrap();
+        assert!(!mapped.is_deletion());
+        assert_eq!(from_envelope(&mapped, mapped.received_at).properties, sent);
+    }
+
+    #[test]
+    fn text_that_could_disconnect_clients_is_encoded() {
         for invalid in [
             "a\nb",
             "\u{7f}",
@@ -613,26 +652,28 @@ mod tests {
                 ("bad", invalid),
                 (invalid, "bad"),
                 ("good", "ü"),
-                (RESPONSE_TOPIC, invalid),
+                (REPLY_TO, invalid),
             ] {
                 mapped.headers.push(name, value).unwrap();
             }
             let converted = from_envelope(&mapped, mapped.received_at);
-            assert_eq!(converted.omitted, 4, "{invalid:?}");
+            assert_eq!(converted.omitted, 0, "{invalid:?}");
             let properties = converted.properties;
-            let remaining: Vec<_> = properties.user_properties.iter().collect();
-            assert_eq!(remaining, [("good", "ü")]);
-            assert_eq!(
-                (properties.content_type, properties.response_topic),
-                (None, None)
-            );
+            let encoded = &*header_value::encode(invalid.as_bytes());
+            let expected = [
+                ("bad", encoded),
+                (&header_value::encode_name(invalid), "bad"),
+                ("good", "ü"),
+                (REPLY_TO, encoded),
+            ];
+            assert_eq!(Vec::from_iter(properties.user_properties.iter()), expected);
+            assert_eq!(properties.content_type.unwrap().as_str(), encoded);
+            assert_eq!(properties.response_topic, None);
 
-            let mut reply = Reply {
-                content_type: Some(invalid.into()),
-                ..Reply::default()
-            };
+            let mut reply = Reply::default();
             reply.headers.push("bad", invalid).unwrap();
-            assert_eq!(from_reply(&reply), MessageProperties::default());
+            let properties = from_reply(&reply).user_properties;
+            assert_eq!(Vec::from_iter(properties.iter()), [("bad", encoded)]);
         }
     }
 

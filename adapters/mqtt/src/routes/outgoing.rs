@@ -70,7 +70,9 @@ impl PublishConverter {
             RetainPolicy::NeverForward if is_retained => {
                 return Err((Outcome::Filtered, "the message is retained".into()));
             }
-            RetainPolicy::AsPublished => is_retained && limits.retain_available,
+            RetainPolicy::AsPublished => {
+                (is_retained || envelope.is_deletion()) && limits.retain_available
+            }
             RetainPolicy::NeverForward | RetainPolicy::Strip => false,
         };
         let bytes = envelope.payload.len();

@@ -30,5 +30,5 @@ pub fn nats_headers(data: &[u8]) {
     let reparsed =
         HeaderBlock::parse(&parsed.headers.to_block()).expect("parsed headers can be encoded");
     assert_eq!(reparsed.headers, parsed.headers, "headers round-trip");
-    assert_eq!((reparsed.skipped, reparsed.status), (0, None));
+    assert_eq!(reparsed.status, None);
 }

@@ -5,6 +5,7 @@
 //! ```
 
 use bytes::{Bytes, BytesMut};
+use weida_engine::message::header_value;
 
 use super::error::HeaderError;
 use super::limits::MAX_HEADER_BYTES;
@@ -147,10 +148,8 @@ const FRAME_BYTES: usize = VERSION.len() + 4;
 pub struct HeaderBlock {
     /// The status, if this is a status message from the server.
     pub status: Option<Status>,
-    /// The valid headers.
+    /// The headers. A value that is not UTF-8 is [encoded](header_value).
     pub headers: HeaderList,
-    /// The number of headers that were skipped because their value is not UTF-8.
-    pub skipped: usize,
 }
 
 /// The status of a control message from the server.
@@ -189,9 +188,10 @@ impl HeaderBlock {
             let (name, value) = header.split_at(colon);
             check_name(name)?;
             let value = value.strip_prefix(b":").unwrap_or(value).trim_ascii();
-            match (std::str::from_utf8(name), std::str::from_utf8(value)) {
-                (Ok(name), Ok(value)) => parsed.headers.push(name, value)?,
-                _ => parsed.skipped = parsed.skipped.saturating_add(1),
+            let name = std::str::from_utf8(name).map_err(|_| HeaderError::Line)?;
+            match std::str::from_utf8(value) {
+                Ok(value) => parsed.headers.push(name, value)?,
+                Err(_) => parsed.headers.push(name, &header_value::encode(value))?,
             }
         }
     }
@@ -256,10 +256,7 @@ mod tests {
         );
         assert_eq!(block.len(), headers.wire_bytes());
         let parsed = HeaderBlock::parse(&block).unwrap();
-        assert_eq!(
-            (parsed.headers, parsed.status, parsed.skipped),
-            (headers, None, 0)
-        );
+        assert_eq!((parsed.headers, parsed.status), (headers, None));
     }
 
     #[test]
@@ -306,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn non_utf8_value_is_skipped() {
+    fn non_utf8_value_is_encoded() {
         let parsed = HeaderBlock::parse(b"NATS/1.0\r\na: \xe4\r\nb:c\r\n\r\n").unwrap();
-        assert_eq!(parsed.skipped, 1);
-        assert_eq!(parsed.headers.iter().collect::<Vec<_>>(), [("b", "c")]);
+        let expected = [("a", "base64url:5A"), ("b", "c")];
+        assert_eq!(parsed.headers.iter().collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -5,8 +5,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
+use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, REPLY_TO, TIME};
+use weida_engine::message::header_value::{self, fits_line};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_engine::{Envelope, HeaderNames, Headers, HeadersError, Trace, Via};
+use weida_engine::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Trace, Via};
 
 use super::kv::{self, KeyChange};
 use super::topic::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};
@@ -17,6 +19,11 @@ use crate::state::AckSubject;
 pub(super) const MSG_ID: &str = "Nats-Msg-Id";
 /// The time to live of a message.
 const TTL: &str = "Nats-TTL";
+/// The envelope header that holds [`TTL`].
+const TTL_COMMAND: &str = "nats.command.Nats-TTL";
+/// When the stream stored a message, in nanoseconds since the Unix epoch.
+const STORED_AT: &str = "nats.timestamp";
+const NANOS_PER_MILLI: u64 = 1_000_000;
 const CONTENT_TYPE: &str = "Content-Type";
 /// The sender's spelling of `Content-Type`, if it differs in case.
 const CONTENT_TYPE_NAME: &str = "nats.content-type-name";
@@ -41,7 +48,10 @@ const MAX_CONTENT_TYPE: usize = 256;
 /// The parts of a NATS message to map into an envelope, apart from topic and payload.
 pub(super) struct MappedProperties<'a> {
     pub(super) subject: &'a str,
-    pub(super) has_reply: bool,
+    /// The reply subject of a core message.
+    pub(super) reply: Option<&'a [u8]>,
+    /// Whether the gateway sends the reply itself, so that the reply subject is not forwarded.
+    pub(super) is_request: bool,
     pub(super) headers: &'a HeaderList,
     /// The acknowledgement subject, if a consumer delivered the message.
     pub(super) ack_subject: Option<&'a AckSubject>,
@@ -85,11 +95,47 @@ impl MappedProperties<'_> {
                     }
                     envelope.headers.push(format!("{COMMAND}{name}"), value)?;
                 }
-                _ => envelope.headers.push(name, value)?,
+                _ => {
+                    let value = header_value::from_text(value);
+                    envelope.headers.push_received(name, value, &[DELETION])?;
+                }
             }
         }
+        self.add_fields(envelope)?;
         self.add_origin(&mut envelope.headers);
         Ok(removed)
+    }
+
+    /// Adds the fields that NATS has outside a message's headers. The sender's own header for one
+    /// of them takes precedence.
+    fn add_fields(&self, envelope: &mut Envelope) -> Result<(), HeadersError> {
+        if envelope.payload.is_empty() && KeyChange::from_stored(self.headers) != KeyChange::Put {
+            envelope.mark_deletion()?;
+        }
+        if let Some(address) = self.reply_address()
+            && self.headers.get(REPLY_TO).is_none()
+        {
+            envelope.headers.push(REPLY_TO, address)?;
+        }
+        let stored_at = self.ack_subject.map(|ack| ack.timestamp / NANOS_PER_MILLI);
+        if let Some(millis @ 1..) = stored_at
+            && self.headers.get(TIME).is_none()
+        {
+            let mut digits = itoa::Buffer::new();
+            // Like the origin, the time gives way if the publisher's own headers fill the limit.
+            let _: Result<(), HeadersError> = envelope.headers.push(TIME, digits.format(millis));
+        }
+        Ok(())
+    }
+
+    /// Returns the reply subject, if a consumer of the message may reply to it.
+    fn reply_address(&self) -> Option<&str> {
+        let subject = std::str::from_utf8(self.reply?).ok()?;
+        // A push consumer delivers to a core subject. Any reply would acknowledge its message.
+        let is_ack = ["$JS.ACK.", "$JS.FC."]
+            .iter()
+            .any(|prefix| subject.contains(prefix));
+        (!self.is_request && !is_ack).then_some(subject)
     }
 
     /// Returns the trace context. Repeated or invalid trace headers stay ordinary headers.
@@ -115,7 +161,7 @@ impl MappedProperties<'_> {
             push("nats.queue", queue);
         }
         let Some(ack) = self.ack_subject else {
-            if self.has_reply {
+            if self.reply.is_some() {
                 push("nats.has-reply", "1");
             }
             return;
@@ -127,7 +173,7 @@ impl MappedProperties<'_> {
             ("nats.consumer-seq", ack.consumer_seq),
             ("nats.delivered", ack.delivered),
             ("nats.pending", ack.pending),
-            ("nats.timestamp", ack.timestamp),
+            (STORED_AT, ack.timestamp),
         ] {
             push(name, itoa::Buffer::new().format(value));
         }
@@ -277,7 +323,13 @@ impl HeaderEncoder {
         }
         let headers = &mut self.headers;
         if let Some(text) = &envelope.content_type {
-            push(headers, content_type_name(&envelope.headers), text)?;
+            let text = header_value::to_text(text, HeaderType::TEXT, fits_line);
+            push(headers, content_type_name(&envelope.headers), &text)?;
+        }
+        if let Some(millis) = envelope.missing_expiry_header()
+            && envelope.headers.get(TTL_COMMAND).is_none()
+        {
+            push(headers, EXPIRY, &millis)?;
         }
         if self.destination == Destination::Bucket {
             for (name, value) in KeyChange::of(envelope).headers() {
@@ -285,6 +337,11 @@ impl HeaderEncoder {
                     push(headers, name, value)?;
                 }
             }
+        } else if envelope.is_deletion()
+            && headers.get(kv::OPERATION).is_none()
+            && envelope.headers.get(SOURCE_SUBJECT).is_none()
+        {
+            push(headers, kv::OPERATION, KeyChange::Delete.as_str())?;
         }
         if let Some(trace) = &envelope.trace {
             push(headers, TRACEPARENT, &trace.parent)?;
@@ -331,8 +388,12 @@ impl HeaderEncoder {
         let original_id = (sets_id || may_set_id && self.destination == Destination::Subject)
             .then(|| envelope.headers.get(SOURCE_MSG_ID))
             .flatten();
-        for (name, value) in envelope.headers.iter() {
+        let is_from_nats = has(SOURCE_SUBJECT);
+        for header in envelope.headers.outgoing() {
+            let name = header.name;
+            let value = header.text;
             let name = match name {
+                _ if is_implied(header, &envelope.headers) => continue,
                 SOURCE_MSG_ID if original_id.is_some() => MSG_ID,
                 MESSAGE_ID if original_id == Some(value) && !has(HAS_MESSAGE_ID) => continue,
                 MESSAGE_ID if sets_id && original_id.is_none() => MSG_ID,
@@ -347,16 +408,37 @@ impl HeaderEncoder {
                 // A newer server may know more commands, so only NATS clients may use the prefix.
                 _ if has_nats_prefix(name)
                     && !self.allowed.contains(name)
-                    && (is_server_command(name) || !has(SOURCE_SUBJECT)) =>
+                    && (is_server_command(name) || !is_from_nats) =>
                 {
                     return Err(EncodeHeaderError::ServerCommand(name.into()));
                 }
                 MSG_ID if envelope.id.is_replay() => MESSAGE_ID,
                 _ => name,
             };
-            push(&mut self.headers, name, value)?;
+            // NATS allows more than other clients can parse, which matters only for new values.
+            let is_unchanged = |text: &str| is_from_nats && fits_nats(text);
+            let value = header.to_text(|text| fits_line(text) || is_unchanged(text));
+            push(&mut self.headers, &header_value::encode_name(name), &value)?;
         }
         Ok(())
+    }
+}
+
+/// Returns whether `text` reaches a NATS subscriber unchanged as a header value.
+pub(super) fn fits_nats(text: &str) -> bool {
+    !text.contains(['\r', '\n']) && text.trim_ascii().len() == text.len()
+}
+
+/// Returns whether NATS expresses a field without its header: a deletion by `KV-Operation`, and the
+/// time of a stream's message by the stream.
+fn is_implied(header: Header<'_>, headers: &Headers) -> bool {
+    match header.field {
+        Some(Field::Deletion) => true,
+        Some(Field::Time(millis)) => {
+            let stored_at = headers.get(STORED_AT).and_then(|nanos| nanos.parse().ok());
+            stored_at.is_some_and(|nanos: u64| nanos / NANOS_PER_MILLI == millis.unsigned_abs())
+        }
+        Some(Field::ReplyTo | Field::Correlation | Field::Expiry(_)) | None => false,
     }
 }
 

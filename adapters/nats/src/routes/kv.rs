@@ -1,5 +1,6 @@
 //! The changes to a key of a bucket, and the headers that represent them.
 
+use weida_engine::message::fields::DELETION;
 use weida_engine::{Envelope, HeadersError};
 
 use crate::codec::HeaderList;
@@ -42,12 +43,10 @@ impl KeyChange {
 
     /// Returns the change that writing `envelope` to a bucket makes.
     pub(super) fn of(envelope: &Envelope) -> Self {
-        let is_retained = || envelope.headers.get("mqtt.retain") == Some("1");
         match envelope.headers.get(CHANGE) {
             Some("DEL") => Self::Delete,
             Some("PURGE") => Self::Purge,
-            // An empty retained message deletes the topic's value. [MQTT-3.3.1-6]
-            None if envelope.payload.is_empty() && is_retained() => Self::Delete,
+            None if envelope.is_deletion() => Self::Delete,
             _ => Self::Put,
         }
     }
@@ -56,8 +55,12 @@ impl KeyChange {
     pub(super) fn mark(self, envelope: &mut Envelope) {
         if self != Self::Put {
             // The key stays deleted after its marker has expired.
-            envelope.expires_at = None;
+            envelope.clear_expiry();
             envelope.headers.retain(|name, _| name != OPERATION);
+            if envelope.headers.get(DELETION).is_none() {
+                // Without room for this header, the next one still marks the deletion.
+                let _: Result<(), HeadersError> = envelope.mark_deletion();
+            }
         }
         // A delete whose headers are full must not be mistaken for an empty value.
         if envelope.headers.push(CHANGE, self.as_str()).is_err() && self != Self::Put {

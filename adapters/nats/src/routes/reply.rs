@@ -1,10 +1,12 @@
 //! Converts between NATS replies and request outcomes.
 
 use bytes::Bytes;
+use weida_engine::message::fields::REQUEST_FIELDS;
+use weida_engine::message::header_value;
 use weida_engine::{DropCause, Outcome, Refusal, Reply, RequestFailure};
 
 use super::headers::{
-    MSG_ID, content_type, content_type_name, is_application_header, is_content_type,
+    MSG_ID, content_type, content_type_name, fits_nats, is_application_header, is_content_type,
 };
 use super::topic::{PEER, is_gateway_only, is_server_command};
 use crate::codec::{HeaderBlock, HeaderList, MessageRef};
@@ -25,13 +27,14 @@ pub(super) fn to_reply(message: MessageRef<'_>) -> Option<Reply> {
     if message.headers.is_empty() {
         return Some(reply);
     }
-    let block = HeaderBlock::parse(message.headers).ok();
-    let block = block.filter(|block| block.skipped == 0)?;
+    let block = HeaderBlock::parse(message.headers).ok()?;
     reply.content_type = content_type(&block.headers, &mut reply.headers).ok()?;
     for (name, value) in block.headers.iter() {
         let is_mapped = reply.content_type.is_some() && is_content_type(name);
         if !is_mapped && !is_gateway_only(name) {
-            reply.headers.push(name, value).ok()?;
+            let value = header_value::from_text(value);
+            let pushed = reply.headers.push_received(name, value, &REQUEST_FIELDS);
+            pushed.ok()?;
         }
     }
     let error_code = block.headers.get(ERROR_CODE);
@@ -66,10 +69,11 @@ pub(super) fn from_reply(reply: &Reply) -> HeaderList {
     let mut push = |name: &str, value: &str| {
         let _: Result<(), _> = headers.push(name, value); // Invalid headers are omitted.
     };
-    for (name, value) in reply.headers.iter() {
+    for header in reply.headers.outgoing() {
+        let name = header.name;
         // The ID is forwarded as on a route between two core subjects.
         if is_application_header(name) && (!is_server_command(name) || name == MSG_ID) {
-            push(name, value);
+            push(&header_value::encode_name(name), &header.to_text(fits_nats));
         }
     }
     if let Some(text) = &reply.content_type {

@@ -253,7 +253,7 @@ async fn malformed_header_drops_only_its_own_message(version: Version) {
     fixture.wait_connected("in").await;
     let client = connect_client(&server).await;
     warm_up(&client, "a", &probe).await;
-    publish_raw(&server, "a", b"NATS/1.0\r\nx:\xe4\r\n\r\n", b"odd").await;
+    publish_raw(&server, "a", b"NATS/1.0\r\n\xe4:x\r\n\r\n", b"odd").await;
     client.publish("a", "after").await;
     assert_eq!(next(&probe).await.payload, "after");
     let counters = || fixture.route_table.counters("in");

@@ -18,6 +18,7 @@ use weida_broker::{Codec, Outgoing, ProducerSequence, RefusalAction};
 use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 use weida_engine::adapter::RouteSpec;
+use weida_engine::message::header_value;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
 use weida_engine::{
@@ -206,6 +207,7 @@ fn set_fields(
     content_type: Option<&str>,
     headers: &Headers,
 ) -> Option<()> {
+    let headers = &*encode_binary_values(headers)?;
     let fits = topic
         .as_ref()
         .is_none_or(|topic| topic.len() <= MAX_TOPIC_BYTES)
@@ -218,6 +220,30 @@ fn set_fields(
     meta.content_type = content_type.map(str::to_owned);
     insert_headers(&mut meta.extensions, headers);
     Some(())
+}
+
+/// Gives bytes that are not text their [encoded](header_value) form, because a program sees a value
+/// without its type.
+fn encode_binary_values(headers: &Headers) -> Option<Cow<'_, Headers>> {
+    let is_binary = |value_type| value_type == HeaderType::BINARY;
+    if !headers
+        .iter_typed()
+        .any(|(.., value_type)| is_binary(value_type))
+    {
+        return Some(Cow::Borrowed(headers));
+    }
+    let mut encoded = Headers::new();
+    for (name, value, value_type) in headers.iter_typed() {
+        let text = header_value::to_text(value, value_type, |_| true);
+        // Other values keep their type, which a gateway could not restore.
+        let pushed = if header_value::from_text(&text) == (value, value_type) {
+            encoded.push(name, text)
+        } else {
+            encoded.push_typed(name, value, value_type)
+        };
+        pushed.ok()?;
+    }
+    Some(Cow::Owned(encoded))
 }
 
 /// Encodes a reply's metadata, if it fits a frame header.
@@ -343,10 +369,13 @@ pub(crate) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
             .chain(std::iter::repeat(&0));
         for (pair, code) in items.chunks_exact(2).zip(codes) {
             if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
+                let (value, value_type) = match HeaderType::from_code(*code) {
+                    HeaderType::TEXT => header_value::from_text(value),
+                    value_type => (*value, value_type),
+                };
                 // This cannot fail, because a frame header is far smaller than the size limit for
                 // message headers.
-                let _: Result<(), _> =
-                    origin::add_header(&mut envelope, name, value, HeaderType::from_code(*code));
+                let _: Result<(), _> = origin::add_header(&mut envelope, name, value, value_type);
             }
         }
     }

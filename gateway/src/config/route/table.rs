@@ -163,7 +163,8 @@ pub struct HeaderChanges {
     /// Headers to add or replace, each with a CEL expression for its value. If the value is `null`,
     /// the message gets no such header.
     pub compute: BTreeMap<String, String>,
-    /// Names of headers to remove. A trailing `*` is a wildcard.
+    /// Names of headers and message fields, such as `reply-to`, to remove. A trailing `*` is a
+    /// wildcard.
     pub remove: Vec<String>,
     /// Replaces the content type.
     pub content_type: Option<String>,

@@ -5,7 +5,7 @@
 //! every route forever. This module replaces each invalid octet in publisher-controlled short
 //! strings with [`INVALID_UTF8_MARKER`], which preserves all lengths and lets the source recognize
 //! the message. It also repairs header tables that have an unknown field type or are nested too
-//! deeply.
+//! deeply. A property such as `correlation-id` is encoded instead, so that its value is not lost.
 //!
 //! Method and content header frames are buffered until they are complete, and then repaired. Body
 //! and heartbeat frames pass through unchanged, except for bodies that do not fit into their
@@ -20,6 +20,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
+use weida_engine::message::header_value;
 
 use super::download::{Pace, PartialBody};
 use super::heartbeat::HeartbeatMonitor;
@@ -36,6 +37,8 @@ const READ_CHUNK_SIZE: usize = 64 << 10;
 const MAX_CONTENT_HEADER_SIZE: usize = (16 << 20) + FRAME_HEADER_SIZE + 1;
 const HEADER_FRAME: u8 = 2;
 const BODY_FRAME: u8 = 3;
+/// The types of the properties in their order: short string, table, octet, message ID, timestamp.
+const PROPERTY_TYPES: &[u8] = b"ssFoosssmTssss";
 /// `basic.deliver`.
 const DELIVER: (u16, u16) = (60, 60);
 /// `basic.return`.
@@ -233,6 +236,12 @@ impl FrameSanitizer {
                 self.passthrough = frame_len;
             } else if rest < frame_len {
                 return body;
+            } else if let Some(encoded) = encode_binary_property(&mut frame[..frame_len]) {
+                // The next turn looks at the longer frame.
+                let later = self.buffer.split_off(self.ready + frame_len);
+                self.buffer.truncate(self.ready);
+                self.buffer.extend_from_slice(&encoded);
+                self.buffer.extend_from_slice(&later);
             } else {
                 if frame[0] == HEADER_FRAME {
                     let size = body_size(&frame[FRAME_HEADER_SIZE..frame_len]);
@@ -288,6 +297,25 @@ fn clear_proposed_heartbeat(method: &mut [u8]) {
     if let [0, 10, 0, 30, _, _, _, _, _, _, heartbeat @ ..] = method {
         heartbeat.fill(0);
     }
+}
+
+/// Returns a copy of a content header frame in which the first property that needs it is encoded.
+fn encode_binary_property(frame: &mut [u8]) -> Option<Vec<u8>> {
+    if frame[0] != HEADER_FRAME {
+        return None;
+    }
+    let payload_end = frame.len() - 1;
+    let mut fields = FieldCursor {
+        rest: &mut frame[FRAME_HEADER_SIZE..payload_end],
+    };
+    let (value_size, encoded) = fields.binary_property()?;
+    let value_end = payload_end - fields.rest.len();
+    let length = [u8::try_from(encoded.len()).ok()?];
+    let before = &frame[..value_end - value_size - 1];
+    let mut copy = [before, &length, encoded.as_bytes(), &frame[value_end..]].concat();
+    let size = u32::try_from(copy.len() - FRAME_HEADER_SIZE - 1).ok()?;
+    copy[3..FRAME_HEADER_SIZE].copy_from_slice(&size.to_be_bytes());
+    (copy.len() <= MAX_CONTENT_HEADER_SIZE).then_some(copy)
 }
 
 /// Repairs the publisher-controlled short strings of a frame, and records returned messages. Other
@@ -360,20 +388,46 @@ impl<'a> FieldCursor<'a> {
         Some((method, self.short_string()?))
     }
 
-    /// Repairs the properties of a content header, and returns the message ID, or else the
-    /// [`ID`] header.
-    fn header(&mut self) -> Option<&'a [u8]> {
-        let mut message_id = None;
+    /// Moves to the properties of a content header, and returns the types of those that it has.
+    fn property_types(&mut self) -> Option<impl Iterator<Item = u8> + use<>> {
         self.take(12)?;
         let flags = self.short()?;
         let mut more = flags;
         while more & 1 == 1 {
             more = self.short()?;
         }
-        for (index, kind) in b"ssFoosssmTssss".iter().enumerate() {
-            if flags & (1 << (15 - index)) == 0 {
-                continue;
+        let types = PROPERTY_TYPES.iter().enumerate();
+        let present = types.filter(move |(index, _)| flags & (1 << (15 - index)) != 0);
+        Some(present.map(|(_, kind)| *kind))
+    }
+
+    /// Moves past the first property that a repair would damage and that still fits a short string
+    /// when it is encoded. Returns its size and its encoded form.
+    fn binary_property(&mut self) -> Option<(usize, String)> {
+        for kind in self.property_types()? {
+            let size = match kind {
+                b's' | b'm' => self.octet()?.into(),
+                b'F' => self.long()?,
+                b'T' => 8,
+                _ => 1,
+            };
+            let value = &*self.take(size)?;
+            let is_intact = |text: &str| !text.contains(INVALID_UTF8_MARKER);
+            if matches!(kind, b's' | b'm') && !str::from_utf8(value).is_ok_and(is_intact) {
+                let encoded = header_value::encode(value);
+                if encoded.len() <= u8::MAX.into() {
+                    return Some((size, encoded));
+                }
             }
+        }
+        None
+    }
+
+    /// Repairs the properties of a content header, and returns the message ID, or else the
+    /// [`ID`] header.
+    fn header(&mut self) -> Option<&'a [u8]> {
+        let mut message_id = None;
+        for kind in self.property_types()? {
             match kind {
                 b'm' => message_id = self.short_string(),
                 b's' => self.short_string().map(|_| ())?,
@@ -539,12 +593,15 @@ mod tests {
         let repaired = deliver(b"a.\x1a\x1a.b");
         assert_eq!(sanitize(&invalid, 4096).await, repaired);
         let invalid = header(b"\xc3", b"\xe2\x82");
-        let repaired = header(b"\x1a", b"\x1a\x1a");
+        let repaired = header(b"\x1a", b"base64url:4oI");
         assert_eq!(
             sanitize(&invalid, 4096).await,
             repaired,
             "header values are unchanged"
         );
+        let too_long = header(b"h", &[0xff; 200]);
+        let repaired = header(b"h", &[0x1a; 200]);
+        assert_eq!(sanitize(&too_long, 4096).await, repaired);
         // An oversized frame is left for `lapin` to reject.
         let huge = deliver(&[0xff; 250]);
         assert_eq!(sanitize(&huge, 100).await, huge);

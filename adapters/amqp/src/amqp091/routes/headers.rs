@@ -5,20 +5,21 @@ mod field_text;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_engine::message::fields::{AMQP_APP_ID, AMQP_TYPE, TIME};
+use weida_engine::message::header_value;
 use weida_engine::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
 
 use crate::amqp091::client::value::{DeliveryMode, is_short_string};
 use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};
 use crate::commands;
 use crate::headers::{
-    ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
-    EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
-    MQTT_RESPONSE_TOPIC, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, USER_ID, add_gateway_headers,
-    fields, is_from_amqp, is_in_trace, merge_repeated, push_application_header, push_durability,
-    trace_context,
+    ANNOTATION_PREFIX, APP_ID, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME, EXCHANGE,
+    EXPIRATION, Field, KIND, MESSAGE_ID, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, USER_ID,
+    add_gateway_headers, fields, is_from_amqp, is_in_trace, merge_repeated,
+    push_application_header, push_durability, trace_context,
 };
 use crate::metrics::DroppedHeaders;
-use crate::text::{from_base64url, random_id};
+use crate::text::random_id;
 use crate::topic::{ERROR, ID, PEER, SENT_TO, VIA, VIA_PROPERTY, is_forged};
 use field_text::{from_text, to_text};
 
@@ -32,7 +33,8 @@ pub(super) struct PropertyMapper<'a> {
     pub(super) rewrites_topic: bool,
     /// Whether to add the publisher's `user-id` as a header.
     pub(super) add_client_headers: bool,
-    /// Whether the gateway sends the reply itself, so that `reply-to` must not be forwarded.
+    /// Whether the gateway sends the reply itself, so that `reply-to` and `correlation-id` must not
+    /// be forwarded.
     pub(super) is_request: bool,
 }
 
@@ -63,8 +65,12 @@ impl PropertyMapper<'_> {
         envelope.content_type = writer
             .valid(properties.content_type.as_deref())
             .map(Into::into);
-        writer.properties([(CORRELATION_ID, properties.correlation_id.as_deref())])?;
         if !self.is_request {
+            if let Some(text) = writer.valid(properties.correlation_id.as_deref()) {
+                let (text, value_type) = header_value::from_text(text);
+                let pushed = writer.headers.push_typed(CORRELATION_ID, text, value_type);
+                pushed.map_err(too_large)?;
+            }
             writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
         }
         if self.add_client_headers {
@@ -155,7 +161,10 @@ impl<'a> HeaderWriter<'a> {
     ) -> Result<DroppedHeaders, DropCause> {
         let priority = properties.priority.map(|value| value.to_string());
         let timestamp = properties.timestamp.map(|value| value.to_string());
+        let millis = properties.timestamp.and_then(to_millis);
+        let time = millis.map(|millis| millis.to_string());
         self.properties([
+            (TIME, time.as_deref()),
             (CONTENT_ENCODING, properties.content_encoding.as_deref()),
             (MESSAGE_ID, properties.message_id.as_deref()),
             (PRIORITY, priority.as_deref()),
@@ -189,6 +198,12 @@ impl<'a> HeaderWriter<'a> {
     }
 }
 
+/// Converts a `timestamp` to the message's time. Several clients write 0 for none.
+fn to_millis(seconds: u64) -> Option<i64> {
+    let millis = i64::try_from(seconds).ok()?.checked_mul(1000)?;
+    (millis > 0).then_some(millis)
+}
+
 const fn too_large(_error: HeadersError) -> DropCause {
     DropCause::HeadersTooLarge
 }
@@ -208,7 +223,7 @@ impl PropertyBuilder {
     /// Returns the properties for an envelope, and the number of dropped headers.
     pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
         let (mut properties, dropped) = self.for_headers(&envelope.headers);
-        properties.content_type = envelope.content_type.clone();
+        properties.content_type = envelope.content_type.as_deref().map(without_nul);
         if envelope.dead_letter.is_some() {
             // A dead letter must stay until an operator has seen it.
             properties.expiration = None;
@@ -231,7 +246,7 @@ impl PropertyBuilder {
     /// Returns the properties of a reply to a 0-9-1 requester.
     pub(super) fn for_reply(self, reply: &Reply) -> Properties {
         let (mut properties, _) = self.for_headers(&reply.headers);
-        properties.content_type = reply.content_type.clone();
+        properties.content_type = reply.content_type.as_deref().map(without_nul);
         if let Some(peer) = &reply.peer {
             let peer = peer.to_string();
             properties.headers.push((PEER.into(), Value::from(&*peer)));
@@ -281,52 +296,53 @@ fn set_property(properties: &mut Properties, name: &str, text: &str, value_type:
     let owned = || Some(Box::from(text));
     let headers = &mut properties.headers;
     match name {
-        CONTENT_ENCODING => properties.content_encoding = owned(),
+        CONTENT_ENCODING => properties.content_encoding = Some(without_nul(text)),
         // `lapin` reads a short string with NUL, but cannot write it.
         MESSAGE_ID if text.contains('\0') => headers.push(("x-message-id".into(), text.into())),
         MESSAGE_ID => properties.message_id = owned(),
         PRIORITY => properties.priority = text.parse().ok(),
         EXPIRATION => properties.expiration = owned(),
-        KIND => properties.kind = owned(),
-        APP_ID => properties.app_id = owned(),
+        AMQP_TYPE => properties.kind = short_or_header(text, name, headers),
+        AMQP_APP_ID => properties.app_id = short_or_header(text, name, headers),
         USER_ID => properties.user_id = owned(),
         TIMESTAMP => properties.timestamp = text.parse().ok(),
-        CREATION_TIME => properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000),
-        CORRELATION_ID | MQTT_CORRELATION => {
-            let is_binary = name == MQTT_CORRELATION || value_type.code() == b'x';
-            let value = match is_binary.then(|| from_base64url(text)).flatten() {
-                Some(bytes) => String::from_utf8(bytes).map_or_else(
-                    |invalid| Value::Bytes(invalid.into_bytes()),
-                    |text| Value::Text(text.into()),
-                ),
-                None => text.into(),
-            };
-            properties.correlation_id = short_or_header(value, "x-correlation-id", headers);
+        TIME | CREATION_TIME => {
+            properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000);
         }
-        REPLY_TO | MQTT_RESPONSE_TOPIC => {
-            properties.reply_to = short_or_header(text.into(), "x-reply-to", headers);
+        CORRELATION_ID => {
+            let text = header_value::to_text(text, value_type, is_without_nul);
+            properties.correlation_id = short_or_header(&text, "x-correlation-id", headers);
         }
-        _ => match name.strip_prefix(ANNOTATION_PREFIX) {
-            Some(KIND_ANNOTATION) => properties.kind = owned(),
-            Some(APP_ID_ANNOTATION) => properties.app_id = owned(),
+        REPLY_TO => properties.reply_to = short_or_header(text, "x-reply-to", headers),
+        _ => {
             // RabbitMQ converts the same annotations to headers.
-            Some(name) if name.starts_with("x-") && name != VIA && !is_forged(name) => {
+            if let Some(name) = name.strip_prefix(ANNOTATION_PREFIX)
+                && name.starts_with("x-")
+                && name != VIA
+                && !is_forged(name)
+            {
                 headers.push((name.into(), to_value(text, value_type)));
             }
-            Some(_) | None => {}
-        },
+        }
     }
 }
 
-/// Returns `value` if a property can hold it, and otherwise adds it as the header `name`.
-fn short_or_header(value: Value, name: &str, headers: &mut Table) -> Option<Box<str>> {
-    match value {
-        Value::Text(text) if is_short_string(&text) => Some(text),
-        value => {
-            headers.push((name.into(), value));
-            None
-        }
+/// Returns `text` if a property can hold it, and otherwise adds it as the header `name`.
+fn short_or_header(text: &str, name: &str, headers: &mut Table) -> Option<Box<str>> {
+    if is_short_string(text) {
+        return Some(text.into());
     }
+    headers.push((name.into(), text.into()));
+    None
+}
+
+fn is_without_nul(text: &str) -> bool {
+    !text.contains('\0')
+}
+
+/// Encodes a property that contains NUL.
+fn without_nul(text: &str) -> Box<str> {
+    header_value::to_text(text, HeaderType::TEXT, is_without_nul).into()
 }
 
 fn to_value(text: &str, value_type: HeaderType) -> Value {

@@ -8,6 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
+use weida_engine::message::fields::EXPIRY;
 use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
@@ -213,6 +214,9 @@ impl RequestEncoder {
         fields: &mut HeaderMap,
     ) -> Result<Bytes, EncodeError> {
         headers::write(&envelope.headers, fields)?;
+        if let Some(millis) = envelope.missing_expiry_header() {
+            fields.append(EXPIRY, headers::value(&millis));
+        }
         let declared = envelope.content_type.as_deref();
         let content_type = headers::content_type_for(declared, &envelope.payload);
         fields.insert(CONTENT_TYPE, content_type);

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use http::{StatusCode, Uri};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
+use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
@@ -378,6 +379,7 @@ fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
     let fields = &response.head.headers;
     let too_large = |error| Failure::new(Outcome::Dropped(DropCause::HeadersTooLarge), error);
     let mut headers = headers::read(fields).map_err(too_large)?;
+    headers.mark_ordinary(&REQUEST_FIELDS);
     // An error may repeat the request's secrets, which the requester must not learn.
     let secrets = &response.secrets;
     headers.retain(|name, value| name != headers::STATUS && secrets.redact_reply(value) == value);

@@ -21,7 +21,8 @@ fn map_delivery(
     }
     let mapping = MappedProperties {
         subject: "a.b",
-        has_reply: false,
+        reply: None,
+        is_request: false,
         headers: &headers,
         ack_subject: delivered,
         queue: None,
@@ -167,14 +168,56 @@ fn deletes_are_written_as_the_markers_of_a_bucket() {
 }
 
 #[test]
-fn invalid_or_disallowed_header_rejects_the_message() {
-    for (name, value) in [
-        ("a:b", "v"),
-        ("a b", "v"),
-        ("a", "v\r\nNats-Rollup: all"),
-        ("Nats-Rollup", "all"),
-        ("nats-ttl", "1"),
+fn names_and_values_that_nats_cannot_carry_are_encoded() {
+    for (name, value, expected) in [
+        ("a:b c", "v", "a%3Ab%20c: v"),
+        ("a", "v\r\nb: c", "a: base64url:dg0KYjogYw"),
+        ("a", "\0\0\0\x01", "a: base64url:AAAAAQ"),
     ] {
+        let mut envelope = envelope();
+        envelope.headers.push(name, value).unwrap();
+        assert_eq!(encode_lines(&envelope).unwrap(), [expected]);
+    }
+    let (from_nats, _) = map(&[("a", "\x01"), ("b", "base64url:AQ")]).unwrap();
+    let unchanged = ["a: \x01", "b: base64url:AQ"];
+    assert_eq!(encode_lines(&from_nats).unwrap(), unchanged);
+}
+
+#[test]
+fn reply_subject_is_the_reply_address_of_a_one_way_message() {
+    for (reply, is_request, expected) in [
+        ("_INBOX.7", false, &["reply-to: _INBOX.7"][..]),
+        ("_INBOX.7", true, &[]),
+        ("$JS.ACK.S.C.1.1.1.1700000000000000000.0", false, &[]),
+    ] {
+        let mapping = MappedProperties {
+            subject: "a.b",
+            reply: Some(reply.as_bytes()),
+            is_request,
+            headers: &HeaderList::new(),
+            ack_subject: None,
+            queue: None,
+        };
+        let mut mapped = envelope();
+        mapping.fill(&mut mapped).unwrap();
+        assert_eq!(encode_lines(&mapped).unwrap(), expected, "{reply}");
+    }
+}
+
+#[test]
+fn time_of_a_stream_message_adds_no_header_to_its_copy() {
+    let address = AckSubject::parse("$JS.ACK.S.C.1.1.1.1700000000123456789.0").unwrap();
+    let (mapped, _) = map_delivery(&[], Some(&address)).unwrap();
+    assert_eq!(mapped.time(), Some(1_700_000_000_123));
+    assert_eq!(encode_lines(&mapped), Ok(Vec::new()));
+    let (mapped, _) = map_delivery(&[(TIME, "7")], Some(&address)).unwrap();
+    assert_eq!(mapped.time(), Some(7));
+    assert_eq!(encode_lines(&mapped).unwrap(), ["message-time: 7"]);
+}
+
+#[test]
+fn disallowed_header_rejects_the_message() {
+    for (name, value) in [("Nats-Rollup", "all"), ("nats-ttl", "1")] {
         let mut envelope = envelope();
         envelope.headers.push(name, value).unwrap();
         assert!(

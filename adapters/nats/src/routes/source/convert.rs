@@ -34,6 +34,7 @@ impl ConvertedMessage {
 /// Converts the messages of one source.
 pub(super) struct Converter {
     max_message_bytes: usize,
+    is_request: bool,
     queue: Option<Box<str>>,
     /// Shared by consecutive messages with the same subject.
     last_topic: Topic,
@@ -47,6 +48,7 @@ impl Converter {
     pub(super) fn new(broker: &Broker, route: &Route, queue: Option<&QueueGroup>) -> Self {
         Self {
             max_message_bytes: route.max_message_bytes,
+            is_request: route.is_request,
             queue: queue.map(|queue| queue.as_str().into()),
             last_topic: Topic::new(&NATS, ""),
             plain_headers: None,
@@ -79,12 +81,6 @@ impl Converter {
         if block.status.is_some() {
             return None;
         }
-        if block.skipped > 0 {
-            error = Some((
-                DropCause::BadPayload,
-                "a header value is not UTF-8".to_owned(),
-            ));
-        }
         if self.last_topic.as_str().as_bytes() != message.subject {
             let subject = String::from_utf8_lossy(message.subject);
             if matches!(subject, Cow::Owned(_)) {
@@ -97,12 +93,12 @@ impl Converter {
             self.plain_headers = None;
         }
         let mut converted = self.new_message(Bytes::copy_from_slice(message.payload), error, now);
-        let has_reply = message.reply.is_some();
-        let is_plain = !has_reply && block.headers.is_empty();
+        let reply = message.reply;
+        let is_plain = reply.is_none() && block.headers.is_empty();
         match &self.plain_headers {
             Some(headers) if is_plain => converted.envelope.headers = headers.clone(),
             _ => {
-                self.add_headers(&mut converted, &block.headers, has_reply, None, metrics);
+                self.add_headers(&mut converted, &block.headers, reply, None, metrics);
                 self.plain_headers = is_plain.then(|| converted.envelope.headers.clone());
             }
         }
@@ -125,7 +121,7 @@ impl Converter {
         self.add_headers(
             &mut converted,
             &message.headers,
-            true,
+            None,
             Some(ack_subject),
             metrics,
         );
@@ -161,13 +157,14 @@ impl Converter {
         &self,
         converted: &mut ConvertedMessage,
         headers: &HeaderList,
-        has_reply: bool,
+        reply: Option<&[u8]>,
         ack_subject: Option<&AckSubject>,
         metrics: &BrokerMetrics,
     ) {
         let mapped = MappedProperties {
             subject: self.last_topic.as_str(),
-            has_reply,
+            reply,
+            is_request: self.is_request,
             headers,
             ack_subject,
             queue: self.queue.as_deref(),

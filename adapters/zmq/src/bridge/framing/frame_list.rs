@@ -8,6 +8,8 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
+use weida_engine::message::fields::EXPIRY;
+use weida_engine::message::header_value;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Envelope, Trace};
 
@@ -319,7 +321,10 @@ impl Placeholder {
                 "tracestate" => {
                     message.trace.get_or_insert_with(new_trace).state = Some(text()?.into());
                 }
-                name => message.headers.push(name, text()?)?,
+                name => {
+                    let (text, value_type) = header_value::from_bytes(&value);
+                    message.headers.push_typed(name, text, value_type)?;
+                }
             },
             Field::Peer | Field::Skip => {}
         }
@@ -341,11 +346,11 @@ impl Placeholder {
                     copy(stored_id.filter(|id| id.starts_with("sha256:")))
                 }
             },
-            Field::Header(name) => copy(match &**name {
-                "traceparent" => trace.map(|trace| trace.parent.as_str()),
-                "tracestate" => trace.and_then(|trace| trace.state.as_deref()),
-                name => envelope.headers.get(name),
-            }),
+            Field::Header(name) => match &**name {
+                "traceparent" => copy(trace.map(|trace| trace.parent.as_str())),
+                "tracestate" => copy(trace.and_then(|trace| trace.state.as_deref())),
+                name => header_bytes(envelope, name).unwrap_or_default().into(),
+            },
             Field::Skip => Bytes::new(),
         };
         if value.is_empty() {
@@ -353,6 +358,17 @@ impl Placeholder {
         }
         let bytes = self.format.write(value);
         bytes.ok_or_else(|| FrameError::Format(self.name.clone()))
+    }
+}
+
+fn header_bytes(envelope: &Envelope, name: &str) -> Option<Vec<u8>> {
+    // A frame may name a field by its own name, or by the one that its source has used.
+    let headers = &envelope.headers;
+    let mut named = headers.outgoing().zip(headers.iter());
+    match named.find(|(header, (stored, _))| header.name == name || *stored == name) {
+        Some((header, _)) => Some(header.bytes().into_owned()),
+        None if name == EXPIRY => envelope.missing_expiry_header().map(String::into_bytes),
+        None => None,
     }
 }
 

@@ -57,6 +57,7 @@ fn all_properties() -> Properties {
         headers: vec![
             ("count".into(), Value::I32(5)),
             ("message-id".into(), Value::U8(1)),
+            ("reply-to".into(), "not the property".into()),
             ("x-death".into(), Value::Array(vec![death])),
             ("tracestate".into(), Value::Text("a=1,".repeat(200).into())),
             ("traceparent".into(), trace.into()),
@@ -220,8 +221,14 @@ fn properties_of_other_protocols_are_mapped() {
     assert_eq!(properties.headers, [("tag".into(), tags)]);
 
     let binary = build(&envelope(&[("mqtt.correlation", "_wA")]));
-    let expected = Value::Bytes(vec![0xff, 0]);
-    assert_eq!(binary.headers, [("x-correlation-id".into(), expected)]);
+    assert_eq!(binary.correlation_id.as_deref(), Some("base64url:_wA"));
+    let (reply, _) = convert(binary).unwrap();
+    let correlation = reply.headers.outgoing().next().unwrap();
+    assert_eq!(correlation.bytes(), &b"\xff\0"[..]);
+
+    let long = "7".repeat(256);
+    let built = build(&envelope(&[(CORRELATION_ID, &long)]));
+    assert_eq!(built.text_header("x-correlation-id"), Some(&*long));
 }
 
 #[test]

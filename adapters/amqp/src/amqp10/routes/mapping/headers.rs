@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use weida_engine::message::fields::{AMQP_APP_ID, AMQP_TYPE, TIME};
 use weida_engine::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
 
 use super::body::{read_body, write_body};
@@ -12,10 +13,10 @@ use super::{JMS_REPLY_TO, LOCKED_UNTIL};
 use crate::amqp10::codec::{Message, Value};
 use crate::commands::CC_ANNOTATION;
 use crate::headers::{
-    ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
-    DURABLE, EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
-    MQTT_RESPONSE_TOPIC, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, add_gateway_headers, fields,
-    is_in_trace, merge_repeated, push_application_header, push_durability, trace_context,
+    ANNOTATION_PREFIX, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME, DURABLE,
+    EXCHANGE, EXPIRATION, Field, KIND_ANNOTATION, MESSAGE_ID, PERSISTENT, PRIORITY, REPLY_TO,
+    TIMESTAMP, add_gateway_headers, fields, is_in_trace, merge_repeated, push_application_header,
+    push_durability, trace_context,
 };
 use crate::metrics::DroppedHeaders;
 use crate::stream::STREAM_OFFSET;
@@ -38,7 +39,8 @@ pub(crate) struct PropertyMapper<'a> {
     pub(crate) removed_headers: &'a HeaderNames,
     /// Whether the sender is a broker. Clients of a listener could forge loop marks and origins.
     pub(crate) is_from_broker: bool,
-    /// Whether the gateway sends the reply itself, so that `reply-to` must not be forwarded.
+    /// Whether the gateway sends the reply itself, so that `reply-to` and `correlation-id` must not
+    /// be forwarded.
     pub(crate) is_request: bool,
 }
 
@@ -126,6 +128,8 @@ impl PropertyMapper<'_> {
             }
         }
         for (name, number) in [
+            // Several clients write 0 for a message without a time.
+            (TIME, properties.creation_time.filter(|millis| *millis > 0)),
             (PRIORITY, header.priority.map(i64::from)),
             (EXPIRATION, header.ttl_millis.map(i64::from)),
             (ABSOLUTE_EXPIRY_TIME, properties.absolute_expiry_time),
@@ -138,13 +142,11 @@ impl PropertyMapper<'_> {
                 headers.push(name, number.to_string())?;
             }
         }
-        for (name, id) in [
-            (MESSAGE_ID, &properties.message_id),
-            (CORRELATION_ID, &properties.correlation_id),
-        ] {
-            if *id != Value::Null {
-                self.push(headers, name, id)?;
-            }
+        if properties.message_id != Value::Null {
+            self.push(headers, MESSAGE_ID, &properties.message_id)?;
+        }
+        if properties.correlation_id != Value::Null && !self.is_request {
+            self.push(headers, CORRELATION_ID, &properties.correlation_id)?;
         }
         Ok(())
     }
@@ -301,14 +303,11 @@ fn set_property(message: &mut Message, name: &str, text: &str, value_type: Heade
         EXPIRATION => header.ttl_millis = text.parse().ok(),
         MESSAGE_ID => properties.message_id = typed(),
         TO => properties.to = owned(),
-        REPLY_TO | MQTT_RESPONSE_TOPIC => properties.reply_to = owned(),
+        REPLY_TO => properties.reply_to = owned(),
         CORRELATION_ID => properties.correlation_id = typed(),
-        MQTT_CORRELATION => {
-            properties.correlation_id = from_text(text, HeaderType::from_code(b'x'))
-        }
         CONTENT_ENCODING => properties.content_encoding = owned(),
         ABSOLUTE_EXPIRY_TIME => properties.absolute_expiry_time = text.parse().ok(),
-        CREATION_TIME => properties.creation_time = text.parse().ok(),
+        TIME | CREATION_TIME => properties.creation_time = text.parse().ok(),
         TIMESTAMP => {
             let seconds: Option<i64> = text.parse().ok();
             properties.creation_time = seconds.and_then(|seconds| seconds.checked_mul(1000));
@@ -316,8 +315,8 @@ fn set_property(message: &mut Message, name: &str, text: &str, value_type: Heade
         GROUP_ID => properties.group_id = owned(),
         GROUP_SEQUENCE => properties.group_sequence = text.parse().ok(),
         REPLY_TO_GROUP_ID => properties.reply_to_group_id = owned(),
-        KIND => annotate(&mut message.message_annotations, KIND_ANNOTATION),
-        APP_ID => annotate(&mut message.message_annotations, APP_ID_ANNOTATION),
+        AMQP_TYPE => annotate(&mut message.message_annotations, KIND_ANNOTATION),
+        AMQP_APP_ID => annotate(&mut message.message_annotations, APP_ID_ANNOTATION),
         _ => {
             if let Some(name) = name.strip_prefix(ANNOTATION_PREFIX) {
                 annotate(&mut message.message_annotations, name);

@@ -94,7 +94,7 @@ fn every_section_round_trips() {
     let (envelope, dropped) = convert(&sent, true);
     assert_eq!(dropped, DroppedHeaders::default());
     let uuid = "a7a7a7a7-a7a7-a7a7-a7a7-a7a7a7a7a7a7";
-    assert_eq!(envelope.headers.get("amqp.correlation-id"), Some(uuid));
+    assert_eq!(envelope.headers.get("correlation-id"), Some(uuid));
     assert_eq!(build(&envelope), sent);
 
     let later = envelope.received_at + Duration::from_millis(2500);

@@ -98,9 +98,9 @@ fn mismatch_names_its_cause() {
     let missing = |text: &str| FrameError::MissingText(text.into());
     assert_eq!(error(&["{topic}:{payload}"], &[b"t"]), missing(":"));
     assert_eq!(error(&["v1", "{payload}"], &[b"v12", b"p"]), missing("v1"));
-    let not_text = FrameError::NotText("meta.n".into());
+    let not_text = FrameError::NotText("content_type".into());
     assert_eq!(
-        error(&["{meta.n}", "{payload}"], &[b"\xff", b"p"]),
+        error(&["{content_type}", "{payload}"], &[b"\xff", b"p"]),
         not_text
     );
     let format = || FrameError::Format("payload".into());
