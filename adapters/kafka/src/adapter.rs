@@ -16,10 +16,11 @@ use weida_engine::config::{BrokerConfig, Diagnostics};
 use weida_engine::{Level, RouteId, TaskScope, report};
 use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_connected};
 
+use crate::client::topics::Topics;
 use crate::client::{Broker, Client, interrupted};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
 use crate::routes::{Sink, Source};
-use crate::topic::{INTERNAL_TOPICS, KAFKA};
+use crate::topic::{INTERNAL_TOPICS, KAFKA, is_pattern};
 
 /// The status of a route until its first connection attempt finishes.
 const NOT_CONNECTED: &str = "the broker was not reached yet";
@@ -113,13 +114,14 @@ impl Adapter for KafkaAdapter {
         _sink: &SinkConfig,
     ) -> Option<Subscriptions> {
         Some(Subscriptions {
-            filters: vec![source.topic.clone()],
+            filters: source.topic.to_vec(),
             may_have_other_bindings: false,
         })
     }
 
     fn receive_same_messages(first: &SourceConfig, second: &SourceConfig) -> bool {
-        first.topic == second.topic && (first.group.is_none() || first.group != second.group)
+        first.topic.has_same_items(&second.topic)
+            && (first.group.is_none() || first.group != second.group)
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
@@ -206,7 +208,7 @@ impl Connector for RouteConnector {
             End::Source(source) => Box::pin(source.serve(&client, link)).await,
             End::Sink(sink) => Box::pin(sink.serve(&client, link)).await,
             End::Idle => tokio::select! {
-                disconnect = client.watch(&[], || {}) => disconnect,
+                disconnect = client.watch() => disconnect,
                 disconnect = interrupted(link) => disconnect,
             },
         };
@@ -265,22 +267,19 @@ async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, C
         }
     }
     let client = &connected?;
-    let sources = spec.sources.iter();
-    let sources = sources.map(|source| (&source.spec.route.name, &*source.config.topic));
+    let sources = spec.sources.iter().flat_map(|source| {
+        let entries = source.config.topic.iter();
+        entries.map(|entry| (&source.spec.route.name, entry.as_str()))
+    });
     let sinks = spec.sinks.iter();
     let sinks = sinks.filter_map(|sink| Some((&sink.spec.route.name, sink.config.fixed_topic()?)));
     let topics: Vec<_> = sources.chain(sinks).collect();
     let mut lookups = Vec::new();
     for (route, topic) in topics {
         lookups.push(async move {
-            let refreshed = client.refresh(&[topic]).await;
-            let result = match refreshed.and_then(|()| client.topic(topic)) {
-                Ok(info) => Ok(format!(
-                    "topic `{topic}` exists (partitions: {})",
-                    info.partition_count()
-                )),
-                Err(problem) => Err(ComponentError::new(format!("topic `{topic}`: {problem}"))),
-            };
+            let found = look_up(client, topic).await;
+            let result =
+                found.map_err(|problem| ComponentError::new(format!("topic `{topic}`: {problem}")));
             let route = Some(route.clone());
             ProbeResult { route, result }
         });
@@ -293,4 +292,21 @@ async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, C
         )),
     };
     Ok([vec![connection], join_all(lookups).await].concat())
+}
+
+/// Describes the topics that a name or a pattern selects.
+async fn look_up(client: &Client, entry: &str) -> Result<String, Disconnect> {
+    let entries = [entry.to_owned()];
+    client.find_topics(&entries).await?;
+    let topics = Topics::select(client, &entries);
+    if let Some(problem) = &topics.problem {
+        return Err(problem.clone());
+    }
+    let partitions = topics.numbers().len();
+    Ok(if is_pattern(entry) {
+        let count = topics.iter().count();
+        format!("`{entry}` matches {count} topics (partitions: {partitions})")
+    } else {
+        format!("topic `{entry}` exists (partitions: {partitions})")
+    })
 }

@@ -14,6 +14,7 @@ pub(crate) mod member;
 pub(crate) mod producer;
 pub(crate) mod records;
 pub(crate) mod start;
+pub(crate) mod topics;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +23,10 @@ use futures_util::FutureExt;
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
 pub(crate) use krafka::{
-    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TopicInfo,
+    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult,
 };
-use krafka::{Kafka, KrafkaError};
-use tokio::time::{sleep, timeout};
+use krafka::{Kafka, KrafkaError, TopicInfo};
+use tokio::time::timeout;
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 pub(crate) use self::connect::Broker;
@@ -61,10 +62,15 @@ impl Client {
     /// # Errors
     /// Fails if no broker responds, or if they refuse the login.
     pub(crate) async fn refresh(&self, topics: &[&str]) -> Result<(), Disconnect> {
+        self.refresh_some(Some(topics)).await
+    }
+
+    /// Like [`refresh`](Self::refresh). `None` stands for all topics of the cluster.
+    async fn refresh_some(&self, topics: Option<&[&str]>) -> Result<(), Disconnect> {
         let metadata = kafka_metadata(&self.kafka);
-        match metadata.force_refresh(Some(topics)).await {
+        match metadata.force_refresh(topics).await {
             // The library has asked one broker, and now knows that its connection is broken.
-            Err(error) if error.is_retriable() => metadata.force_refresh(Some(topics)).await,
+            Err(error) if error.is_retriable() => metadata.force_refresh(topics).await,
             result => result,
         }
         .map_err(|error| explain(&error))
@@ -80,15 +86,9 @@ impl Client {
             .await
     }
 
-    /// Refreshes `topics` and calls `refreshed`, again and again, until that fails. Cancel safe.
-    pub(crate) async fn watch(&self, topics: &[&str], mut refreshed: impl FnMut()) -> Disconnect {
-        loop {
-            if let Err(disconnect) = self.refresh(topics).await {
-                return disconnect;
-            }
-            refreshed();
-            sleep(REFRESH_INTERVAL).await;
-        }
+    /// Refreshes the metadata of the brokers again and again, until that fails. Cancel safe.
+    pub(crate) async fn watch(&self) -> Disconnect {
+        self.watch_topics(&[], || {}).await
     }
 
     /// Returns a topic as of the last refresh, or the reason why it cannot be used.

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section};
+use weida_engine::config::{BrokerConfig, Diagnostics, OneOrMany, Secret, Section};
 use weida_engine::report;
 use weida_net::oauth::OAuthConfig;
 use weida_net::{UrlSyntax, check};
@@ -37,8 +37,9 @@ pub struct KafkaOptions {
     /// The SASL mechanism for `username` and the password. The default is the strongest one that
     /// the broker offers, but `PLAIN` only over TLS.
     pub mechanism: Option<Mechanism>,
-    /// How the batches that the gateway writes are compressed.
-    pub compression: Compression,
+    /// How the batches that the gateway writes are compressed. The default is `lz4`, or `none` if
+    /// the broker refuses that.
+    pub compression: Option<Compression>,
 }
 
 /// A SASL mechanism for a user name and a password.
@@ -56,7 +57,7 @@ pub enum Mechanism {
 }
 
 /// A compression codec for record batches.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {
     /// No compression.
@@ -66,7 +67,6 @@ pub enum Compression {
     /// Snappy.
     Snappy,
     /// LZ4.
-    #[default]
     Lz4,
 }
 
@@ -116,22 +116,27 @@ pub enum Start {
 /// A route's source at a Kafka broker.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct SourceConfig {
-    /// The topic to read.
-    pub topic: String,
+    /// The topics to read. A `*` stands for any characters, as in `"orders.*"`.
+    pub topic: OneOrMany<String>,
     /// Where a new group starts. Partitions that are added later start at their oldest record.
     #[serde(default)]
     pub start: Start,
-    /// The consumer group. Gateways that name the same one share the topic's partitions. The
+    /// The consumer group. Gateways that name the same one share the partitions. The
     /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub group: Option<String>,
 }
 
 impl SourceConfig {
     pub(crate) fn check(&self, section: &Section, out: &mut Diagnostics) {
-        if !is_topic_name(&self.topic) {
-            report!(out, error "E035" at section.value("topic"),
-                "{:?} is not a Kafka topic: {TOPIC_RULE}", self.topic;
-                help: "name one topic without wildcards, and add a route for each other one");
+        const HELP: &str = "write a name, a pattern such as \"orders.*\", or a list of them";
+        if self.topic.is_empty() {
+            report!(out, error "E035" at section.value("topic"), "`topic` is empty"; help: "{HELP}");
+        }
+        for entry in &self.topic {
+            if !is_topic_name(&entry.replace('*', "x")) {
+                report!(out, error "E035" at section.value("topic"),
+                    "{entry:?} is not a Kafka topic: {TOPIC_RULE}"; help: "{HELP}");
+            }
         }
         if self.group.as_deref() == Some("") {
             report!(out, error "E035" at section.value("group"), "`group` is empty";

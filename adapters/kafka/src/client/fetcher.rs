@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krafka::__private::protocol::{
     ApiKey, FetchPartitionRequest, FetchPartitionResponse, FetchRequest, FetchResponse,
-    FetchTopicRequest, RecordBatchHeader, VersionedDecode, VersionedEncode,
+    FetchTopicRequest, FetchTopicResponse, RecordBatchHeader, VersionedDecode, VersionedEncode,
 };
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
@@ -20,6 +20,7 @@ use weida_net::SlowStart;
 use super::Client;
 use super::group::{NEWEST, OLDEST};
 use super::records::FetchedRecords;
+use super::topics::Topics;
 use crate::state::offsets::Position;
 
 /// The bounds on the size of a response. A larger batch is still returned, but alone.
@@ -47,6 +48,7 @@ pub(crate) struct FetchClients<'a> {
 /// A partition to fetch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted {
+    /// The partition's number among the source's [`Topics`].
     pub(crate) partition: i32,
     pub(crate) position: Position,
     /// The leader epoch of the record before `position`, if it is known.
@@ -91,32 +93,25 @@ impl Fetcher {
     pub(crate) async fn fetch(
         &mut self,
         clients: FetchClients<'_>,
-        topic: &TopicInfo,
+        topics: &Topics,
         wanted: &[Wanted],
     ) -> krafka::Result<Vec<(i32, Fetched)>> {
         let unplaced = wanted.iter().filter(|wanted| wanted.offset().is_none());
         let unplaced = Vec::from_iter(unplaced.map(|wanted| wanted.partition));
         if !unplaced.is_empty() {
-            let starts = list_offsets(clients.metadata, topic, &unplaced, OLDEST).await?;
+            let starts = list_offsets(clients.metadata, topics, &unplaced, OLDEST).await?;
             let starts = starts.into_iter().map(|(index, start)| {
                 (index, start.map_or_else(Fetched::Failed, Fetched::StartsAt))
             });
             return Ok(starts.collect());
         }
-        let response = self.exchange(clients, topic, wanted).await?;
+        let response = self.exchange(clients, topics, wanted).await?;
         if response.error_code != ErrorCode::None {
-            return Err(KrafkaError::broker(
-                response.error_code,
-                format!("topic {}", topic.name),
-            ));
+            return Err(fetch_error(response.error_code, topics, wanted));
         }
         let mut results = Vec::new();
-        for response in response
-            .responses
-            .into_iter()
-            .flat_map(|topic| topic.partitions)
-        {
-            let index = response.partition;
+        let responses = response.responses.into_iter();
+        for (index, response) in responses.flat_map(|of_topic| numbered(topics, of_topic)) {
             let request = wanted.iter().find(|wanted| wanted.partition == index);
             let Some(offset) = request.and_then(Wanted::offset) else {
                 continue;
@@ -124,12 +119,13 @@ impl Fetcher {
             if let Some(Ok(header)) = response.records.as_deref().map(RecordBatchHeader::peek) {
                 self.batch_bytes = header.total_size();
             }
+            let (topic, _) = topics.locate(index);
             let fetched = match response.error_code {
                 ErrorCode::None => read(topic, offset, response, wanted.len() > 1),
-                ErrorCode::OffsetOutOfRange => locate(clients.metadata, topic, index, offset)
+                ErrorCode::OffsetOutOfRange => locate(clients.metadata, topics, index, offset)
                     .await
                     .unwrap_or_else(Fetched::Failed),
-                code => Fetched::Failed(partition_error(code, topic, index)),
+                code => Fetched::Failed(partition_error(code, topics, index)),
             };
             // The broker fills the response in the order of the request, so partitions take turns.
             if matches!(fetched, Fetched::Records(Some(_), _)) {
@@ -144,10 +140,10 @@ impl Fetcher {
     async fn exchange(
         &mut self,
         clients: FetchClients<'_>,
-        topic: &TopicInfo,
+        topics: &Topics,
         wanted: &[Wanted],
     ) -> krafka::Result<FetchResponse> {
-        let error = |code| KrafkaError::broker(code, format!("topic {}", topic.name));
+        let error = |code| fetch_error(code, topics, wanted);
         let metadata = kafka_metadata(&clients.metadata.kafka);
         let leader = self
             .leader
@@ -156,15 +152,15 @@ impl Fetcher {
         let connection = kafka_pool(&clients.records.kafka)
             .get_connection(leader.address())
             .await?;
-        let max_version = if topic.topic_id == [0; 16] {
-            TOPIC_ID_VERSION - 1
-        } else {
+        let max_version = if topics.have_ids() {
             TOPIC_ID_VERSION
+        } else {
+            TOPIC_ID_VERSION - 1
         };
         let version = connection
             .negotiate_api_version(ApiKey::Fetch, max_version, MIN_VERSION)
             .ok_or_else(|| error(ErrorCode::UnsupportedVersion))?;
-        let request = self.request(topic, wanted);
+        let request = self.request(topics, wanted);
         let (usual, longest) = clients.timeouts;
         let timeout = self.timeout.clamp(usual, longest);
         let started_at = Instant::now();
@@ -184,28 +180,35 @@ impl Fetcher {
         FetchResponse::decode_versioned(version, &mut response?)
     }
 
-    fn request(&self, topic: &TopicInfo, wanted: &[Wanted]) -> FetchRequest {
+    fn request(&self, topics: &Topics, wanted: &[Wanted]) -> FetchRequest {
         let max_bytes =
             i32::try_from(max_bytes(self.window.window(), self.batch_bytes)).unwrap_or(i32::MAX);
-        let mut of_topic = FetchTopicRequest::default();
-        of_topic.topic.clone_from(&topic.name);
-        of_topic.topic_id = Some(topic.topic_id);
+        let mut request = FetchRequest::default();
         for wanted in wanted {
+            let (topic, index) = topics.locate(wanted.partition);
             let mut partition = FetchPartitionRequest::default();
-            partition.partition = wanted.partition;
+            partition.partition = index;
             partition.fetch_offset = wanted.offset().unwrap_or_default();
             partition.last_fetched_epoch = wanted.epoch.unwrap_or(-1);
             partition.partition_max_bytes = max_bytes;
-            of_topic.partitions.push(partition);
+            // A topic appears once for each run of its partitions, which keeps their turns.
+            match request.topics.last_mut() {
+                Some(last) if last.topic == topic.name => last.partitions.push(partition),
+                Some(_) | None => {
+                    let mut of_topic = FetchTopicRequest::default();
+                    of_topic.topic.clone_from(&topic.name);
+                    of_topic.topic_id = Some(topic.topic_id);
+                    of_topic.partitions.push(partition);
+                    request.topics.push(of_topic);
+                }
+            }
         }
-        let mut request = FetchRequest::default();
         if wanted.len() == self.partitions.len() {
             request.max_wait_ms = MAX_WAIT_MS;
         }
         request.min_bytes = 1;
         request.max_bytes = max_bytes;
         request.isolation_level = READ_COMMITTED;
-        request.topics.push(of_topic);
         request
     }
 }
@@ -236,6 +239,20 @@ impl Wanted {
             Position::Oldest { .. } => None,
         }
     }
+}
+
+/// Returns the responses for the partitions of one topic, each with the partition's number.
+fn numbered(topics: &Topics, response: FetchTopicResponse) -> Vec<(i32, FetchPartitionResponse)> {
+    // Depending on its version, a response has either the name or the ID.
+    let is_meant = |topic: &&TopicInfo| match response.topic.as_str() {
+        "" => response.topic_id == Some(topic.topic_id),
+        name => name == topic.name,
+    };
+    let Some(topic) = topics.iter().find(is_meant) else {
+        return Vec::new();
+    };
+    let number = |of: FetchPartitionResponse| Some((topics.number(&topic.name, of.partition)?, of));
+    response.partitions.into_iter().filter_map(number).collect()
 }
 
 fn read(
@@ -271,12 +288,12 @@ fn read(
 /// Finds out on which side of a partition `offset` lies.
 async fn locate(
     client: &Client,
-    topic: &TopicInfo,
+    topics: &Topics,
     index: i32,
     offset: i64,
 ) -> krafka::Result<Fetched> {
     for time in [OLDEST, NEWEST] {
-        for (_, bound) in list_offsets(client, topic, &[index], time).await? {
+        for (_, bound) in list_offsets(client, topics, &[index], time).await? {
             match (time, bound?) {
                 (OLDEST, start) if offset < start => return Ok(Fetched::StartsAt(start)),
                 (NEWEST, end) if offset > end => return Ok(Fetched::TruncatedAt(end)),
@@ -284,12 +301,12 @@ async fn locate(
             }
         }
     }
-    Err(partition_error(ErrorCode::OffsetOutOfRange, topic, index))
+    Err(partition_error(ErrorCode::OffsetOutOfRange, topics, index))
 }
 
 async fn list_offsets(
     client: &Client,
-    topic: &TopicInfo,
+    topics: &Topics,
     partitions: &[i32],
     time: i64,
 ) -> krafka::Result<Vec<(i32, krafka::Result<i64>)>> {
@@ -299,16 +316,23 @@ async fn list_offsets(
         .metrics_push(false)
         .build()
         .await?;
-    let named = Vec::from_iter(partitions.iter().map(|index| (&*topic.name, *index)));
+    let named = topics.named(partitions.iter().copied());
     let offsets = Box::pin(consumer.offsets_for_times(&named, time)).await;
     Ok(offsets
         .into_iter()
-        .map(|((_, index), offset)| (index, offset))
+        .filter_map(|((topic, index), offset)| Some((topics.number(&topic, index)?, offset)))
         .collect())
 }
 
-fn partition_error(code: ErrorCode, topic: &TopicInfo, index: i32) -> KrafkaError {
+fn partition_error(code: ErrorCode, topics: &Topics, number: i32) -> KrafkaError {
+    let (topic, index) = topics.locate(number);
     KrafkaError::broker(code, format!("partition {}-{index}", topic.name))
+}
+
+/// Returns the error of a whole fetch, which names the first topic that it asked for.
+fn fetch_error(code: ErrorCode, topics: &Topics, wanted: &[Wanted]) -> KrafkaError {
+    let (topic, _) = topics.locate(wanted.first().map_or(0, |wanted| wanted.partition));
+    KrafkaError::broker(code, format!("topic {}", topic.name))
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use krafka::TopicInfo;
 use krafka::admin::ListConsumerGroupOffsetsOptions;
 use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
 use tokio::sync::watch;
@@ -11,6 +10,7 @@ use tokio::time::sleep;
 use weida_engine::SourceHandle;
 use weida_net::Disconnect;
 
+use super::topics::Topics;
 use super::{Client, REFRESH_INTERVAL, explain, needs_new_client};
 use crate::state::group::CommitNote;
 
@@ -20,30 +20,30 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const OLDEST: i64 = -2;
 pub(crate) const NEWEST: i64 = -1;
 
-/// A committed offset, and the note that came with it.
+/// The committed offsets by the number of their partition, each with the note that came with it.
 type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
 
 pub(crate) async fn committed(
     client: &Client,
     group: &str,
-    topic: &str,
-    partitions: Option<&[i32]>,
+    topics: &Topics,
+    partitions: &[i32],
 ) -> krafka::Result<Committed> {
-    let mut options = ListConsumerGroupOffsetsOptions::default().timeout(COORDINATOR_TIMEOUT);
-    if let Some(partitions) = partitions {
-        let name = |index: &i32| TopicPartition::new(topic, *index);
-        options = options.partitions(partitions.iter().map(name).collect());
-    }
+    let named = topics.named(partitions.iter().copied()).into_iter();
+    let named = named.map(|(topic, partition)| TopicPartition::new(topic, partition));
+    let options = ListConsumerGroupOffsetsOptions::default()
+        .timeout(COORDINATOR_TIMEOUT)
+        .partitions(named.collect());
     let admin = client.kafka.admin();
     let listed = Box::pin(admin.list_consumer_group_offsets(group, options)).await?;
     let mut committed = HashMap::new();
     for (partition, entry) in listed {
         let entry = entry?;
-        if partition.topic == topic
+        if let Some(number) = topics.number(&partition.topic, partition.partition)
             && let Some(offset) = entry.offset
         {
             let note = entry.metadata.as_deref().and_then(CommitNote::parse);
-            committed.insert(partition.partition, (offset, note));
+            committed.insert(number, (offset, note));
         }
     }
     Ok(committed)
@@ -53,13 +53,16 @@ pub(crate) async fn committed(
 pub(crate) async fn positions(
     client: &Client,
     group: &str,
-    topic: &TopicInfo,
+    topics: &Topics,
     partitions: &[i32],
 ) -> krafka::Result<Vec<(i32, Option<i64>)>> {
-    let mut committed = committed(client, group, &topic.name, Some(partitions)).await?;
-    // A broker without topic IDs reports zeros.
-    let is_other = |id: [u8; 16]| id != topic.topic_id && ![id, topic.topic_id].contains(&[0; 16]);
-    committed.retain(|_, (_, note)| !note.as_ref().is_some_and(|note| is_other(note.topic_id)));
+    let mut committed = committed(client, group, topics, partitions).await?;
+    committed.retain(|number, (_, note)| {
+        let current = topics.locate(*number).0.topic_id;
+        // A broker without topic IDs reports zeros.
+        let is_other = |id: [u8; 16]| id != current && ![id, current].contains(&[0; 16]);
+        !note.as_ref().is_some_and(|note| is_other(note.topic_id))
+    });
     let position = |index: &i32| (*index, committed.get(index).map(|(offset, _)| *offset));
     Ok(partitions.iter().map(position).collect())
 }
@@ -68,7 +71,7 @@ pub(crate) async fn positions(
 /// login is refused. Cancel safe.
 pub(crate) async fn watch_lag(
     client: &Client,
-    topic: &str,
+    entries: &[String],
     group: &str,
     route: SourceHandle,
     report: watch::Sender<Option<Disconnect>>,
@@ -83,8 +86,9 @@ pub(crate) async fn watch_lag(
     let mut has_failed = false;
     loop {
         let mut failure = None;
-        if let Ok(topic) = client.topic(topic) {
-            let measuring = measure(client, &consumer, group, &topic);
+        let topics = Topics::select(client, entries);
+        if !topics.is_empty() {
+            let measuring = measure(client, &consumer, group, &topics);
             match Box::pin(measuring).await {
                 Ok(lag) => route.set_lag(lag),
                 Err(problem) if needs_new_client(&problem) => return problem,
@@ -105,23 +109,23 @@ async fn measure(
     client: &Client,
     consumer: &Consumer,
     group: &str,
-    topic: &TopicInfo,
+    topics: &Topics,
 ) -> Result<u64, Disconnect> {
-    let partitions = Vec::from_iter(topic.partitions.keys().copied());
-    let positions = positions(client, group, topic, &partitions).await;
+    let partitions = Vec::from_iter(topics.numbers());
+    let positions = positions(client, group, topics, &partitions).await;
     let positions = positions.map_err(|error| explain(&error))?;
-    let named = Vec::from_iter(partitions.iter().map(|index| (&*topic.name, *index)));
+    let named = topics.named(topics.numbers());
     let mut starts = HashMap::new();
     let mut ends = HashMap::new();
     for (time, offsets) in [(NEWEST, &mut ends), (OLDEST, &mut starts)] {
-        for ((_, index), offset) in consumer.offsets_for_times(&named, time).await {
+        for ((topic, index), offset) in consumer.offsets_for_times(&named, time).await {
             match offset {
-                Ok(offset) => offsets.insert(index, offset),
+                Ok(offset) => offsets.extend(topics.number(&topic, index).zip(Some(offset))),
                 Err(error) => {
-                    let cause = client.diagnose(&topic.name, index).await;
+                    let cause = client.diagnose(&topic, index).await;
                     return Err(cause.unwrap_or_else(|| explain(&error)));
                 }
-            };
+            }
         }
     }
     let lag = |(index, position): (i32, Option<i64>)| {

@@ -9,11 +9,15 @@ use weida_net::Disconnect;
 use super::{Client, REFRESH_INTERVAL};
 
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+const MAX_AGE: &str = "message.timestamp.before.max.ms";
+const MAX_LEAD: &str = "message.timestamp.after.max.ms";
+/// Stands for both of the above before Kafka 3.6.
+const MAX_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
 /// What to find out.
 #[derive(Debug, Default)]
 pub(crate) struct Request {
-    /// The topics to look up, each with whether to fetch its size limit too.
+    /// The topics to look up, each with whether to fetch its limits too.
     pub(crate) topics: Vec<(Arc<str>, bool)>,
     /// A partition whose batch is overdue.
     pub(crate) stalled: Option<(Arc<str>, i32)>,
@@ -25,8 +29,25 @@ pub(crate) struct Layout {
     pub(crate) id: [u8; 16],
     /// At least 1.
     pub(crate) partitions: usize,
-    /// The topic's `max.message.bytes`, if it was requested and the login may read it.
-    pub(crate) max_batch_bytes: Option<usize>,
+    /// The topic's limits, if they were requested and the login may read them.
+    pub(crate) limits: Option<Limits>,
+}
+
+/// The limits that a topic sets for its records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) max_batch_bytes: usize,
+    /// How far a record's time may be behind the broker's clock, in milliseconds.
+    max_age: i64,
+    /// How far it may be ahead.
+    max_lead: i64,
+}
+
+impl Limits {
+    /// Returns whether the topic accepts a record with this `time` at `now`, both in milliseconds.
+    pub(crate) const fn accepts_time(self, time: i64, now: i64) -> bool {
+        now.saturating_sub(time) <= self.max_age && time.saturating_sub(now) <= self.max_lead
+    }
 }
 
 #[derive(Debug)]
@@ -45,7 +66,7 @@ pub(crate) async fn inspect(client: &Client, request: Request) -> Inspection {
     let wanted = request.topics.iter();
     let wanted = wanted.filter(|(name, wants_limit)| *wants_limit && client.topic(name).is_ok());
     let wanted = Vec::from_iter(wanted.map(|(name, _)| ConfigResource::topic(&**name)));
-    let limits = size_limits(client, wanted).await;
+    let limits = read_limits(client, wanted).await;
     let stall = match &request.stalled {
         Some((topic, partition)) => client.diagnose(topic, *partition).await,
         None => None,
@@ -54,7 +75,7 @@ pub(crate) async fn inspect(client: &Client, request: Request) -> Inspection {
         let layout = client.topic(&name).map(|info| Layout {
             id: info.topic_id,
             partitions: info.partition_count(),
-            max_batch_bytes: limits.get(&*name).copied(),
+            limits: limits.get(&*name).copied(),
         });
         (name, layout)
     };
@@ -62,21 +83,32 @@ pub(crate) async fn inspect(client: &Client, request: Request) -> Inspection {
     Ok(Findings { topics, stall })
 }
 
-/// Returns the size limits of those topics whose configuration can be read.
-async fn size_limits(client: &Client, topics: Vec<ConfigResource>) -> HashMap<String, usize> {
+/// Returns the limits of those topics whose configuration can be read.
+async fn read_limits(client: &Client, topics: Vec<ConfigResource>) -> HashMap<String, Limits> {
     if topics.is_empty() {
         return HashMap::new();
     }
+    let names = [MAX_MESSAGE_BYTES, MAX_AGE, MAX_LEAD, MAX_DIFFERENCE];
     let options = DescribeConfigsOptions::default()
-        .config_names(vec![MAX_MESSAGE_BYTES.to_owned()])
+        .config_names(names.map(str::to_owned).into())
         .timeout(REFRESH_INTERVAL);
     let admin = client.kafka.admin();
     let described = Box::pin(admin.describe_configs(topics, options)).await;
     let described = described.unwrap_or_default().into_iter();
     let limits = described.filter_map(|(topic, entries)| {
-        let mut entries = entries.ok()?.into_iter();
-        let limit = entries.find(|entry| entry.name == MAX_MESSAGE_BYTES)?;
-        Some((topic.name, limit.value?.parse().ok()?))
+        let entries = entries.ok()?;
+        let number = |name: &str| {
+            let entry = entries.iter().find(|entry| entry.name == name)?;
+            entry.value.as_ref()?.parse::<i64>().ok()
+        };
+        let max_difference = number(MAX_DIFFERENCE).unwrap_or(i64::MAX);
+        let time_limit = |name| number(name).unwrap_or(i64::MAX).min(max_difference);
+        let limits = Limits {
+            max_batch_bytes: number(MAX_MESSAGE_BYTES)?.try_into().ok()?,
+            max_age: time_limit(MAX_AGE),
+            max_lead: time_limit(MAX_LEAD),
+        };
+        Some((topic.name, limits))
     });
     limits.collect()
 }

@@ -12,7 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use weida_net::Disconnect;
 
+use super::topics::Topics;
 use super::{Client, explain};
+use crate::state::group::CommitNote;
 
 /// How long the group waits for a gateway that has died.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +29,7 @@ pub(crate) type Done = oneshot::Sender<()>;
 
 #[derive(Debug)]
 pub(crate) enum Rebalance {
-    Assigned(Vec<i32>, Done),
+    Assigned(Vec<TopicPartition>, Done),
     /// The member may still commit.
     Revoked(Done),
     /// Another member may already own the partitions.
@@ -46,7 +48,7 @@ impl Listener {
 
 impl ConsumerRebalanceListener for Listener {
     async fn on_partitions_assigned(&self, partitions: &[TopicPartition]) {
-        let partitions = partitions.iter().map(TopicPartition::partition).collect();
+        let partitions = partitions.to_vec();
         (self.notify(|done| Rebalance::Assigned(partitions, done))).await;
     }
 
@@ -82,8 +84,9 @@ impl Member {
     }
 
     /// Joins the group, and takes part in its rebalances until an error that retries cannot fix.
-    pub(crate) async fn keep_alive(&self, topic: &str) -> KrafkaError {
-        if let Err(error) = self.0.subscribe([topic]).await {
+    pub(crate) async fn keep_alive(&self, topics: &Topics) -> KrafkaError {
+        let names = Vec::from_iter(topics.iter().map(|topic| topic.name.as_str()));
+        if let Err(error) = self.0.subscribe(names).await {
             return error;
         }
         loop {
@@ -96,20 +99,32 @@ impl Member {
         }
     }
 
-    /// Keeps this consumer from fetching.
-    pub(crate) async fn pause(&self, topic: &str, partitions: &[i32]) {
-        self.0.pause(topic, partitions).await;
+    /// Keeps this consumer from fetching the `assigned` partitions, and returns their numbers.
+    ///
+    /// A partition that is newer than `topics` has none. The next refresh finds it, and the source
+    /// then joins again.
+    pub(crate) async fn accept(&self, topics: &Topics, assigned: &[TopicPartition]) -> Vec<i32> {
+        for of_topic in assigned.chunk_by(|one, next| one.topic == next.topic) {
+            let partitions = Vec::from_iter(of_topic.iter().map(TopicPartition::partition));
+            self.0.pause(&of_topic[0].topic, &partitions).await;
+        }
+        let number = |named: &TopicPartition| topics.number(&named.topic, named.partition);
+        assigned.iter().filter_map(number).collect()
     }
 
+    /// Commits offsets, each with the number of its partition.
     pub(crate) async fn commit(
         &self,
-        topic: &str,
+        topics: &Topics,
         offsets: &[(i32, i64)],
-        note: &str,
     ) -> krafka::Result<()> {
-        let offsets = Vec::from_iter(offsets.iter().map(|(partition, offset)| {
-            let offset = OffsetAndMetadata::with_metadata(*offset, note);
-            (TopicPartition::new(topic, *partition), offset)
+        let offsets = Vec::from_iter(offsets.iter().map(|(number, offset)| {
+            let (topic, partition) = topics.locate(*number);
+            let note = CommitNote {
+                topic_id: topic.topic_id,
+            };
+            let offset = OffsetAndMetadata::with_metadata(*offset, note.encode());
+            (TopicPartition::new(&topic.name, partition), offset)
         }));
         Box::pin(self.0.commit_offsets(offsets)).await
     }

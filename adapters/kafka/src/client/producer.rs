@@ -21,8 +21,12 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Producer(krafka::producer::Producer);
 
 impl Producer {
-    pub(crate) async fn open(client: &Client, broker: &Broker) -> Result<Self, Disconnect> {
-        let compression = match broker.options.kafka.compression {
+    pub(crate) async fn open(
+        client: &Client,
+        broker: &Broker,
+        compression: Compression,
+    ) -> Result<Self, Disconnect> {
+        let compression = match compression {
             Compression::None => krafka::Compression::None,
             Compression::Gzip => krafka::Compression::Gzip,
             Compression::Snappy => krafka::Compression::Snappy,
@@ -39,7 +43,7 @@ impl Producer {
             .metrics_push(false);
         tokio::select! {
             producer = builder.build() => producer.map(Self).map_err(|error| explain(&error)),
-            disconnect = client.watch(&[], || {}) => Err(disconnect),
+            disconnect = client.watch() => Err(disconnect),
         }
     }
 
@@ -99,19 +103,48 @@ pub(crate) const fn classify(error: &KrafkaError) -> Outcome {
         ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge => {
             Outcome::Refused(Refusal::TooLarge)
         }
-        ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => {
-            Outcome::Refused(Refusal::Rejected)
-        }
+        ErrorCode::InvalidRecord => Outcome::Refused(Refusal::Rejected),
         ErrorCode::TopicAuthorizationFailed
         | ErrorCode::ClusterAuthorizationFailed
         | ErrorCode::InvalidTopic
+        | ErrorCode::InvalidTimestamp
         | ErrorCode::UnsupportedCompressionType => Outcome::Unavailable,
         _ => Outcome::Uncertain,
     }
 }
 
+/// Returns whether Kafka has refused a batch for the time of one of its records.
+pub(crate) const fn refuses_time(error: &KrafkaError) -> bool {
+    matches!(
+        error,
+        KrafkaError::Broker {
+            code: ErrorCode::InvalidTimestamp,
+            ..
+        }
+    )
+}
+
+/// Returns whether the broker has refused a batch for its compression.
+pub(crate) const fn refuses_compression(error: &KrafkaError) -> bool {
+    // Azure Event Hubs answers with the second code.
+    matches!(
+        error,
+        KrafkaError::Broker {
+            code: ErrorCode::UnsupportedCompressionType | ErrorCode::UnsupportedForMessageFormat,
+            ..
+        }
+    )
+}
+
 pub(crate) fn describe(error: &KrafkaError, outcome: &Outcome) -> String {
     match (outcome, error) {
+        _ if refuses_time(error) => format!(
+            "Kafka refuses records with the current time; correct the clock of the gateway or of \
+             the broker, or the topic's `message.timestamp.*.max.ms`: {error}"
+        ),
+        _ if refuses_compression(error) => {
+            format!("the broker refuses the format of a batch; see `kafka.compression`: {error}")
+        }
         (Outcome::Refused(Refusal::TooLarge), _) => {
             format!("the record exceeds the topic's `max.message.bytes`: {error}")
         }

@@ -1,31 +1,38 @@
-//! Starts a new consumer group at the end of its topic.
+//! Starts a new consumer group at the end of its topics.
 
+use krafka::KrafkaError;
 use krafka::admin::{AlterConsumerGroupOffsetsOptions, ListConsumerGroupOffsetsOptions};
 use krafka::consumer::{IsolationLevel, TopicPartition};
 use krafka::error::ErrorCode;
-use krafka::{KrafkaError, TopicInfo};
 use tracing::info;
 use weida_net::Disconnect;
 
 use super::group::{NEWEST, committed};
+use super::topics::Topics;
 use super::{Client, explain};
+use crate::topic::is_pattern;
 
-/// Commits the end of every partition, unless the group has members or an offset in the topic.
+/// Commits the end of every partition, unless the group has members or an offset in the topics.
 ///
 /// This does not join the group, so it waits neither for a rebalance nor for the route. Returns
 /// whether the group had no offset in any topic.
 pub(crate) async fn skip_old_records(
     client: &Client,
     group: &str,
-    topic: &str,
+    entries: &[String],
 ) -> Result<bool, Disconnect> {
-    client.refresh(&[topic]).await?;
-    if client.lacks_topic(topic) {
-        // All of its records will be new.
+    client.find_topics(entries).await?;
+    for name in entries.iter().filter(|entry| !is_pattern(entry)) {
+        // All records of a missing topic will be new. A topic that is denied may have old ones.
+        if !client.lacks_topic(name) {
+            client.topic(name)?;
+        }
+    }
+    let topics = Topics::select(client, entries);
+    if topics.is_empty() {
         return Ok(false);
     }
-    let topic = client.topic(topic)?;
-    match commit_ends(client, group, &topic).await {
+    match commit_ends(client, group, &topics).await {
         Ok(was_empty) => Ok(was_empty),
         // Kafka refuses the commit if the group has members, so this is not its first start.
         Err(KrafkaError::Broker {
@@ -36,12 +43,12 @@ pub(crate) async fn skip_old_records(
     }
 }
 
-async fn commit_ends(client: &Client, group: &str, topic: &TopicInfo) -> krafka::Result<bool> {
-    let partitions = Vec::from_iter(topic.partitions.keys().copied());
+async fn commit_ends(client: &Client, group: &str, topics: &Topics) -> krafka::Result<bool> {
+    let partitions = Vec::from_iter(topics.numbers());
     // The ends are read first. If two gateways start the group at once, the second commit then
     // skips no record that was written after the first.
-    let ends = read_ends(client, &topic.name, &partitions).await;
-    let offsets = committed(client, group, &topic.name, Some(&partitions)).await?;
+    let ends = read_ends(client, topics).await;
+    let offsets = committed(client, group, topics, &partitions).await?;
     if !offsets.is_empty() {
         return Ok(false);
     }
@@ -55,11 +62,7 @@ async fn commit_ends(client: &Client, group: &str, topic: &TopicInfo) -> krafka:
     Ok(others.is_empty())
 }
 
-async fn read_ends(
-    client: &Client,
-    topic: &str,
-    partitions: &[i32],
-) -> krafka::Result<Vec<(TopicPartition, i64)>> {
+async fn read_ends(client: &Client, topics: &Topics) -> krafka::Result<Vec<(TopicPartition, i64)>> {
     let consumer = client
         .kafka
         .consumer_without_group()
@@ -67,9 +70,9 @@ async fn read_ends(
         .metrics_push(false)
         .build()
         .await?;
-    let named = Vec::from_iter(partitions.iter().map(|index| (topic, *index)));
+    let named = topics.named(topics.numbers());
     let mut ends = Vec::new();
-    for ((_, index), offset) in consumer.offsets_for_times(&named, NEWEST).await {
+    for ((topic, index), offset) in consumer.offsets_for_times(&named, NEWEST).await {
         ends.push((TopicPartition::new(topic, index), offset?));
     }
     Ok(ends)

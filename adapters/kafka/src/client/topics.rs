@@ -131,7 +131,11 @@ impl Client {
 
     /// Refreshes the topics of `entries` and calls `refreshed`, again and again, until that fails.
     /// Cancel safe.
-    pub(crate) async fn watch_topics(&self, entries: &[String], mut refreshed: impl FnMut()) -> Disconnect {
+    pub(crate) async fn watch_topics(
+        &self,
+        entries: &[String],
+        mut refreshed: impl FnMut(),
+    ) -> Disconnect {
         let mut next_listing = Instant::now();
         loop {
             let result = if Instant::now() >= next_listing {

@@ -1,12 +1,14 @@
 //! Converts between Kafka records and envelopes.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, TIME};
+use weida_engine::message::header_value;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
@@ -19,25 +21,28 @@ const CONTENT_TYPE: &str = "content-type";
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
 const VIA: &str = "weida-via";
-/// Marks a message that stands for a null value. Other protocols carry it as an ordinary header.
-const TOMBSTONE: &str = "kafka-tombstone";
+/// The time of a record that Kafka has accepted only with the current time, in milliseconds.
+const ORIGINAL_TIME: &str = "kafka-original-timestamp";
+/// The fields that a record has itself. A header of such a name is an ordinary one.
+const NATIVE_FIELDS: [&str; 3] = [DELETION, "kafka-tombstone", TIME];
 
 /// The Kafka topic from which a message was read.
 pub(super) const SOURCE_TOPIC: &str = "kafka.topic";
 const TIMESTAMP: &str = "kafka.timestamp";
+const PARTITION: &str = "kafka.partition";
+/// The number of partitions of [`SOURCE_TOPIC`].
+const PARTITION_COUNT: &str = "kafka.partitions";
+const KEY: &str = "kafka.key";
 /// The ordering key of a record that has no key.
 const KEYLESS: &str = "kafka.keyless";
 /// Keeps the place and the spelling of a header whose value has its own field in the envelope.
 const PLACEHOLDER: &str = "kafka.header";
 
-// The codes that the AMQP adapter uses for the same kinds of values.
-const BINARY: HeaderType = HeaderType::from_code(b'x');
-const OCTETS: HeaderType = HeaderType::from_code(b'S');
-const NULL: HeaderType = HeaderType::from_code(b'V');
-
-/// Converts a record. After an error, the envelope has the parts that could be converted.
+/// Converts a record of a topic with `partitions` partitions. After an error, the envelope has the
+/// parts that could be converted.
 pub(super) fn to_envelope(
     record: &ConsumerRecord,
+    partitions: usize,
     now: Instant,
 ) -> (Envelope, Result<(), HeadersError>) {
     // A slice would keep the whole response in memory for as long as the message waits.
@@ -49,8 +54,8 @@ pub(super) fn to_envelope(
         Some(key) => Bytes::copy_from_slice(key),
         None => format!("{}-{}", record.topic, record.partition).into(),
     });
-    let result =
-        read_headers(record, &mut envelope).and_then(|()| add_origin(record, &mut envelope));
+    let result = read_headers(record, &mut envelope)
+        .and_then(|()| add_origin(record, partitions, &mut envelope));
     (envelope, result)
 }
 
@@ -71,16 +76,22 @@ fn read_headers(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), 
             (Some(text), _) if read_property(name, text, envelope) => {
                 envelope.headers.push(PLACEHOLDER, name)?;
             }
-            (Some(text), _) => envelope.headers.push(name, text)?,
-            (None, Some(bytes)) => {
-                let text = BASE64URL_NOPAD.encode(bytes);
-                envelope.headers.push_typed(name, text, BINARY)?;
+            (_, Some(bytes)) => {
+                let (text, value_type) = header_value::from_bytes(bytes);
+                let headers = &mut envelope.headers;
+                headers.push_received(name, (&text, value_type), &NATIVE_FIELDS)?;
             }
-            (None, None) => envelope.headers.push_typed(name, "", NULL)?,
+            (_, None) => envelope.headers.push_typed(name, "", HeaderType::NULL)?,
         }
     }
     if record.value.is_none() {
-        envelope.headers.push(TOMBSTONE, "true")?;
+        envelope.mark_deletion()?;
+    }
+    if record.timestamp > 0 {
+        let mut digits = itoa::Buffer::new();
+        envelope
+            .headers
+            .push(TIME, digits.format(record.timestamp))?;
     }
     Ok(())
 }
@@ -120,28 +131,63 @@ fn read_property(name: &str, text: &str, envelope: &mut Envelope) -> bool {
 }
 
 /// Adds the `kafka.*` headers that describe the record.
-fn add_origin(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), HeadersError> {
+fn add_origin(
+    record: &ConsumerRecord,
+    partitions: usize,
+    envelope: &mut Envelope,
+) -> Result<(), HeadersError> {
     let headers = &mut envelope.headers;
     let mut digits = itoa::Buffer::new();
     headers.push(SOURCE_TOPIC, &*record.topic)?;
-    headers.push("kafka.partition", digits.format(record.partition))?;
+    headers.push(PARTITION, digits.format(record.partition))?;
+    headers.push(PARTITION_COUNT, digits.format(partitions))?;
     headers.push("kafka.offset", digits.format(record.offset))?;
     headers.push(TIMESTAMP, digits.format(record.timestamp))?;
-    match (&record.key, str::from_utf8(key(&envelope.ordering_key))) {
-        (Some(_), Ok(text)) => headers.push("kafka.key", text),
-        (None, Ok(text)) => headers.push(KEYLESS, text),
-        (_, Err(_)) => Ok(()),
+    let key = envelope.ordering_key.as_deref().unwrap_or_default();
+    let (text, value_type) = header_value::from_bytes(key);
+    let name = if record.key.is_some() { KEY } else { KEYLESS };
+    headers.push_typed(name, text, value_type)
+}
+
+/// Returns a message's ordering key, which is the key of its record and selects the partition.
+pub(super) fn ordering_key(envelope: &Envelope) -> Cow<'_, [u8]> {
+    if let Some(key) = &envelope.ordering_key {
+        return Cow::Borrowed(key);
+    }
+    // A record that has crossed a link between gateways has its key only in a header.
+    let mut headers = envelope.headers.outgoing();
+    match headers.find(|header| matches!(header.name, KEY | KEYLESS)) {
+        Some(header) => header.bytes(),
+        None => Cow::Borrowed(envelope.topic.as_str().as_bytes()),
     }
 }
 
-fn key(ordering_key: &Option<Bytes>) -> &[u8] {
-    ordering_key.as_deref().unwrap_or_default()
+/// Returns the partition from which a message was read, if its topic has `partitions` of them.
+pub(super) fn source_partition(envelope: &Envelope, partitions: usize) -> Option<usize> {
+    let number = |name| envelope.headers.get(name)?.parse::<usize>().ok();
+    if number(PARTITION_COUNT)? != partitions {
+        return None;
+    }
+    number(PARTITION).filter(|index| *index < partitions)
 }
 
-/// Returns the text of a message's ordering key, which selects the partition.
-pub(super) fn ordering_key(envelope: &Envelope) -> &[u8] {
-    let topic = envelope.topic.as_str().as_bytes();
-    envelope.ordering_key.as_deref().unwrap_or(topic)
+/// Returns the time of a message's record in milliseconds since the Unix epoch.
+pub(super) fn record_time(envelope: &Envelope) -> i64 {
+    // A record's time may be 0, which other protocols take for none.
+    let of_source = || {
+        let millis = envelope.headers.get(TIMESTAMP)?.parse().ok();
+        millis.filter(|millis| *millis >= 0)
+    };
+    let arrival = || i64::try_from(envelope.arrival_nanos() / 1_000_000).unwrap_or(i64::MAX);
+    envelope.time().or_else(of_source).unwrap_or_else(arrival)
+}
+
+/// Gives a record the time `now`, and keeps its own in a header.
+pub(super) fn restamp(record: &mut Record, now: i64) {
+    if let Some(original) = record.timestamp.replace(now) {
+        let value = Some(original.to_string().into());
+        record.headers.push((ORIGINAL_TIME.to_owned(), value));
+    }
 }
 
 /// Converts the messages of one sink.
@@ -156,8 +202,12 @@ impl RecordEncoder {
         let text = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
         let mut record = Record::new(topic, envelope.payload.clone());
         let key = ordering_key(envelope);
-        let copy = || Bytes::copy_from_slice(key);
+        let copy = || Bytes::copy_from_slice(&key);
         record.key = Some(envelope.ordering_key.clone().unwrap_or_else(copy));
+        record.timestamp = Some(record_time(envelope));
+        if envelope.is_deletion() {
+            record.value = None;
+        }
         let trace = envelope.trace.as_deref();
         let mut properties = [
             (CONTENT_TYPE, envelope.content_type.as_deref()),
@@ -166,8 +216,12 @@ impl RecordEncoder {
         ];
         let mut headers = Vec::new();
         let mut source_topic = None;
-        for (name, value, value_type) in envelope.headers.iter_typed() {
+        for header in envelope.headers.outgoing() {
+            let name = header.name;
+            let value = header.text;
             match name {
+                DELETION if header.field.is_some() && record.value.is_none() => {}
+                TIME if matches!(header.field, Some(Field::Time(_))) => {}
                 PLACEHOLDER => {
                     let mut named = properties.iter_mut();
                     let property = named.find(|(name, _)| name.eq_ignore_ascii_case(value));
@@ -175,20 +229,21 @@ impl RecordEncoder {
                         headers.push((value.to_owned(), text(content)));
                     }
                 }
-                TOMBSTONE if value == "true" && envelope.payload.is_empty() => record.value = None,
-                KEYLESS if value.as_bytes() == key => record.key = None,
-                TIMESTAMP => record.timestamp = value.parse().ok().filter(|time| *time >= 0),
+                KEYLESS if value.as_bytes() == &*key => record.key = None,
                 SOURCE_TOPIC => source_topic = Some(value),
                 _ if is_reserved(name, HeaderDirection::Weida) => {
                     if let Some(detail) = name.strip_prefix("gateway.") {
                         headers.push((format!("weida-{detail}"), text(value)));
                     }
                 }
-                _ => headers.push((name.to_owned(), header_value(value, value_type))),
+                _ => headers.push((name.to_owned(), header_bytes(header))),
             }
         }
         for (name, content) in properties {
             headers.extend(content.map(|content| (name.to_owned(), text(content))));
+        }
+        if let Some(millis) = envelope.missing_expiry_header() {
+            headers.push((EXPIRY.to_owned(), Some(millis.into())));
         }
         if source_topic != Some(envelope.topic.as_str()) {
             headers.extend(topic_header(&envelope.topic));
@@ -211,13 +266,8 @@ impl RecordEncoder {
     }
 }
 
-fn header_value(text: &str, value_type: HeaderType) -> Option<Bytes> {
-    let decoded = match value_type {
-        NULL => return None,
-        BINARY | OCTETS => BASE64URL_NOPAD.decode(text.as_bytes()).ok(),
-        _ => None,
-    };
-    Some(decoded.map_or_else(|| Bytes::copy_from_slice(text.as_bytes()), Bytes::from))
+fn header_bytes(header: Header<'_>) -> Option<Bytes> {
+    (header.value_type != HeaderType::NULL).then(|| header.bytes().into_owned().into())
 }
 
 /// Returns the header from which a Kafka source restores the topic.
@@ -243,7 +293,7 @@ mod tests {
     }
 
     fn read(record: &ConsumerRecord) -> Envelope {
-        let (envelope, result) = to_envelope(record, Instant::now());
+        let (envelope, result) = to_envelope(record, 4, Instant::now());
         result.unwrap();
         envelope
     }
@@ -264,16 +314,26 @@ mod tests {
                 header("binary", Some(b"\xff\0")),
                 header("traceparent", Some(PARENT)),
                 header("null", None),
+                header("reply-to", Some(b"answers")),
+                header(TIME, Some(b"7")),
+                header(DELETION, Some(b"true")),
                 header("content-type", Some(b"again")),
                 header("tag", Some(b"")),
             ];
             let envelope = read(&record);
             assert_eq!(envelope.content_type.as_deref(), Some("text/plain"));
             assert!(envelope.trace.is_some());
-            let copy = RecordEncoder::default().encode("out", &envelope);
-            assert_eq!((copy.key, copy.value), (record.key, record.value));
-            assert_eq!(copy.headers, record.headers);
-            assert_eq!(copy.timestamp, Some(record.timestamp));
+            assert_eq!(source_partition(&envelope, 4), Some(2));
+            assert_eq!(source_partition(&envelope, 5), None);
+            // A link between gateways carries the headers, but not the ordering key.
+            let mut forwarded = envelope.clone();
+            forwarded.ordering_key = None;
+            for envelope in [envelope, forwarded] {
+                let copy = RecordEncoder::default().encode("out", &envelope);
+                assert_eq!((&copy.key, &copy.value), (&record.key, &record.value));
+                assert_eq!(copy.headers, record.headers);
+                assert_eq!(copy.timestamp, Some(record.timestamp));
+            }
         }
     }
 
@@ -302,6 +362,6 @@ mod tests {
         record.headers = names.map(|name| header(name, Some(b"forged"))).into();
         let envelope = read(&record);
         assert!(envelope.headers.iter().all(|(_, value)| value != "forged"));
-        assert_eq!(ordering_key(&envelope), b"in-3");
+        assert_eq!(&*ordering_key(&envelope), b"in-3");
     }
 }

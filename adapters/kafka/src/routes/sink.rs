@@ -14,6 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
+use tracing::info;
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
 use weida_engine::engine::Ordering;
@@ -21,13 +22,13 @@ use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
 use weida_net::{Disconnect, OpenConnection};
 
 use self::linger::Linger;
-use self::outbox::{BatchResult, Outbox};
+use self::outbox::{BatchResult, Outbox, Partitioning};
 use super::ReportedState;
 use super::headers::SOURCE_TOPIC;
 use crate::client::inspect::{Inspection, inspect};
 use crate::client::producer::Producer;
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
-use crate::config::SinkConfig;
+use crate::config::{Compression, SinkConfig};
 use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 
 /// How long a producer with unconfirmed batches waits for a cluster that cannot be reached. Kafka
@@ -43,13 +44,24 @@ struct Producers {
     large: Option<(Producer, Client)>,
 }
 
+impl Producers {
+    async fn close(self) {
+        self.usual.close().await;
+        if let Some((producer, _client)) = self.large {
+            producer.close().await;
+        }
+    }
+}
+
 /// The destination of one route.
 pub(crate) struct Sink {
     handle: SinkHandle,
     route: Route,
     /// The topic, if it is the same for all messages.
     fixed_topic: Option<Arc<str>>,
-    has_total_order: bool,
+    partitioning: Partitioning,
+    /// The configured compression. The default changes to none once the broker has refused it.
+    compression: Option<Compression>,
     broker: Arc<Broker>,
     state: ReportedState,
 }
@@ -63,11 +75,19 @@ impl Sink {
         let fixed_topic = endpoint.config.fixed_topic();
         let topic = fixed_topic.map(|topic| format!(", topic {topic:?}"));
         let target = format!("broker {:?}{}", broker.name, topic.unwrap_or_default());
+        let partitioning = if endpoint.spec.ordering == Ordering::Total {
+            Partitioning::Single
+        } else if endpoint.spec.section.has("ordering_key") {
+            Partitioning::ByKey
+        } else {
+            Partitioning::AsSource
+        };
         Ok(Self {
             handle: cx.sink(&endpoint.spec.route.id)?,
             route: endpoint.spec.sink_route(),
             fixed_topic: fixed_topic.map(Arc::from),
-            has_total_order: endpoint.spec.ordering == Ordering::Total,
+            partitioning,
+            compression: broker.options.kafka.compression,
             broker: Arc::clone(broker),
             state: ReportedState::new(target),
         })
@@ -82,24 +102,34 @@ impl Sink {
 
     /// Writes messages until the client fails or must stop.
     pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
-        let producer = tokio::select! {
-            producer = Producer::open(client, &self.broker) => producer,
-            disconnect = interrupted(link) => return disconnect,
-        };
-        let mut producers = match producer {
-            Ok(usual) => Producers { usual, large: None },
+        let mut producers = match self.open(client, link).await {
+            Ok(producers) => producers,
             Err(disconnect) => return disconnect,
         };
         let in_flight = link.status.broker().in_flight().clone();
         let completer = self.handle.completer();
-        let mut outbox = Outbox::new(completer, &self.route, self.has_total_order, in_flight);
+        let mut outbox = Outbox::new(completer, &self.route, self.partitioning, in_flight);
+        outbox.has_default_compression = self.compression.is_none();
         let disconnect = self.write(client, &mut producers, &mut outbox, link).await;
-        producers.usual.close().await;
-        if let Some((producer, _client)) = producers.large {
-            producer.close().await;
-        }
+        producers.close().await;
         outbox.abandon(&disconnect);
         disconnect
+    }
+
+    fn compression(&self) -> Compression {
+        self.compression.unwrap_or(Compression::Lz4)
+    }
+
+    async fn open(
+        &self,
+        client: &Client,
+        link: OpenConnection<'_>,
+    ) -> Result<Producers, Disconnect> {
+        let usual = tokio::select! {
+            producer = Producer::open(client, &self.broker, self.compression()) => producer?,
+            disconnect = interrupted(link) => return Err(disconnect),
+        };
+        Ok(Producers { usual, large: None })
     }
 
     async fn write(
@@ -163,6 +193,20 @@ impl Sink {
                 let request = outbox.inspection(is_due, self.fixed_topic.as_ref());
                 inspection = inspect(client, request).boxed().fuse();
             }
+            if outbox.is_compression_refused {
+                // A producer cannot change its compression, and must finish its batches first.
+                if outbox.has_batches() {
+                    continue;
+                }
+                info!("broker refuses compressed batches; writing them uncompressed");
+                self.compression = Some(Compression::None);
+                outbox.has_default_compression = false;
+                outbox.is_compression_refused = false;
+                match Box::pin(self.open(client, link)).await {
+                    Ok(plain) => std::mem::replace(producers, plain).close().await,
+                    Err(disconnect) => return ending.unwrap_or(disconnect),
+                }
+            }
             match self.send(producers, outbox, link).await {
                 Ok(sent) => batches.extend(sent),
                 Err(disconnect) => return ending.unwrap_or(disconnect),
@@ -217,7 +261,7 @@ impl Sink {
     async fn open_large(&self, link: OpenConnection<'_>) -> Result<(Producer, Client), Disconnect> {
         let broker = self.broker.for_transfers_of(self.route.max_message_bytes);
         let client = broker.connect(link.url).await?;
-        let producer = Producer::open(&client, &broker).await?;
+        let producer = Producer::open(&client, &broker, self.compression()).await?;
         Ok((producer, client))
     }
 

@@ -1,9 +1,9 @@
-//! Reads a topic into a route, as a member of a consumer group.
+//! Reads topics into a route, as a member of a consumer group.
 //!
 //! ```text
-//!   ┌─> wait for the topic and the route ─> join ─> read an assignment ─┐ rebalance
+//!   ┌─> wait for a topic and the route ───> join ─> read an assignment ─┐ rebalance
 //!   │                                                 │   ^─────────────┘
-//!   └── leave <── the route is suspended, or the topic has changed
+//!   └── leave <── the route is suspended, or the topics have changed
 //! ```
 //!
 //! One of the library's consumers keeps the membership and commits. It has all partitions paused,
@@ -30,9 +30,8 @@ use self::assignment::Assignment;
 use super::ReportedState;
 use crate::client::fetcher::FetchClients;
 use crate::client::member::{Member, Rebalance};
-use crate::client::{
-    Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
-};
+use crate::client::topics::Topics;
+use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, group, interrupted, start};
 use crate::config::{SourceConfig, Start};
 use crate::metrics::ASSIGNMENTS;
 
@@ -65,7 +64,8 @@ pub(crate) struct Source {
 /// What a source works with for as long as its client lasts.
 struct Session<'a> {
     client: &'a Client,
-    topic: &'a str,
+    /// The names and patterns of `from.topic`.
+    entries: &'a [String],
     group: &'a str,
     /// Changes after each refresh of the client's metadata.
     refreshed: watch::Receiver<()>,
@@ -90,7 +90,8 @@ impl Source {
         };
         let target = format!(
             "broker {:?}, topic {:?}, group {group:?}",
-            broker.name, endpoint.config.topic
+            broker.name,
+            endpoint.config.topic.join(", ")
         );
         Ok(Self {
             handle: cx.source(&route.id)?,
@@ -114,13 +115,12 @@ impl Source {
 
     /// Reads records until the client fails or must stop.
     pub(crate) async fn serve(&mut self, client: &Client, link: OpenConnection<'_>) -> Disconnect {
-        let topic = &*self.config.topic.clone();
-        let topics = [topic];
+        let entries = &*self.config.topic.clone();
         let close_timeout = self.broker.close_timeout;
         let (on_refresh, refreshed) = watch::channel(());
         let mut failure = pin!(async {
             tokio::select! {
-                disconnect = client.watch(&topics, || on_refresh.send_replace(())) => disconnect,
+                disconnect = client.watch_topics(entries, || on_refresh.send_replace(())) => disconnect,
                 disconnect = interrupted(link) => disconnect,
             }
         });
@@ -139,7 +139,7 @@ impl Source {
         let stop = CancellationToken::new();
         let mut session = Session {
             client,
-            topic,
+            entries,
             group,
             refreshed,
             lag_problem,
@@ -155,7 +155,7 @@ impl Source {
         let (disconnect, is_consuming) = tokio::select! {
             disconnect = &mut consuming => (disconnect, false),
             disconnect = &mut failure => (disconnect, true),
-            disconnect = group::watch_lag(client, topic, group, lag, report) => (disconnect, true),
+            disconnect = group::watch_lag(client, entries, group, lag, report) => (disconnect, true),
         };
         if is_consuming {
             stop.cancel();
@@ -170,7 +170,7 @@ impl Source {
         let state = SourceState::AtBroker(format!("consumer group {:?}", session.group));
         if self.config.start == Start::New {
             self.report(Some(&JOINING));
-            let skipping = start::skip_old_records(session.client, session.group, session.topic);
+            let skipping = start::skip_old_records(session.client, session.group, session.entries);
             match session.stop.run_until_cancelled(Box::pin(skipping)).await {
                 Some(Ok(was_empty)) => {
                     if was_empty && self.recorder.contains(&state) {
@@ -188,24 +188,25 @@ impl Source {
         } else {
             self.recorder.record_no_object();
         }
-        while let Some(topic) = self.wait_until_ready(session).await {
-            if let Err(disconnect) = Box::pin(self.be_member(session, &topic)).await {
+        while let Some(topics) = self.wait_until_ready(session).await {
+            if let Err(disconnect) = Box::pin(self.be_member(session, &topics)).await {
                 return disconnect;
             }
         }
         Disconnect::SHUTDOWN
     }
 
-    /// Returns the topic once it exists and the route takes messages, or `None` to stop.
-    async fn wait_until_ready(&mut self, session: &mut Session<'_>) -> Option<Arc<TopicInfo>> {
+    /// Returns the topics once one exists and the route takes messages, or `None` to stop.
+    async fn wait_until_ready(&mut self, session: &mut Session<'_>) -> Option<Topics> {
         let mut acks = Vec::new();
         while !session.stop.is_cancelled() {
             // A poll updates `is_suspended`.
             self.handle.acks(&mut acks).now_or_never();
-            match session.client.topic(session.topic) {
-                Ok(topic) if !self.handle.is_suspended() => return Some(topic),
-                topic => self.report(topic.err().as_ref()),
+            let topics = Topics::select(session.client, session.entries);
+            if !topics.is_empty() && !self.handle.is_suspended() {
+                return Some(topics);
             }
+            self.report(topics.problem.as_ref());
             tokio::select! {
                 () = session.stop.cancelled() => {}
                 Ok(()) = session.refreshed.changed() => {}
@@ -219,7 +220,7 @@ impl Source {
     async fn be_member(
         &mut self,
         session: &mut Session<'_>,
-        topic: &TopicInfo,
+        topics: &Topics,
     ) -> Result<(), Disconnect> {
         let (member, mut rebalances) = Member::new(session.client, session.group).await?;
         let reading = async {
@@ -227,8 +228,7 @@ impl Source {
             loop {
                 let partitions = match next.take() {
                     Some(Rebalance::Assigned(partitions, _done)) => {
-                        member.pause(session.topic, &partitions).await;
-                        partitions
+                        member.accept(topics, &partitions).await
                     }
                     Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => {
                         session.client.refresh_known_topics().await?;
@@ -247,7 +247,7 @@ impl Source {
                 let group = session.group;
                 let count = partitions.len();
                 info!(group, partitions = count, "joined the consumer group");
-                let loading = Assignment::load(self, session, &member, topic, partitions);
+                let loading = Assignment::load(self, session, &member, topics, partitions);
                 let mut assignment = loading.await?;
                 next = assignment.read(&mut rebalances).await?;
                 if next.is_none() {
@@ -257,7 +257,7 @@ impl Source {
         };
         let result = tokio::select! {
             result = Box::pin(reading) => result,
-            error = Box::pin(member.keep_alive(&topic.name)) => Err(explain(&error)),
+            error = Box::pin(member.keep_alive(topics)) => Err(explain(&error)),
         };
         drop(rebalances);
         self.handle.reset();

@@ -2,17 +2,19 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
 use weida_engine::{Completer, Delivery, DeliveryClass, Outcome, Reason, Refusal, Route};
 use weida_net::{Disconnect, DisconnectKind, Upload, Uploads};
 
-use crate::client::inspect::{Layout, Request};
-use crate::client::producer::{check, classify, describe, java_partition, may_have_arrived};
+use crate::client::inspect::{Layout, Limits, Request};
+use crate::client::producer::{
+    check, classify, describe, java_partition, may_have_arrived, refuses_compression, refuses_time,
+};
 use crate::client::{ClientError, Record};
-use crate::routes::headers::{RecordEncoder, ordering_key};
+use crate::routes::headers::{RecordEncoder, ordering_key, record_time, restamp, source_partition};
 
 /// The size of a batch before compression, unless the topic's limit is lower.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -28,6 +30,25 @@ const OVERDUE: Duration = Duration::from_secs(2);
 
 /// The size above which a record may outlast the usual timeout of a request on a slow line.
 const LARGE_RECORD_BYTES: usize = 48 << 10;
+
+/// How a message gets its partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Partitioning {
+    /// All messages go to partition 0.
+    Single,
+    /// The hash of the key selects it.
+    ByKey,
+    /// A copied record keeps it if both topics have equally many. Otherwise the key selects it.
+    AsSource,
+}
+
+/// A message in the queue of a partition.
+#[derive(Debug)]
+struct Queued {
+    delivery: Delivery,
+    /// Whether Kafka has refused the message's time, so that it is sent with the current one.
+    is_restamped: bool,
+}
 
 /// The records to send to a partition.
 #[derive(Debug)]
@@ -55,6 +76,7 @@ struct TopicQueues {
     name: Arc<str>,
     id: [u8; 16],
     batch_bytes: usize,
+    limits: Option<Limits>,
     limit_requested_at: Instant,
     used_at: Instant,
     partitions: Vec<PartitionQueue>,
@@ -62,12 +84,20 @@ struct TopicQueues {
 
 #[derive(Debug, Default)]
 struct PartitionQueue {
-    waiting: VecDeque<Delivery>,
+    waiting: VecDeque<Queued>,
     /// The batch that the producer holds, and since when.
-    sent: Option<(Vec<Delivery>, Instant)>,
+    sent: Option<(Vec<Queued>, Instant)>,
     /// The number of records in each of the next batches, last first, while one that was refused is
     /// being split.
     parts: Vec<usize>,
+}
+
+impl PartitionQueue {
+    fn put_back(&mut self, batch: Vec<Queued>) {
+        for queued in batch.into_iter().rev() {
+            self.waiting.push_front(queued);
+        }
+    }
 }
 
 /// The messages that a sink holds. The route's `max_in_flight` bounds them.
@@ -75,7 +105,11 @@ struct PartitionQueue {
 pub(super) struct Outbox {
     completer: Completer,
     is_at_most_once: bool,
-    has_total_order: bool,
+    partitioning: Partitioning,
+    /// Whether the producer has the default compression, which the sink gives up if it is refused.
+    pub(super) has_default_compression: bool,
+    /// Whether the broker has refused that compression. The refused messages wait in their queues.
+    pub(super) is_compression_refused: bool,
     encoder: RecordEncoder,
     topics: HashMap<Arc<str>, TopicQueues>,
     /// The messages for topics that have yet to be looked up.
@@ -93,13 +127,15 @@ impl Outbox {
     pub(super) fn new(
         completer: Completer,
         route: &Route,
-        has_total_order: bool,
+        partitioning: Partitioning,
         in_flight: Gauge,
     ) -> Self {
         Self {
             completer,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
-            has_total_order,
+            partitioning,
+            has_default_compression: false,
+            is_compression_refused: false,
             encoder: RecordEncoder::default(),
             topics: HashMap::new(),
             unknown: HashMap::new(),
@@ -126,16 +162,22 @@ impl Outbox {
         let Some(topic) = self.topics.get_mut(name) else {
             return self.unknown.entry(name.into()).or_default().push(delivery);
         };
-        let index = if self.has_total_order {
-            0
-        } else {
-            java_partition(ordering_key(&delivery.envelope), topic.partitions.len())
+        let count = topic.partitions.len();
+        let envelope = &delivery.envelope;
+        let by_key = || java_partition(&ordering_key(envelope), count);
+        let index = match self.partitioning {
+            Partitioning::Single => 0,
+            Partitioning::ByKey => by_key(),
+            Partitioning::AsSource => source_partition(envelope, count).unwrap_or_else(by_key),
         };
         let queue = &mut topic.partitions[index];
         if queue.waiting.is_empty() && queue.sent.is_none() {
             self.ready.push_back((Arc::clone(&topic.name), index));
         }
-        queue.waiting.push_back(delivery);
+        queue.waiting.push_back(Queued {
+            delivery,
+            is_restamped: false,
+        });
     }
 
     /// Returns what to ask the cluster: about the unknown topics, and about all others if they are
@@ -195,11 +237,14 @@ impl Outbox {
             name: Arc::clone(&name),
             id: layout.id,
             batch_bytes: CAUTIOUS_BATCH_BYTES,
+            limits: None,
             limit_requested_at: now,
             used_at: now,
             partitions: Vec::new(),
         });
-        if let Some(limit) = layout.max_batch_bytes {
+        if let Some(limits) = layout.limits {
+            topic.limits = Some(limits);
+            let limit = limits.max_batch_bytes;
             // Compression can add a little, and a batch has a header.
             topic.batch_bytes = (limit - limit / 8).saturating_sub(128).min(MAX_BATCH_BYTES);
         }
@@ -228,22 +273,25 @@ impl Outbox {
             let mut records = Vec::with_capacity(capacity);
             let mut bytes = 0;
             while records.len() < max_records
-                && let Some(delivery) = queue.waiting.pop_front()
+                && let Some(queued) = queue.waiting.pop_front()
             {
-                let mut record = self.encoder.encode(&name, &delivery.envelope);
+                let mut record = self.encoder.encode(&name, &queued.delivery.envelope);
+                if queued.is_restamped {
+                    restamp(&mut record, unix_millis());
+                }
                 record.partition = i32::try_from(index).ok();
                 // The library's estimate includes an allowance for a batch of its own.
                 let size = record.estimated_size().saturating_sub(name.len() + 64);
                 if let Err((outcome, reason)) = check(&record, size) {
-                    self.completer.fail(delivery.id, outcome, reason);
+                    self.completer.fail(queued.delivery.id, outcome, reason);
                     continue;
                 }
                 if bytes + size > topic.batch_bytes.min(room) && !records.is_empty() {
-                    queue.waiting.push_front(delivery);
+                    queue.waiting.push_front(queued);
                     break;
                 }
                 bytes += size;
-                sent.push(delivery);
+                sent.push(queued);
                 records.push(record);
             }
             if !records.is_empty() {
@@ -278,35 +326,37 @@ impl Outbox {
         let has_failed =
             |index| (result.errors.binary_search_by_key(&index, |(at, _)| *at)).is_ok();
         let mut failed = Vec::new();
-        let accepted = sent
-            .into_iter()
-            .enumerate()
-            .filter_map(|(index, delivery)| {
-                if has_failed(index) {
-                    failed.push(delivery);
-                    return None;
-                }
-                Some((delivery.id, Outcome::Accepted))
-            });
+        let accepted = sent.into_iter().enumerate().filter_map(|(index, queued)| {
+            if has_failed(index) {
+                failed.push(queued);
+                return None;
+            }
+            Some((queued.delivery.id, Outcome::Accepted))
+        });
         self.completer.complete(accepted);
 
         if let Some((_, error)) = result.errors.first() {
             let outcome = classify(error);
-            if size > 1 && outcome != Outcome::Unavailable {
+            let may_have_one_culprit = outcome != Outcome::Unavailable
+                || refuses_time(error) && failed.iter().any(|queued| !queued.is_restamped);
+            if self.has_default_compression && refuses_compression(error) {
+                self.is_compression_refused = true;
+                queue.put_back(failed);
+            } else if refuses_time(error) && restamp_culprits(&mut failed, topic.limits) {
+                queue.put_back(failed);
+            } else if size > 1 && may_have_one_culprit {
                 if outcome == Outcome::Refused(Refusal::TooLarge) {
                     topic.batch_bytes /= 2;
                 }
                 let half = failed.len() / 2;
                 let parts = [half, failed.len() - half];
                 queue.parts.extend(parts.iter().filter(|part| **part > 0));
-                for delivery in failed.into_iter().rev() {
-                    queue.waiting.push_front(delivery);
-                }
+                queue.put_back(failed);
             } else {
                 let reason = Reason::from(describe(error, &outcome));
                 let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
-                let keys: HashSet<u64> = failed.iter().map(|delivery| delivery.key).collect();
-                for delivery in failed {
+                let keys: HashSet<u64> = failed.iter().map(|queued| queued.delivery.key).collect();
+                for Queued { delivery, .. } in failed {
                     let is_final = self.is_at_most_once || delivery.envelope.at_most_once;
                     if is_final && may_have_arrived(error) {
                         self.completer.interrupt([delivery.id])
@@ -315,13 +365,17 @@ impl Outbox {
                     }
                 }
                 // The later messages of these keys must not overtake them.
-                queue.waiting.retain(|later| {
-                    let must_wait = is_retried && keys.contains(&later.key);
-                    if must_wait {
-                        (self.completer).fail(later.id, Outcome::Unavailable, reason.clone());
-                    }
-                    !must_wait
-                });
+                queue.waiting.retain(
+                    |Queued {
+                         delivery: later, ..
+                     }| {
+                        let must_wait = is_retried && keys.contains(&later.key);
+                        if must_wait {
+                            (self.completer).fail(later.id, Outcome::Unavailable, reason.clone());
+                        }
+                        !must_wait
+                    },
+                );
             }
         }
         if queue.waiting.is_empty() {
@@ -340,8 +394,9 @@ impl Outbox {
             let sent = sent.unwrap_or_default();
             self.in_flight.dec_by(gauge_value(sent.len()));
             // No record can end a connection, so none must be suspected of it.
-            (self.completer).interrupt(sent.iter().map(|delivery| delivery.id));
-            self.fail_all(queue.waiting, &reason);
+            (self.completer).interrupt(sent.iter().map(|queued| queued.delivery.id));
+            let waiting = queue.waiting.into_iter().map(|queued| queued.delivery);
+            self.fail_all(waiting, &reason);
         }
         let unknown = std::mem::take(&mut self.unknown).into_values();
         self.fail_all(unknown.flatten(), &reason);
@@ -352,6 +407,27 @@ impl Outbox {
             (self.completer).fail(delivery.id, Outcome::Unavailable, reason.clone());
         }
     }
+}
+
+/// Marks the messages for whose time Kafka is known to have refused a batch, and returns whether
+/// there is a new one. Without the topic's `limits`, that is known only of a message that was alone.
+fn restamp_culprits(batch: &mut [Queued], limits: Option<Limits>) -> bool {
+    let now = unix_millis();
+    let is_alone = batch.len() == 1;
+    let mut is_any_new = false;
+    for queued in batch.iter_mut().filter(|queued| !queued.is_restamped) {
+        let time = record_time(&queued.delivery.envelope);
+        if is_alone || limits.is_some_and(|limits| !limits.accepts_time(time, now)) {
+            queued.is_restamped = true;
+            is_any_new = true;
+        }
+    }
+    is_any_new
+}
+
+fn unix_millis() -> i64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    i64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }
 
 fn gauge_value(count: usize) -> i64 {

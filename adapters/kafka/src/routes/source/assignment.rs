@@ -15,10 +15,8 @@ use super::partitions::Partitions;
 use super::{Session, Source};
 use crate::client::fetcher::{Fetched, Fetcher};
 use crate::client::member::{Member, Rebalance};
-use crate::client::{
-    ClientResult, TopicInfo, explain, group, needs_new_client, precedes_rebalance,
-};
-use crate::state::group::CommitNote;
+use crate::client::topics::Topics;
+use crate::client::{ClientResult, explain, group, needs_new_client, precedes_rebalance};
 use crate::state::offsets::{Advance, Offsets};
 
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,8 +40,8 @@ pub(super) struct Assignment<'a, 's> {
     source: &'a mut Source,
     session: &'a mut Session<'s>,
     member: &'a Member,
-    /// The topic as it was when the member joined.
-    topic: &'a TopicInfo,
+    /// The topics as they were when the member joined. They give the partitions their numbers.
+    topics: &'a Topics,
     partitions: Partitions,
     /// The partitions by their leader.
     leaders: BTreeMap<Option<i32>, Vec<i32>>,
@@ -60,18 +58,18 @@ impl<'a, 's> Assignment<'a, 's> {
         source: &'a mut Source,
         session: &'a mut Session<'s>,
         member: &'a Member,
-        topic: &'a TopicInfo,
+        topics: &'a Topics,
         partitions: Vec<i32>,
     ) -> Result<Self, Disconnect> {
-        let positions = group::positions(session.client, session.group, topic, &partitions).await;
+        let positions = group::positions(session.client, session.group, topics, &partitions).await;
         let mut offsets = Offsets::new(positions.map_err(|error| explain(&error))?);
-        offsets.has_topic_id = topic.topic_id != [0; 16];
+        offsets.has_topic_id = topics.have_ids();
         Ok(Self {
             partitions: Partitions::new(offsets),
             source,
             session,
             member,
-            topic,
+            topics,
             leaders: BTreeMap::new(),
             polls: FuturesUnordered::new(),
             idle: Vec::new(),
@@ -110,7 +108,7 @@ impl<'a, 's> Assignment<'a, 's> {
         loop {
             if self.source.handle.backlog() == 0 {
                 self.partitions
-                    .feed(&mut self.source.handle, Instant::now());
+                    .feed(self.topics, &mut self.source.handle, Instant::now());
             }
             self.start_fetches(false);
             tokio::select! {
@@ -128,7 +126,9 @@ impl<'a, 's> Assignment<'a, 's> {
                     }
                 }
                 Some((fetcher, result)) = self.polls.next() => {
-                    if !self.is_same_topic() {
+                    // A topic that was created again under its name may have answered.
+                    let mut fetched = result.iter().flatten();
+                    if !fetched.all(|(number, _)| self.is_current(*number)) {
                         return End::Leave;
                     }
                     if let Err(disconnect) = self.receive(&fetcher, result) {
@@ -137,10 +137,9 @@ impl<'a, 's> Assignment<'a, 's> {
                     self.idle.push(fetcher);
                 }
                 Ok(()) = self.session.refreshed.changed() => {
-                    let current = self.session.client.topic(self.session.topic);
-                    let count = current.map_or(0, |topic| topic.partition_count());
-                    // The library does not rebalance for new partitions by itself.
-                    if !self.is_same_topic() || count != self.topic.partition_count() {
+                    let current = Topics::select(self.session.client, self.session.entries);
+                    // The library does not rebalance for new topics or partitions by itself.
+                    if !current.is_same_as(self.topics) {
                         return End::Leave;
                     }
                     self.follow_leaders();
@@ -160,18 +159,19 @@ impl<'a, 's> Assignment<'a, 's> {
         }
     }
 
-    /// Returns whether the topic still exists, and was not created again.
-    fn is_same_topic(&self) -> bool {
-        let current = self.session.client.topic(self.session.topic);
-        current.is_ok_and(|current| current.topic_id == self.topic.topic_id)
+    /// Returns whether the topic of a partition still exists, and was not created again.
+    fn is_current(&self, number: i32) -> bool {
+        let (topic, _) = self.topics.locate(number);
+        self.session.client.still_has(topic)
     }
 
     /// Replaces the fetchers if a partition has another leader, or if there are none.
     fn follow_leaders(&mut self) {
-        let topic = self.session.client.topic(self.session.topic).ok();
         let mut leaders: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for index in self.partitions.offsets.partitions() {
-            let leader = topic.as_ref().and_then(|topic| topic.leader(index));
+            let (topic, partition) = self.topics.locate(index);
+            let current = self.session.client.topic(&topic.name).ok();
+            let leader = current.and_then(|topic| topic.leader(partition));
             leaders.entry(leader).or_default().push(index);
         }
         if leaders != self.leaders {
@@ -186,7 +186,7 @@ impl<'a, 's> Assignment<'a, 's> {
 
     fn start_fetches(&mut self, is_due: bool) {
         let clients = self.session.fetch;
-        let topic = self.topic;
+        let topics = self.topics;
         let settings = self.source.handle.settings();
         for mut fetcher in std::mem::take(&mut self.idle) {
             let wanted =
@@ -197,7 +197,7 @@ impl<'a, 's> Assignment<'a, 's> {
                 continue;
             }
             self.polls.push(Box::pin(async move {
-                let result = fetcher.fetch(clients, topic, &wanted).await;
+                let result = fetcher.fetch(clients, topics, &wanted).await;
                 (fetcher, result)
             }));
         }
@@ -218,9 +218,10 @@ impl<'a, 's> Assignment<'a, 's> {
                 return Ok(());
             }
         };
-        let topic = self.session.topic;
         for (index, fetched) in results {
             if let Advance::Lost(records) = self.partitions.receive(index, fetched, now) {
+                let (topic, index) = self.topics.locate(index);
+                let topic = &topic.name;
                 let reason = format!(
                     "Kafka deleted {records} records of {topic}-{index} before the route had read \
                      them; raise the topic's retention, or find out why the route fell behind"
@@ -270,17 +271,11 @@ impl<'a, 's> Assignment<'a, 's> {
     /// Commits the offsets that are safe now, and returns them.
     fn commit(&self) -> Commit<'a> {
         let member = self.member;
-        let topic = self.topic;
-        let offsets = if self.is_same_topic() {
-            self.partitions.offsets.uncommitted()
-        } else {
-            Vec::new()
-        };
-        let note = CommitNote {
-            topic_id: topic.topic_id,
-        };
+        let topics = self.topics;
+        let mut offsets = self.partitions.offsets.uncommitted();
+        offsets.retain(|(number, _)| self.is_current(*number));
         Box::pin(async move {
-            member.commit(&topic.name, &offsets, &note.encode()).await?;
+            member.commit(topics, &offsets).await?;
             Ok(offsets)
         })
     }
@@ -304,7 +299,8 @@ impl<'a, 's> Assignment<'a, 's> {
         let lag_problem = self.session.lag_problem.borrow();
         let problem = (self.commit_problem.as_ref())
             .or(lag_problem.as_ref())
-            .or_else(|| self.partitions.problem());
+            .or_else(|| self.partitions.problem())
+            .or(self.topics.problem.as_ref());
         self.source.report(problem);
     }
 }

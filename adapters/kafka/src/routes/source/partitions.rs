@@ -10,6 +10,7 @@ use weida_net::Disconnect;
 
 use crate::client::fetcher::{Fetched, Wanted};
 use crate::client::records::{FetchedRecord, FetchedRecords};
+use crate::client::topics::Topics;
 use crate::client::{ClientError, explain};
 use crate::routes::headers::to_envelope;
 use crate::state::offsets::{Advance, Offsets, Position};
@@ -72,7 +73,7 @@ impl Partition {
     }
 }
 
-/// The partitions of one assignment.
+/// The partitions of one assignment, by their number among its [`Topics`].
 #[derive(Debug)]
 pub(super) struct Partitions {
     pub(super) offsets: Offsets,
@@ -205,7 +206,7 @@ impl Partitions {
     }
 
     /// Passes the next records to the route. The partitions take turns.
-    pub(super) fn feed(&mut self, handle: &mut SourceHandle, now: Instant) {
+    pub(super) fn feed(&mut self, topics: &Topics, handle: &mut SourceHandle, now: Instant) {
         let busy = self
             .states
             .iter()
@@ -226,7 +227,7 @@ impl Partitions {
                 .sum();
             let may_decode = decoded < max_decoded;
             while let Some(record) = self.next_record(index, share, may_decode, max_bytes, now) {
-                self.push(&record, handle, now);
+                self.push(topics, index, &record, handle, now);
                 self.last_fed = index;
                 let backlog = Load {
                     messages: handle.backlog(),
@@ -295,16 +296,24 @@ impl Partitions {
         None
     }
 
-    fn push(&mut self, fetched: &FetchedRecord, handle: &mut SourceHandle, now: Instant) {
+    fn push(
+        &mut self,
+        topics: &Topics,
+        index: i32,
+        fetched: &FetchedRecord,
+        handle: &mut SourceHandle,
+        now: Instant,
+    ) {
         let record = &fetched.record;
-        let tag = self.offsets.hold(record.partition, record.offset);
-        let (envelope, converted) = to_envelope(record, now);
+        let tag = self.offsets.hold(index, record.offset);
+        let (topic, _) = topics.locate(index);
+        let (envelope, converted) = to_envelope(record, topic.partition_count(), now);
         let bytes = envelope.payload.len() + envelope.headers.bytes();
         if self.in_route.len() <= tag as usize {
             self.in_route.resize(tag as usize + 1, (0, 0));
         }
-        self.in_route[tag as usize] = (record.partition, bytes);
-        if let Some(state) = self.states.get_mut(&record.partition) {
+        self.in_route[tag as usize] = (index, bytes);
+        if let Some(state) = self.states.get_mut(&index) {
             state.in_route.messages += 1;
             state.in_route.bytes += bytes;
         }

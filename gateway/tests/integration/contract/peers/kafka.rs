@@ -3,12 +3,14 @@
 use std::net::SocketAddr;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use krafka::__private::protocol::RecordBatch;
+use krafka::__private::protocol::{RecordBatch, RecordHeader};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
+use weida_testkit::free_address;
 
 use super::{Peer, Stream, close, listen, write};
+use crate::contract::gateway::InProcessGateway;
 use crate::contract::script::{Answer, Login, Script};
 
 const PRODUCE: i16 = 0;
@@ -17,6 +19,10 @@ const SASL_HANDSHAKE: i16 = 17;
 const API_VERSIONS: i16 = 18;
 const INIT_PRODUCER_ID: i16 = 22;
 const SASL_AUTHENTICATE: i16 = 36;
+
+/// Numbers for [`Answer::Unknown`] that this peer sends as the error code.
+const INVALID_TIMESTAMP: u16 = 32;
+const UNSUPPORTED_COMPRESSION_TYPE: u16 = 76;
 
 pub(crate) struct Scripted;
 
@@ -117,14 +123,29 @@ fn produce(mut request: Bytes, out: &mut Vec<u8>, script: &Script) -> Option<()>
     request.advance(8);
     let topic = string(&mut request);
     request.advance(12);
+    // The codec is in the last bits of the batch's attributes.
+    let is_compressed = request[22] & 0b111 != 0;
     let records = RecordBatch::decode(&mut request).unwrap().records;
-    let values = records.into_iter().map(|record| record.value.unwrap());
+    // The script sees a mark behind the payloads of the topic `z`, which says how they arrived.
+    let values = records.into_iter().map(|record| {
+        let is_restamped = |header: &RecordHeader| header.key == "kafka-original-timestamp";
+        let value = record.value.unwrap();
+        let mark = match value[0] {
+            b'z' if record.headers.iter().any(is_restamped) => " restamped",
+            b'z' if is_compressed => " compressed",
+            _ => "",
+        };
+        [&*value, mark.as_bytes()].concat()
+    });
     let mut answers = values.map(|value| script.on_message(&value));
     let code = match answers.find(|answer| *answer != Answer::Accept) {
         None | Some(Answer::Accept) => 0,
         Some(Answer::Throttle) => 19,
         Some(Answer::Missing) => 3,
         Some(Answer::Reject) => 87,
+        Some(Answer::Unknown(code @ (INVALID_TIMESTAMP | UNSUPPORTED_COMPRESSION_TYPE))) => {
+            code.cast_signed()
+        }
         Some(Answer::Unknown(_)) => -1,
         Some(Answer::HangUp) => return None,
     };
@@ -145,4 +166,51 @@ fn string(input: &mut Bytes) -> Bytes {
 fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_u16(text.len().try_into().unwrap());
     out.put_slice(text.as_bytes());
+}
+
+async fn start(script: &Script) -> (JoinSet<()>, InProcessGateway) {
+    let address = free_address();
+    let server = Scripted.start(address, script.clone()).await;
+    let gateway = InProcessGateway::start(&Scripted, &[address.to_string()]).await;
+    (server, gateway)
+}
+
+#[tokio::test]
+async fn broker_that_refuses_the_default_compression_gets_none() {
+    let refusal = Answer::Unknown(UNSUPPORTED_COMPRESSION_TYPE);
+    let script = Script::default();
+    script.answer_with(move |payload| match payload.strip_suffix(" compressed") {
+        Some(_) => refusal,
+        None => Answer::Accept,
+    });
+    let (_server, mut gateway) = Box::pin(start(&script)).await;
+    gateway.send(&["z1", "z2"]);
+    let is_delivered = || gateway.counters().delivered == 2;
+    gateway.wait_for("both messages", is_delivered).await;
+    assert_eq!(script.received(refusal), ["z1 compressed"]);
+    assert_eq!(script.received(Answer::Accept), ["z1", "z2"]);
+}
+
+#[tokio::test]
+async fn route_waits_while_the_current_time_is_refused_too() {
+    let refusal = Answer::Unknown(INVALID_TIMESTAMP);
+    let script = Script::default();
+    script.answer_with(move |_| refusal);
+    let (_server, mut gateway) = Box::pin(start(&script)).await;
+    gateway.send(&["z1", "z2"]);
+    // That is more than the route's `dead_letter.max_attempts`.
+    let has_retried = || script.received(refusal).len() > 20;
+    gateway.wait_for("many attempts", has_retried).await;
+    let names_the_clock = || gateway.status().1.contains("correct the clock");
+    gateway.wait_for("the reason", names_the_clock).await;
+
+    script.answer_with(move |payload| match payload.strip_suffix(" restamped") {
+        Some(_) => Answer::Accept,
+        None => refusal,
+    });
+    let is_delivered = || gateway.counters().delivered == 2;
+    gateway.wait_for("both messages", is_delivered).await;
+    let accepted = script.received(Answer::Accept);
+    assert_eq!(accepted, ["z1 restamped", "z2 restamped"]);
+    assert_eq!(gateway.counters().dead_lettered.total(), 0);
 }
