@@ -17,7 +17,7 @@ group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j $mosquitto"
-group kafka "Apache Kafka: routes, logins, and seeded faults with three brokers" "kafka $mosquitto"
+group kafka "Apache Kafka: routes, logins, message fields, and faults with three brokers" "kafka $mosquitto rabbitmq"
 group zmq "libzmq, through C and pyzmq" "libzmq"
 group http "recipes for InfluxDB, Elasticsearch and Tinyproxy" "$mosquitto influxdb tinyproxy"
 group scenarios "the gateway between real brokers" "$mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
@@ -31,6 +31,8 @@ group containers "the image and the Compose file" "root podman container-dns $mo
 group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
 group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
+# Nor is this: only `compat-tests/long old-kafka` installs it.
+group_needs[old-kafka]="python old-kafka"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
@@ -82,6 +84,8 @@ prerequisite broker-j Maven 30 \
 prerequisite kafka Maven 55 \
     "$(echo org.apache.kafka:kafka{_2.13,-tools}:4.4.0) org.slf4j:slf4j-simple:1.7.36" \
     "kafka/lib/kafka_2.13-4.4.0.jar"
+prerequisite old-kafka Maven 45 "org.apache.kafka:kafka_2.13:2.8.2 org.slf4j:slf4j-simple:1.7.36" \
+    "old-kafka/lib/kafka_2.13-2.8.2.jar"
 prerequisite current-mosquitto conda-forge 60 "mosquitto=2.0.20" "mosquitto-2.0.20/sbin/mosquitto"
 prerequisite rabbitmq4 conda-forge 330 "rabbitmq-server=4.2" "rabbitmq-4/bin/rabbitmq-server"
 prerequisite conda-tools conda-forge 110 "kubernetes-helm mdbook=0.5 actionlint shellcheck" \
@@ -94,7 +98,7 @@ prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-gnu"
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
-    [kafka]=jdk
+    [kafka]=jdk [old-kafka]=jdk
 )
 
 has_command() { PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null; }

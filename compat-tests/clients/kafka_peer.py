@@ -70,7 +70,10 @@ def ends(topic, count=None):
 
 def create(topic, count, config):
     replicas = len(admin.list_topics(timeout=20).brokers)
-    wait(admin.create_topics([api.NewTopic(topic, count, replicas, config=config)]))
+    new = api.NewTopic(topic, count, replicas, config=config)
+    # With ZooKeeper, a deleted topic keeps its name for a moment after it has left the metadata.
+    until(lambda: wait(admin.create_topics([new], validate_only=True)))
+    wait(admin.create_topics([new]))
     until(lambda: len(ends(topic)) == count)
 
 
@@ -104,6 +107,7 @@ def write(client, topic, records):
             "value": encode(record.get("value")),
             "headers": [(name, encode(value)) for name, value in record.get("headers", [])],
             "partition": record.get("partition", -1),
+            "timestamp": record.get("timestamp", 0),
             "on_delivery": lambda error, _: error and errors.append(error),
         }
         for _ in range(record.get("copies", 1)):
@@ -137,6 +141,7 @@ def read(topic):
     return [
         {
             "partition": message.partition(),
+            "timestamp": message.timestamp()[1],
             "key": decode(message.key()),
             "value": decode(message.value()),
             "headers": [[name, decode(value)] for name, value in message.headers() or []],

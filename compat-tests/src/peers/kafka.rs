@@ -32,9 +32,13 @@ fn cache() -> PathBuf {
     cache.or(home).unwrap().join("weida")
 }
 
-fn java(main: &str) -> ProcessBuilder {
-    let jars = cache().join("kafka/lib");
-    assert!(jars.exists(), "run `compat-tests/install kafka`");
+/// The prerequisites of `compat-tests/install` that hold the two versions.
+const CURRENT: &str = "kafka";
+const OLD: &str = "old-kafka";
+
+fn java(version: &str, main: &str) -> ProcessBuilder {
+    let jars = cache().join(version).join("lib");
+    assert!(jars.exists(), "run `compat-tests/install {version}`");
     let java = Process::builder("java").args(JVM_OPTIONS);
     java.arg("-cp").arg(jars.join("*")).arg(main)
 }
@@ -56,6 +60,7 @@ pub struct Kafka {
     /// The addresses without a relay.
     pub direct: Vec<SocketAddr>,
     pub client: Client,
+    _zookeeper: Option<Process>,
 }
 
 /// A process that is both broker and controller.
@@ -121,8 +126,61 @@ impl Kafka {
             relays,
             client: Client::new(&direct),
             direct,
+            _zookeeper: None,
         };
         kafka.client.call(json!(["ready", nodes])).await;
+        kafka
+    }
+
+    /// Starts ZooKeeper and one broker of version 2.8, which has no relay and cannot be restarted.
+    pub async fn start_2_8() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let start = async |main, file: &str, properties: String, address| {
+            std::fs::write(folder.path().join(file), properties).unwrap();
+            let process = java(OLD, main)
+                .arg(folder.path().join(file))
+                .current_dir(folder.path())
+                .ready(Ready::Port(address))
+                .ready_within(BOOT_TIMEOUT)
+                .grace(Duration::ZERO);
+            process.spawn().await.unwrap()
+        };
+        let coordinator = free_address();
+        let properties = format!(
+            "dataDir=zookeeper
+             clientPortAddress=127.0.0.1
+             clientPort={}
+             admin.enableServer=false",
+            coordinator.port()
+        );
+        let main = "org.apache.zookeeper.server.ZooKeeperServerMain";
+        let zookeeper = start(main, "zookeeper.properties", properties, coordinator).await;
+        let address = free_address();
+        let properties = format!(
+            "broker.id=0
+             listeners=PLAINTEXT://{address}
+             zookeeper.connect={coordinator}
+             zookeeper.session.timeout.ms=60000
+             log.dirs=data
+             auto.create.topics.enable=false
+             offsets.topic.num.partitions=1
+             offsets.topic.replication.factor=1
+             transaction.state.log.num.partitions=1
+             transaction.state.log.replication.factor=1
+             transaction.state.log.min.isr=1
+             group.initial.rebalance.delay.ms=0
+             log.cleaner.dedupe.buffer.size=4194304
+             log.index.size.max.bytes=65536"
+        );
+        let process = start("kafka.Kafka", "node.properties", properties, address).await;
+        let kafka = Self {
+            nodes: vec![Node { process, folder }],
+            relays: Vec::new(),
+            direct: vec![address],
+            client: Client::new(&[address]),
+            _zookeeper: Some(zookeeper),
+        };
+        kafka.client.call(json!(["ready", 1])).await;
         kafka
     }
 }
@@ -131,7 +189,7 @@ impl Node {
     async fn start(properties: String) -> Self {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("node.properties"), properties).unwrap();
-        let format = java("kafka.tools.StorageTool")
+        let format = java(CURRENT, "kafka.tools.StorageTool")
             .args([
                 "format",
                 "-t",
@@ -148,7 +206,7 @@ impl Node {
     }
 
     async fn spawn(folder: &TempDir) -> Process {
-        let process = java("kafka.Kafka")
+        let process = java(CURRENT, "kafka.Kafka")
             .arg("node.properties")
             .current_dir(folder.path())
             .ready(Ready::Line("Kafka Server started".to_owned()))

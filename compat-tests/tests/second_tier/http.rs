@@ -2,6 +2,6 @@
 //! addresses changed. InfluxDB, Tinyproxy and Mosquitto are real.
 
 mod elasticsearch;
-mod harness;
+pub(crate) mod harness;
 mod influxdb;
 mod proxy;

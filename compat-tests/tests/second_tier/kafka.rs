@@ -3,6 +3,7 @@
 //! A broker takes long to start, so each test runs several scenarios on one.
 //! `compat-tests/tests/second_tier/faults/kafka.rs` has the fault test.
 
+mod copies;
 mod logins;
 mod routes;
 

@@ -8,6 +8,7 @@ mod clients;
 mod container;
 mod dashboard;
 mod faults;
+mod fields;
 mod http;
 mod java;
 mod kafka;

@@ -10,7 +10,7 @@ use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, is_long, mosquitto, run_command};
 
-use crate::kafka::{api, expect_reason, expect_values, numbered, produce, receive, until};
+use crate::kafka::{api, copies, expect_reason, expect_values, numbered, produce, receive, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_from_and_to_kafka() {
@@ -25,10 +25,40 @@ async fn routes_from_and_to_kafka() {
         Box::pin(commands_know_kafka(kafka)),
         Box::pin(recipes_work(kafka)),
     );
+    Box::pin(check_copies(kafka, "message.timestamp.before.max.ms")).await;
+}
+
+/// Only `compat-tests/long old-kafka` runs this.
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_from_and_to_kafka_2_8() {
+    let kafka = &Kafka::start_2_8().await;
+    tokio::join!(
+        Box::pin(records_are_copied_unchanged(kafka)),
+        Box::pin(only_committed_records_of_every_codec_are_read(kafka)),
+        Box::pin(topics_may_come_late_grow_and_be_created_again(kafka)),
+        Box::pin(renamed_route_continues_and_reports_deleted_records(kafka)),
+        Box::pin(oversized_record_is_dead_lettered_alone(kafka)),
+        Box::pin(commands_know_kafka(kafka)),
+    );
+    Box::pin(check_copies(kafka, "message.timestamp.difference.max.ms")).await;
+    report("routes from and to Kafka 2.8", "passed");
+}
+
+async fn check_copies(kafka: &Kafka, max_age: &str) {
+    tokio::join!(
+        Box::pin(copies::copy_keeps_partitions_unless_its_route_has_a_key(
+            kafka
+        )),
+        Box::pin(copies::copy_has_the_time_that_the_broker_gave(kafka)),
+        Box::pin(copies::refused_time_is_replaced_and_kept_in_a_header(
+            kafka, max_age
+        )),
+        Box::pin(copies::source_reads_a_list_and_a_pattern(kafka)),
+    );
 }
 
 /// Returns a configuration whose route copies the topic `NAME-in` to `NAME-out`.
-fn copy(kafka: &Kafka, route: &str, name: &str) -> String {
+pub(super) fn copy(kafka: &Kafka, route: &str, name: &str) -> String {
     base_config(&format!(
         "[store]\nmin_free_disk = '0B'
          [[broker]]\nname = 'kafka'\nurl = 'kafka://{}'
@@ -39,14 +69,13 @@ fn copy(kafka: &Kafka, route: &str, name: &str) -> String {
     ))
 }
 
-async fn create_both(kafka: &Kafka, name: &str, partitions: u32) {
+pub(super) async fn create_both(kafka: &Kafka, name: &str, partitions: u32) {
     for end in ["in", "out"] {
         let topic = format!("{name}-{end}");
         kafka.client.create(&topic, partitions).await;
     }
 }
 
-/// librdkafka is set to choose partitions as the Java client does.
 async fn records_are_copied_unchanged(kafka: &Kafka) {
     let client = &kafka.client;
     create_both(kafka, "same", 7).await;
@@ -71,9 +100,6 @@ async fn records_are_copied_unchanged(kafka: &Kafka) {
         for record in &mut received {
             let headers = record["headers"].as_array_mut().unwrap();
             headers.retain(|header| header[0] != "weida-via");
-            if record["key"].is_null() {
-                record["partition"].take();
-            }
         }
         received.sort_by_key(|record| record["key"].to_string());
         received
