@@ -166,7 +166,7 @@ async fn every_metric_exists_from_the_start() {
     let stopped =
         Destination::bind(&free_address().to_string(), Identity::generate().unwrap()).await;
     let url = stopped.url();
-    stopped.runtime.shutdown().await;
+    stopped.runtime.close_now().await;
     with_gateway(&url, async |started| {
         let text = started.state.render_metrics().unwrap();
         let exported: BTreeSet<&str> = text
@@ -233,7 +233,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         );
         let identity = first.identity.clone();
         let address = first.address.to_string();
-        first.runtime.shutdown().await;
+        first.runtime.close_now().await;
         wait_for_value(state, r#"route_state{route="push",state="retrying"}"#, 1.0).await;
         let second = Destination::bind(&address, identity).await;
         wait_for_value(state, r#"route_redials_total{route="push"}"#, 1.0).await;
@@ -290,7 +290,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         }
         let bytes = r#"quic_udp_bytes_total{direction="received"}"#;
         let before = metric_value(state, bytes).unwrap();
-        peer.shutdown().await;
+        peer.close_now().await;
         wait_for_value(
             state,
             r#"listener_closed_total{listener="weida",reason="peer"}"#,
@@ -301,7 +301,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
             metric_value(state, bytes).unwrap() >= before,
             "closed connections stay in the total"
         );
-        second.runtime.shutdown().await;
+        second.runtime.close_now().await;
     })
     .await;
 }

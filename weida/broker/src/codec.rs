@@ -5,12 +5,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weida::{Fingerprint, IncomingMeta, TransferMeta, codes};
-use weida_core::topic::MAX_TOPIC_BYTES;
 
 /// The type of a queue's messages, and its wire format.
 ///
-/// Implement this to keep more of a transfer than [`RawCodec`] does. The provided methods are for
-/// a format that uses header extensions.
+/// Implement this for another type of message than that of [`RawCodec`](crate::RawCodec).
 pub trait Codec: 'static {
     /// A message, as the queue and its store hold it.
     type Message: Send + Sync + 'static;
@@ -128,92 +126,5 @@ impl ReadError {
             Self::Malformed => codes::REJECTED,
             Self::Incomplete | Self::Stalled => codes::CANCELED,
         }
-    }
-}
-
-/// The message of [`RawCodec`].
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Message {
-    /// The topic, or an empty string. A message whose topic exceeds 256 bytes is dead-lettered.
-    pub topic: String,
-    /// The media type, with the same limit.
-    pub content_type: Option<String>,
-    /// The payload.
-    pub payload: Bytes,
-    /// The key that the message's sender has proved. Consumers get it as
-    /// [`IncomingMeta::producer()`].
-    pub producer: Option<Fingerprint>,
-    /// The number by which a resend is recognized.
-    pub sequence: Option<ProducerSequence>,
-    /// When the message was received. It only affects the age in a queue's statistics.
-    pub received_at: Instant,
-}
-
-impl Message {
-    /// Creates a message without a content type.
-    #[must_use]
-    pub fn new(topic: impl Into<String>, payload: impl Into<Bytes>) -> Self {
-        Self {
-            topic: topic.into(),
-            content_type: None,
-            payload: payload.into(),
-            producer: None,
-            sequence: None,
-            received_at: Instant::now(),
-        }
-    }
-}
-
-/// The codec that keeps the topic, content type, sender and payload of a transfer.
-#[derive(Clone, Copy, Debug)]
-pub struct RawCodec;
-
-impl Codec for RawCodec {
-    type Message = Message;
-
-    fn topic(message: &Message) -> Cow<'_, str> {
-        Cow::Borrowed(&message.topic)
-    }
-
-    fn size(message: &Message) -> u32 {
-        u32::try_from(message.payload.len() + message.topic.len()).unwrap_or(u32::MAX)
-    }
-
-    fn received_at(message: &Message) -> Instant {
-        message.received_at
-    }
-
-    fn producer_sequence(message: &Message) -> Option<ProducerSequence> {
-        message.sequence.clone()
-    }
-
-    fn decode(meta: &IncomingMeta, now: Instant) -> Message {
-        Message {
-            topic: meta.topic.clone().unwrap_or_default(),
-            content_type: meta.content_type.clone(),
-            payload: Bytes::new(),
-            producer: meta.peer.and_then(|peer| peer.key()),
-            sequence: ProducerSequence::of(meta),
-            received_at: now,
-        }
-    }
-
-    fn set_payload(message: &mut Message, payload: Bytes) {
-        message.payload = payload;
-    }
-
-    fn encode(message: &Message) -> Option<Outgoing> {
-        let content_type_bytes = message.content_type.as_ref().map_or(0, String::len);
-        let fits = message.topic.len().max(content_type_bytes) <= MAX_TOPIC_BYTES;
-        fits.then(|| Outgoing {
-            meta: TransferMeta {
-                topic: (!message.topic.is_empty()).then(|| message.topic.clone()),
-                content_type: message.content_type.clone(),
-                producer: message.producer,
-                ..TransferMeta::default()
-            },
-
-            payload: message.payload.clone(),
-        })
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{
     Acceptor, Consumer, ConsumerId, CreditGrant, DELETE_SUBSCRIPTION_CONTENT_TYPE, ErrorCode,
-    Incoming, IncomingMeta, IncomingRequest, SUBSCRIPTION_CONTENT_TYPE, codes,
+    Incoming, IncomingMeta, IncomingRequest, Listener, SUBSCRIPTION_CONTENT_TYPE, codes,
 };
 
 pub use self::consumer::LocalDelivery;
@@ -110,6 +110,35 @@ struct Endpoint<C: Codec, H> {
 }
 
 impl<C: Codec> Queue<C> {
+    /// [Runs](Self::run) the queue and [serves](Self::serve) it to all peers of `listener`, until
+    /// `stop` completes and the last acknowledgements are saved.
+    ///
+    /// # Errors
+    /// Fails if the queue's path is invalid, or the listener has an endpoint there.
+    ///
+    /// # Cancel safety
+    /// Same as [`run`](Self::run).
+    pub async fn run_on(
+        self: &Arc<Self>,
+        listener: &Listener,
+        stop: impl Future,
+    ) -> weida::Result<()> {
+        let acceptor = listener.acceptor(self.path())?;
+        let stop_endpoint = CancellationToken::new();
+        let stop_queue = CancellationToken::new();
+        let stop = async {
+            stop.await;
+            stop_endpoint.cancel();
+        };
+        let serve = async {
+            self.serve(acceptor, listener.clone(), stop_endpoint.clone())
+                .await;
+            stop_queue.cancel();
+        };
+        tokio::join!(stop, serve, Box::pin(self.run(stop_queue.clone())));
+        Ok(())
+    }
+
     /// Serves producers and consumers until `stop` is cancelled, and then disconnects the
     /// consumers. `acceptor` must be bound at the queue's path on the listener of `host`.
     ///

@@ -15,26 +15,28 @@
 //!
 //! | To choose | Implement | Included |
 //! | --- | --- | --- |
-//! | Where messages are kept | [`QueueStore`] | [`MemoryStore`] |
+//! | Where messages are kept | [`QueueStore`] | [`MemoryStore`], and `DiskStore` with the Cargo feature `store` |
 //! | Which peers may produce and consume | [`Host`] | [`weida::Listener`], which allows all its peers |
 //! | The type of a message, and its wire format | [`Codec`] | [`RawCodec`] |
 
 mod codec;
 mod endpoint;
+mod message;
 mod queue;
 mod state;
 mod store;
 pub mod transfer;
 
-pub use self::codec::{
-    Codec, Message, Outgoing, ProducerSequence, RawCodec, ReadError, RefusalAction,
-};
+pub use self::codec::{Codec, Outgoing, ProducerSequence, ReadError, RefusalAction};
 pub use self::endpoint::{
     ConsumeError, Host, Inlet, InletResult, LocalConsumer, LocalDelivery,
     MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name,
 };
+pub use self::message::{Message, RawCodec};
 pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind};
 pub use self::state::{OfferError, QueueLimits, QueueStats, SubscriptionInfo};
+#[cfg(feature = "store")]
+pub use self::store::{DeadLetter, DiskStore};
 pub use self::store::{
     DeadLetterCause, IndexEntry, MemoryStore, ProducerRecord, QueueStore, StoreError, StoreFuture,
     SubscriptionRecord,

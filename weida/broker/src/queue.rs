@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 use weida::Acknowledgement;
 
 pub use self::admin::QueueCounters;
-use crate::codec::{Codec, Message, RawCodec};
+use crate::codec::Codec;
+use crate::message::{Message, RawCodec};
 use crate::state::{OfferError, QueueLimits, QueueState};
 use crate::store::QueueStore;
 
@@ -35,8 +36,8 @@ pub enum QueueKind {
 
 /// A queue, or a set of durable subscriptions, at one weida path.
 ///
-/// The queue does nothing until the program awaits [`run`](Self::run). Peers reach it through
-/// [`serve`](Self::serve).
+/// The queue does nothing until the program awaits [`run_on`](Self::run_on), or else
+/// [`run`](Self::run) and [`serve`](Self::serve).
 pub struct Queue<C: Codec = RawCodec> {
     pub(crate) path: Arc<str>,
     /// Whether the path registers durable subscriptions, instead of being a queue itself.

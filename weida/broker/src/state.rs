@@ -9,6 +9,7 @@
 //! ```
 
 mod dispatch;
+mod evidence;
 mod group;
 mod log;
 mod overflow;
@@ -59,7 +60,8 @@ pub struct QueueLimits {
     /// How long a subscription may have no consumer before it is deleted. Defaults to 7 days.
     #[default(Duration::from_secs(7 * 24 * 3600))]
     pub expiry: Duration,
-    /// How often consumers may requeue a message before it is dead-lettered. Defaults to 16.
+    /// How often consumers may requeue a message before it is dead-lettered. A requeue counts only
+    /// if another message has succeeded since the previous one. Defaults to 16.
     #[default(16)]
     pub max_attempts: u32,
     /// The first and the longest pause of a consumer that requeues. Defaults to 100 ms and 30 s.

@@ -1,6 +1,10 @@
 //! The interface between a queue and its storage.
 
+#[cfg(feature = "store")]
+mod disk;
 mod memory;
+#[cfg(feature = "store")]
+mod row;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -9,8 +13,11 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+#[cfg(feature = "store")]
+pub use self::disk::{DeadLetter, DiskStore};
 pub use self::memory::MemoryStore;
-use crate::codec::ProducerSequence;
+use crate::codec::{Codec as _, ProducerSequence};
+use crate::message::{Message, RawCodec};
 
 /// A failure of a [`QueueStore`].
 pub type StoreError = Box<dyn Error + Send + Sync>;
@@ -111,6 +118,22 @@ pub struct IndexEntry {
     pub producer_sequence: Option<ProducerSequence>,
 }
 
+impl IndexEntry {
+    /// Describes a [`Message`] that is stored under `seq`.
+    #[must_use]
+    pub fn of(seq: u64, message: &Message) -> Self {
+        Self {
+            seq,
+            topic: message.topic.clone(),
+            size: RawCodec::size(message),
+            received_at: message.received_at,
+            expires_at: message.expires_at,
+            subscription: message.subscription,
+            producer_sequence: message.sequence.clone(),
+        }
+    }
+}
+
 /// The sequence numbers that a queue has stored for one producer.
 // The gateway's stored format depends on the names and the types of these fields.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -144,7 +167,8 @@ pub struct SubscriptionRecord {
 }
 
 /// The reason why a message is dead-lettered.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+// The format of a `DiskStore` depends on the order of the variants.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 pub enum DeadLetterCause {
     /// A consumer has rejected the message with this code.
     #[error("a consumer rejected the message with code {0}")]

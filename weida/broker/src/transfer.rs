@@ -1,10 +1,10 @@
 //! The parts with which a queue receives transfers. They are public so that a program's other
 //! receivers can apply the same bounds, fairness and ordering.
 
-mod fair_queue;
 mod reader;
 mod report;
 
-pub use self::fair_queue::{FairQueue, ReadPermit, SenderKey};
+pub use weida::relay::{FairQueue, ReadOrder, ReadPermit, SenderKey};
+
 pub use self::reader::{PayloadReader, ReceivedTransfer};
 pub use self::report::{DeliveryReport, ReportLoss, ReportQueue};

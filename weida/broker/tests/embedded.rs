@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use weida::extension_keys::SUBSCRIPTION_TAG;
 use weida::{
     Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, Incoming, PeerEvent,
     QueueConsumer, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
 };
 use weida_broker::{
-    DeadLetterCause, MemoryStore, Message, OfferError, Queue, QueueKind, QueueLimits,
+    DeadLetterCause, MemoryStore, Message, OfferError, Queue, QueueKind, QueueLimits, QueueStore,
 };
 use weida_testkit::eventually;
 
@@ -25,6 +24,14 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn with_queue(
     kind: QueueKind,
     store: &Arc<MemoryStore>,
+    test: impl AsyncFnOnce(&Queue, &str),
+) {
+    with_store(kind, Arc::<MemoryStore>::clone(store), test).await;
+}
+
+async fn with_store(
+    kind: QueueKind,
+    store: Arc<dyn QueueStore<Message>>,
     test: impl AsyncFnOnce(&Queue, &str),
 ) {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -38,22 +45,13 @@ async fn with_queue(
         .unwrap();
     let url = format!("weida://{key}@{}/jobs", binding.local_addr());
 
-    let store = Arc::<MemoryStore>::clone(store);
     let queue = Queue::new("/jobs", kind, QueueLimits::default(), store);
-    let acceptor = listener.acceptor(queue.path()).unwrap();
-    let stop_endpoint = CancellationToken::new();
-    let stop_queue = CancellationToken::new();
     let test = async {
         timeout(TIMEOUT, Box::pin(test(&queue, &url)))
             .await
             .unwrap();
-        stop_endpoint.cancel();
     };
-    let serve = async {
-        queue.serve(acceptor, listener, stop_endpoint.clone()).await;
-        stop_queue.cancel();
-    };
-    tokio::join!(test, serve, queue.run(stop_queue.clone()));
+    queue.run_on(&listener, test).await.unwrap();
 
     let late = queue.enqueue(Message::new("a", "late")).await;
     assert_eq!(late, Err(OfferError::StoreFull));
@@ -155,8 +153,7 @@ async fn durable_subscription_collects_messages_across_a_restart() {
     .await;
 }
 
-/// Runs `work` in a runtime of its own, and then stops that without closing its connections, as a
-/// return from `main` does.
+/// Runs `work` in a runtime of its own, and then stops that, as a return from `main` does.
 async fn run_process(tls: &ClientTls, work: impl AsyncFnOnce(&Client) + Send + 'static) {
     let tls = tls.clone();
     let process = tokio::task::spawn_blocking(move || {
@@ -190,8 +187,7 @@ async fn worker_that_exits_after_each_job_does_every_job_once() {
                 let consumer = client.runtime.queue_consumer(client.tls.clone(), options);
                 consumer.connect(&url).await.unwrap();
                 let message = receive(&consumer, &job.to_string()).await;
-                assert_eq!(message.meta().is_redelivery(), job > 0);
-                message.ack().await.unwrap();
+                message.ack_pipelined();
             })
             .await;
         }
@@ -414,6 +410,135 @@ async fn blocking_clients_produce_and_consume() {
         assert!(eventually(|| program.is_finished(), TIMEOUT).await);
         program.join().unwrap().unwrap();
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+    })
+    .await;
+}
+
+/// Sends a message with metadata, in which the producer also names a principal.
+async fn send_with_metadata(runtime: &Runtime, tls: ClientTls, url: &str) {
+    let producer = runtime.queue_producer(tls);
+    producer.connect(url).await.unwrap();
+    let headers = [("unit", "celsius"), ("gateway.principal", "user:ann")];
+    let meta = TransferMeta::default()
+        .with_trace(weida::new_trace())
+        .with_original_topic("plant/v1.0")
+        .and_then(|meta| meta.with_headers(headers))
+        .and_then(|meta| meta.with_extension(1000, &7.into()));
+    producer.send_with(meta.unwrap(), b"21.5").await.unwrap();
+}
+
+fn assert_metadata(meta: &weida::IncomingMeta, producer: &ClientTls) {
+    let key = producer.identity.as_ref().unwrap().fingerprint().unwrap();
+    assert_eq!(Vec::from_iter(meta.headers()), [("unit", "celsius")]);
+    assert_eq!(meta.topic.as_deref(), Some("plant.v1%2E0"));
+    assert_eq!(meta.original_topic(), Some("plant/v1.0"));
+    assert_eq!(meta.extension(1000), Some(7.into()));
+    assert!(meta.trace.is_some());
+    assert!(meta.producer().unwrap().unverified().is(&key));
+    // The principal is the producer's claim, and not the queue's.
+    let principal = meta.principal().unwrap();
+    assert_eq!(principal.trusting(&[]), None);
+    assert_eq!(principal.trusting(&[key]).unwrap().as_str(), "user:ann");
+}
+
+#[tokio::test]
+async fn queue_keeps_headers_topic_and_sender() {
+    let client = Client::new();
+    with_queue(QueueKind::Shared, &Arc::default(), async |_, url| {
+        send_with_metadata(&client.runtime, client.tls.clone(), url).await;
+        let consumer = client.consume(url, None).await;
+        assert_metadata(receive(&consumer, "21.5").await.meta(), &client.tls);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn failing_job_is_dead_lettered_only_while_others_succeed() {
+    let client = Client::new();
+    let store = Arc::default();
+    with_queue(QueueKind::Shared, &store, async |queue, url| {
+        queue.set_limits(QueueLimits {
+            max_attempts: 2,
+            backoff: (Duration::from_millis(1), Duration::from_millis(5)),
+            ..QueueLimits::default()
+        });
+        for job in ["bad", "one", "two"] {
+            queue.enqueue(Message::new(job, job)).await.unwrap();
+        }
+        let options = ConsumerOptions {
+            prefetch: 1,
+            ..ConsumerOptions::default()
+        };
+        let consumer = client.runtime.queue_consumer(client.tls.clone(), options);
+        consumer.connect(url).await.unwrap();
+        for _ in 0..20 {
+            consumer.recv().await.unwrap().requeue();
+        }
+        assert_eq!(queue.stats().messages, 3);
+        let work = async {
+            while let Ok(job) = consumer.recv().await {
+                if job.payload() != b"bad" {
+                    job.ack_pipelined();
+                }
+            }
+        };
+        tokio::select! {
+            () = work => panic!("the consumer has ended"),
+            is_empty = eventually(|| queue.stats().messages == 0, TIMEOUT) => assert!(is_empty),
+        }
+    })
+    .await;
+    let [(message, cause)] = store.take_dead_letters().try_into().unwrap();
+    assert_eq!(message.payload, "bad");
+    assert_eq!(cause, DeadLetterCause::Requeued(2));
+}
+
+#[cfg(feature = "store")]
+#[tokio::test]
+async fn disk_store_keeps_messages_subscriptions_and_dead_letters_across_restarts() {
+    use weida_broker::DiskStore;
+
+    let folder = tempfile::tempdir().unwrap();
+    let open = |name: &str| DiskStore::open(folder.path().join(name));
+    let client = Client::new();
+    with_store(
+        QueueKind::Shared,
+        open("jobs").unwrap(),
+        async |queue, url| {
+            assert!(open("jobs").is_err(), "a folder has one writer");
+            queue.enqueue(Message::new("", "done")).await.unwrap();
+            queue.enqueue(Message::new("", "rejected")).await.unwrap();
+            send_with_metadata(&client.runtime, client.tls.clone(), url).await;
+            let consumer = client.consume(url, None).await;
+            receive(&consumer, "done").await.ack_pipelined();
+            receive(&consumer, "rejected").await.reject().await.unwrap();
+            assert!(eventually(|| queue.stats().messages == 1, TIMEOUT).await);
+        },
+    )
+    .await;
+
+    let store = open("jobs").unwrap();
+    let [dead] = store.dead_letters(9).await.unwrap().try_into().unwrap();
+    assert_eq!(dead.message.payload, "rejected");
+    assert_eq!(dead.cause, DeadLetterCause::Rejected(codes::REJECTED));
+    store.remove_dead_letter(dead.id).await.unwrap();
+    assert!(store.dead_letters(9).await.unwrap().is_empty());
+    with_store(QueueKind::Shared, store, async |_, url| {
+        let consumer = client.consume(url, None).await;
+        assert_metadata(receive(&consumer, "21.5").await.meta(), &client.tls);
+    })
+    .await;
+
+    let kind = QueueKind::Subscriptions;
+    with_store(kind, open("prices").unwrap(), async |queue, url| {
+        client.consume(url, Some("till")).await.close().await;
+        queue.enqueue(Message::new("a", "")).await.unwrap();
+    })
+    .await;
+    with_store(kind, open("prices").unwrap(), async |queue, _| {
+        queue.loaded().await;
+        let [till] = queue.subscriptions().try_into().unwrap();
+        assert_eq!((till.name.as_str(), till.stats.messages), ("till", 1));
     })
     .await;
 }

@@ -8,39 +8,32 @@
 
 use std::io::Write as _;
 
-use weida::{ClientTls, ConsumerOptions, Identity, Runtime, RuntimeConfig, Trust};
+use weida::{ClientTls, ConsumerOptions, Identity, Message, Runtime, RuntimeConfig, Trust};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let url = std::env::args()
-        .nth(1)
-        .ok_or("usage: worker weida://sha256:HEX@HOST:PORT/path")?;
+    let url = std::env::args().nth(1).ok_or("usage: worker URL")?;
     let runtime = Runtime::new(RuntimeConfig::default())?;
-
-    // A real worker loads its key from a file, so that an ACL rule can name it.
-    let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate()?);
-    let options = ConsumerOptions {
-        prefetch: 8,
-        ..ConsumerOptions::default()
-    };
-    let jobs = runtime.queue_consumer(tls, options);
-    jobs.connect(&url).await?;
+    let identity = Identity::load_or_create("worker.pem")?;
+    let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
+    let jobs = runtime.queue_consumer(tls, ConsumerOptions::default());
+    jobs.connect_lazy(&url)?;
     println!("waiting for jobs");
-
-    // `recv` keeps waiting while the consumer reconnects.
+    // `recv` keeps waiting while the consumer connects or reconnects.
     loop {
-        let job = jobs.recv().await?;
-        let Ok(number) = String::from_utf8_lossy(job.payload()).trim().parse::<u32>() else {
-            // No worker could process this job, so the queue dead-letters it.
-            drop(job.reject().await);
-            continue;
-        };
-        // Acknowledge only when the work is done. If this process dies first, another worker gets
-        // the job, so the work must be safe to repeat.
-        match writeln!(std::io::stdout(), "{}", u64::from(number).pow(2)) {
-            // `ack` fails only if the connection was lost. The queue then delivers the job again.
-            Ok(()) => drop(job.ack().await),
-            Err(_) => job.requeue(),
-        }
+        work(jobs.recv().await?).await;
+    }
+}
+
+async fn work(job: Message) {
+    let Ok(number) = String::from_utf8_lossy(job.payload()).trim().parse::<u32>() else {
+        // No worker could process this job, so the queue dead-letters it.
+        return drop(job.reject().await);
+    };
+    // Acknowledge only when the work is done. If this process dies first, another worker gets the
+    // job, so the work must be safe to repeat.
+    match writeln!(std::io::stdout(), "{}", u64::from(number).pow(2)) {
+        Ok(()) => job.ack_pipelined(),
+        Err(_) => job.requeue(),
     }
 }

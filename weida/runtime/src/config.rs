@@ -28,7 +28,10 @@ pub struct RuntimeConfig {
     /// Number of worker threads that [`Runtime::owned`](crate::Runtime::owned) starts. Must not be
     /// zero. Defaults to 1.
     pub worker_threads: usize,
-    /// Maximum total time that a shutdown waits for the sockets to become idle. Defaults to 1 s.
+    /// Maximum time that a runtime keeps delivering what was sent when it
+    /// [ends](crate::Runtime#ending). With zero, it closes at once. Defaults to 5 s.
+    pub linger: Duration,
+    /// Maximum total time that a shutdown then waits for the sockets to become idle. Defaults to 1 s.
     pub shutdown_timeout: Duration,
     /// Guarantees that this runtime offers and also requires of its peers. Defaults to the core
     /// set.
@@ -71,9 +74,8 @@ pub struct RuntimeConfig {
     /// instances of the same application can detect each other. `None` by default. Other peers
     /// ignore it. Choose a random number above 2^16, because the protocol reserves the small ones.
     ///
-    /// If both ends of a QUIC connection list the same code, one-way transfers reach their endpoint
-    /// in the order in which they were opened. If the header of one transfer is delayed, later
-    /// transfers wait for it as long as [`Limits::header_timeout_ms`] allows.
+    /// If both ends of a QUIC connection list the same code, a stream whose header is delayed is
+    /// not stopped after [`Limits::header_timeout_ms`].
     pub private_capability: Option<u64>,
     /// The longest idle timeout that a client with the same `private_capability` can get from a
     /// binding. With `None`, the default, [`Limits::idle_timeout`] applies as to any other client.
@@ -120,6 +122,7 @@ impl Default for RuntimeConfig {
             endpoint_queue: 256,
             max_resolved_addresses: 8,
             worker_threads: 1,
+            linger: Duration::from_secs(5),
             shutdown_timeout: Duration::from_secs(1),
             guarantees: GuaranteeSet::CORE,
             discovery: Discovery::default(),

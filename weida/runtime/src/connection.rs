@@ -133,6 +133,8 @@ struct Inner {
     phase: watch::Sender<ConnectionPhase>,
     local_close: OnceLock<LocalClose>,
     read_limits: ReadLimits,
+    /// Held by a sender while the connection's flow control may block it. See `start.rs`.
+    write_turn: tokio::sync::Mutex<()>,
     receipts: Mutex<PendingReceipts>,
     /// Number of streams that the application holds.
     in_use: AtomicUsize,
@@ -162,6 +164,7 @@ impl Connection {
             phase: watch::Sender::new(ConnectionPhase::Handshake),
             local_close: OnceLock::new(),
             read_limits: ReadLimits::new(limits),
+            write_turn: tokio::sync::Mutex::default(),
             receipts: Mutex::new(PendingReceipts::new(
                 limits.max_concurrent_uni_streams as usize
                     + limits.max_concurrent_bidi_streams as usize,
@@ -245,12 +248,13 @@ impl Connection {
         self.0.shares_capability.load(Ordering::Acquire)
     }
 
-    /// Returns whether one-way streams are dispatched in the order in which the peer opened them.
-    pub(crate) fn keeps_stream_order(&self) -> bool {
+    /// Returns whether a stream is exempt from the header timeout, because its sender waits for a
+    /// report.
+    pub(crate) fn waits_for_heads(&self) -> bool {
         self.shares_capability() || self.0.has_queue_consumer.load(Ordering::Acquire)
     }
 
-    /// Keeps the order of streams from now on, because a queue sends its messages in order.
+    /// Records that a queue sends its messages on this connection.
     pub(crate) fn set_queue_consumer(&self) {
         self.0.has_queue_consumer.store(true, Ordering::Release);
     }

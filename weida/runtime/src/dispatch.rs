@@ -2,8 +2,8 @@
 //! *head* is its preamble and header.
 //!
 //! ```text
-//! accept_loop ─▶ inbound_stream ─▶ frames ─▶ data ─▶ sequence ─▶ delivery ─▶ endpoint queue
-//!                (reads the head)            (looks up the path in `table`)
+//! accept_loop ─▶ inbound_stream ─▶ order ─▶ frames ─▶ data ─▶ sequence ─▶ delivery ─▶ endpoint queue
+//!                (reads the head)                     (looks up the path in `table`)
 //! ```
 
 use std::future::Future;
@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::task::TaskTracker;
 
-use crate::connection::{Connection, uses_sequence_numbers};
+use crate::connection::Connection;
 
 mod accept_loop;
 mod accept_stream;
@@ -35,7 +35,6 @@ mod table;
 pub use consumer::{Consumer, ConsumerId, CreditGrant};
 pub(crate) use delivery::EndpointReceiver;
 pub use incoming::Incoming;
-use order::DispatchOrder;
 pub(crate) use pair_slot::PairSlot;
 pub(crate) use registry::ConnectionRegistry;
 use sequence::Sequencer;
@@ -50,8 +49,6 @@ struct DispatchState {
     table: Arc<EndpointTable>,
     /// Set on first use after HELLO. `None` without an ordering guarantee.
     sequence: OnceLock<Option<Box<Sequencer>>>,
-    /// Keeps inbound streams in accept order while some of them cannot be dispatched yet.
-    dispatch_order: DispatchOrder,
     /// Whether a subscription to a path without a publisher has been logged.
     logged_missing_publisher: AtomicBool,
     /// Tasks that still deliver inbound messages. Closed when the accept loop ends.
@@ -64,7 +61,6 @@ impl ServedConnection {
             connection,
             table,
             sequence: OnceLock::new(),
-            dispatch_order: DispatchOrder::default(),
             logged_missing_publisher: AtomicBool::new(false),
             undelivered: TaskTracker::new(),
         }))
@@ -100,12 +96,6 @@ impl ServedConnection {
             Sequencer::negotiated(guarantees, limits, streams)
         });
         sequence.as_deref()
-    }
-
-    /// Returns whether inbound messages are numbered. This is valid before HELLO too, because
-    /// negotiation either yields the configured guarantees or fails.
-    fn is_sequenced(&self) -> bool {
-        uses_sequence_numbers(&self.shared().config.guarantees)
     }
 
     /// Runs `delivery` in a task that outlives the accept loop and that `wait_until_delivered`

@@ -1,13 +1,100 @@
-//! Graceful drain and immediate shutdown of a runtime.
+//! The ways in which a runtime ends: lingering, draining and closing at once.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::OnceCell;
 use weida_core::codes;
 
-use crate::guard::RuntimeGuard;
+use crate::dial::Connector;
+use crate::dispatch::ConnectionRegistry;
+use crate::exec::Ending;
 use crate::link::SendHalf;
+use crate::pool::ConnectionPool;
+use crate::shared::RuntimeShared;
+
+/// The connections and sockets of a runtime. They outlive its last handle while it lingers.
+pub(crate) struct RuntimeParts {
+    pub(crate) shared: Arc<RuntimeShared>,
+    pub(crate) connections: Arc<ConnectionRegistry>,
+    pub(crate) pool: Arc<ConnectionPool>,
+    /// Set when [`Ending::end`] has completed.
+    ended: OnceCell<()>,
+}
+
+impl RuntimeParts {
+    pub(crate) fn new(shared: Arc<RuntimeShared>) -> Self {
+        let connections = ConnectionRegistry::new(&shared);
+        let pool = ConnectionPool::new(Connector::new(&connections));
+        Self {
+            shared,
+            connections,
+            pool,
+            ended: OnceCell::new(),
+        }
+    }
+
+    /// Returns whether something that was sent has not reached its peer yet, and still can.
+    pub(crate) fn has_undelivered(&self) -> bool {
+        let shared = &self.shared;
+        if shared.stop.is_cancelled() {
+            return false;
+        }
+        let mut connections = self.connections.all().into_iter();
+        !shared.senders.is_empty()
+            || shared.pending_writes.count() > 0
+            || connections.any(|connection| connection.has_pending_receipts())
+    }
+
+    /// Closes all connections and bindings without waiting.
+    pub(crate) fn close_now(&self) {
+        self.shared.stop_admission();
+        self.shared.stop.cancel();
+        for connection in self.connections.all() {
+            connection.close(codes::SHUTDOWN, "runtime shut down");
+        }
+        for binding in self.shared.bindings() {
+            binding.close_now();
+        }
+        self.pool.connector.sockets.close_now();
+    }
+}
+
+impl Ending for RuntimeParts {
+    fn end(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let end = || async {
+                if self.has_undelivered() {
+                    linger(&self).await;
+                }
+                self.close_now();
+            };
+            // The last handle and the Tokio runtime can both end this runtime.
+            self.ended.get_or_init(end).await;
+        })
+    }
+}
+
+/// Delivers what was sent for at most `linger`, logs what is left, and closes.
+pub(crate) async fn linger(runtime: &RuntimeParts) {
+    let shared = &runtime.shared;
+    let limit = shared.config.linger;
+    let start = shared.exec.now();
+    // An outbox may still need a connection, which a draining runtime would not open.
+    shared.senders.close();
+    if !shared.stop.is_cancelled() {
+        shared.exec.timeout(limit, shared.senders.wait()).await;
+    }
+    let remaining = limit.saturating_sub(shared.exec.now() - start);
+    let messages = deliver(runtime, remaining).await.outstanding;
+    if messages > 0 {
+        tracing::warn!(messages, linger = ?limit, "shut down with undelivered messages");
+    }
+    close(runtime, shared.config.shutdown_timeout).await;
+}
 
 /// The result of a drain.
 ///
@@ -25,7 +112,18 @@ pub struct Drained {
 
 /// Stops accepting new work, waits until the peers have acknowledged all finished transfers, then
 /// closes all connections.
-pub(crate) async fn drain(runtime: &RuntimeGuard, limit: Duration) -> Drained {
+pub(crate) async fn drain(runtime: &RuntimeParts, limit: Duration) -> Drained {
+    let shared = &runtime.shared;
+    let start = shared.exec.now();
+    let drained = deliver(runtime, limit).await;
+    let remaining = limit.saturating_sub(shared.exec.now() - start);
+    let remaining = remaining.min(shared.config.shutdown_timeout);
+    close(runtime, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;
+    drained
+}
+
+/// Stops accepting new work, and waits until the peers have acknowledged all finished transfers.
+async fn deliver(runtime: &RuntimeParts, limit: Duration) -> Drained {
     let shared = &runtime.shared;
     let start = shared.exec.now();
     let abandoned_before = shared.pending_writes.abandoned();
@@ -62,18 +160,15 @@ pub(crate) async fn drain(runtime: &RuntimeGuard, limit: Duration) -> Drained {
     drop(streams);
     if drained.delivered > 0 {
         let remaining = limit.saturating_sub(shared.exec.now() - start);
-        shared.exec.sleep(LINGER.min(remaining)).await;
+        shared.exec.delay(PROCESSING_TIME.min(remaining)).await;
     }
-    let remaining = limit.saturating_sub(shared.exec.now() - start);
-    let remaining = remaining.min(shared.config.shutdown_timeout);
-    close(runtime, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;
     drained
 }
 
 /// Time for which a drain keeps connections open after the last receipt. A receipt covers only the
 /// transport, and weida 0.1.0-alpha.11 discards streams that it has not processed when the
 /// connection closes.
-const LINGER: Duration = Duration::from_millis(100);
+const PROCESSING_TIME: Duration = Duration::from_millis(100);
 
 /// Minimum time for sending close frames, even after the drain deadline. Without them the peer
 /// would keep a dead connection until its next keep-alive.
@@ -85,7 +180,7 @@ const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 
 /// Closes all connections with SHUTDOWN and releases the ports.
-pub(crate) async fn close(runtime: &RuntimeGuard, mut limit: Duration) {
+pub(crate) async fn close(runtime: &RuntimeParts, mut limit: Duration) {
     let shared = &runtime.shared;
     let bindings = shared.bindings();
     shared.stop_admission();

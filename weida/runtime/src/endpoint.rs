@@ -8,6 +8,7 @@
 )]
 
 use std::fmt;
+use std::sync::Arc;
 
 mod bus;
 mod dish;
@@ -21,6 +22,7 @@ mod radio;
 mod rep;
 mod req;
 mod respond;
+mod streams;
 mod subscribe;
 mod survey;
 
@@ -31,9 +33,19 @@ pub use queue_client::{
 };
 pub use survey::SurveyRun;
 
-/// A typed messaging endpoint.
+/// A typed messaging endpoint, such as a [`Pusher`].
+///
+/// Clones share the connections and the receive queue. The endpoint ends with its last clone.
 pub struct Endpoint<P: Pattern> {
-    pub(crate) state: P::State,
+    pub(crate) state: Arc<P::State>,
+}
+
+impl<P: Pattern> Clone for Endpoint<P> {
+    fn clone(&self) -> Self {
+        Self {
+            state: Arc::clone(&self.state),
+        }
+    }
 }
 
 impl<P: Pattern> fmt::Debug for Endpoint<P> {
@@ -72,38 +84,62 @@ macro_rules! patterns {
 patterns! {
     /// Pattern marker for [`Requester`].
     Req / /// Sends requests and receives their replies (REQ/REP).
+    ///
+    #[doc = include_str!("endpoint/examples/request.md")]
     Requester: req::ReqState;
     /// Pattern marker for [`Replier`].
     Rep / /// Receives requests and sends replies (REQ/REP).
+    ///
+    #[doc = include_str!("endpoint/examples/request.md")]
     Replier: rep::RepState;
     /// Pattern marker for [`Pusher`].
     Push / /// Distributes messages round-robin among its peers (PUSH/PULL).
+    ///
+    #[doc = include_str!("endpoint/examples/push.md")]
     Pusher: push::PushState;
     /// Pattern marker for [`Puller`].
     Pull / /// Receives pushed messages (PUSH/PULL).
+    ///
+    #[doc = include_str!("endpoint/examples/push.md")]
     Puller: pull::PullState;
     /// Pattern marker for [`Publisher`].
     Pub / /// Sends each message to all matching subscribers (PUB/SUB).
+    ///
+    #[doc = include_str!("endpoint/examples/publish.md")]
     Publisher: publish::PubState;
     /// Pattern marker for [`Subscriber`].
     Sub / /// Receives published messages that match its filters (PUB/SUB).
+    ///
+    #[doc = include_str!("endpoint/examples/publish.md")]
     Subscriber: subscribe::SubState;
     /// Pattern marker for [`Paired`].
     Pair / /// One end of a bidirectional link between exactly two peers (PAIR).
+    ///
+    #[doc = include_str!("endpoint/examples/pair.md")]
     Paired: pair::PairState;
     /// Pattern marker for [`Surveyor`].
     Survey / /// Sends a request to all its peers and collects the replies (SURVEY).
+    ///
+    #[doc = include_str!("endpoint/examples/survey.md")]
     Surveyor: survey::SurveyState;
     /// Pattern marker for [`Respondent`].
     Respond / /// Replies to surveys (SURVEY).
+    ///
+    #[doc = include_str!("endpoint/examples/survey.md")]
     Respondent: respond::RespondState;
     /// Pattern marker for [`Radio`].
     Cast / /// Broadcasts segments and drops outdated ones instead of waiting (RADIO/DISH).
+    ///
+    #[doc = include_str!("endpoint/examples/radio.md")]
     Radio: radio::RadioState;
     /// Pattern marker for [`Dish`].
     Tune / /// Joins topics and receives the latest segment of each (RADIO/DISH).
+    ///
+    #[doc = include_str!("endpoint/examples/radio.md")]
     Dish: dish::DishState;
     /// Pattern marker for [`BusMember`].
     Bus / /// Sends to and receives from a group of peers (BUS).
+    ///
+    #[doc = include_str!("endpoint/examples/bus.md")]
     BusMember: bus::BusState;
 }

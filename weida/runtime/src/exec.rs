@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::thread::AccessError;
 use std::time::Duration;
@@ -19,8 +19,13 @@ use tokio::time::{Instant, Sleep};
 use weida_core::{Error, Result};
 
 mod drivers;
+mod exit;
+mod owned;
 
 pub(crate) use drivers::count_written_message;
+pub(crate) use exit::Ending;
+use exit::{Exit, MovableTask};
+pub(crate) use owned::OwnedRuntime;
 
 /// The executor on which a runtime runs its background work.
 ///
@@ -29,12 +34,51 @@ pub(crate) use drivers::count_written_message;
 #[derive(Clone)]
 pub struct Exec {
     handle: Handle,
+    /// Set if the tasks outlive a shutdown of the Tokio runtime.
+    exit: Option<Arc<Exit>>,
 }
 
 impl Exec {
     /// Creates an executor for the Tokio runtime of `handle`.
     pub fn from_handle(handle: Handle) -> Self {
-        Self { handle }
+        Self { handle, exit: None }
+    }
+
+    /// Makes the tasks that are spawned from now on outlive a shutdown of the Tokio runtime, until
+    /// everything that was passed to [`end_at_exit`](Self::end_at_exit) has ended.
+    pub(crate) fn lingering(mut self) -> Self {
+        self.exit = Some(Exit::of(&self.handle));
+        self
+    }
+
+    /// Ends `ending` when the Tokio runtime shuts down, if this executor is lingering.
+    pub(crate) fn end_at_exit(&self, ending: Weak<dyn Ending>) {
+        if let Some(exit) = &self.exit {
+            exit.register(ending);
+        }
+    }
+
+    fn successor(&self) -> Option<&Handle> {
+        self.exit.as_ref()?.successor()
+    }
+
+    /// Returns whether the Tokio runtime has shut down, and the tasks continue on another one.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.successor().is_some()
+    }
+
+    /// Completes if the calling task moves to another Tokio runtime while it waits.
+    pub(crate) async fn moved(&self) {
+        let had_moved = self.has_moved();
+        // This needs no waker, because every task is polled once after it has moved.
+        let poll = |_: &mut Context<'_>| {
+            if self.has_moved() == had_moved {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
+        };
+        std::future::poll_fn(poll).await;
     }
 
     /// Returns an executor for the current Tokio runtime.
@@ -50,26 +94,26 @@ impl Exec {
 
     /// Returns the underlying Tokio handle.
     pub fn handle(&self) -> &Handle {
-        &self.handle
+        self.successor().unwrap_or(&self.handle)
     }
 
     /// Waits for `duration` on this runtime's clock.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         // A timer registers with the runtime in which it is created, which may differ from the
         // executor that polls it.
-        let _context = self.handle.enter();
+        let _context = self.handle().enter();
         tokio::time::sleep(duration)
     }
 
     /// Waits until `deadline` on this runtime's clock.
     pub fn sleep_until(&self, deadline: Instant) -> Sleep {
-        let _context = self.handle.enter();
+        let _context = self.handle().enter();
         tokio::time::sleep_until(deadline)
     }
 
     /// Returns the current time on this runtime's clock.
     pub fn now(&self) -> Instant {
-        let _context = self.handle.enter();
+        let _context = self.handle().enter();
         Instant::now()
     }
 
@@ -81,13 +125,24 @@ impl Exec {
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         let mut sleep = pin!(self.sleep(limit));
+        let mut had_moved = self.has_moved();
         std::future::poll_fn(|cx| {
             if let Poll::Ready(output) = future.as_mut().poll(cx) {
                 return Poll::Ready(Some(output));
             }
+            if !had_moved && self.has_moved() {
+                had_moved = true;
+                let deadline = sleep.deadline();
+                sleep.set(self.sleep_until(deadline));
+            }
             sleep.as_mut().poll(cx).map(|()| None)
         })
         .await
+    }
+
+    /// Like [`sleep`](Self::sleep), but also completes after the task has [moved](Self::moved).
+    pub(crate) async fn delay(&self, duration: Duration) {
+        self.timeout(duration, std::future::pending::<()>()).await;
     }
 
     /// Runs `work` on the blocking thread pool.
@@ -101,7 +156,7 @@ impl Exec {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Option<T>> + Send + 'static {
-        let handle = self.handle.spawn_blocking(work);
+        let handle = self.handle().spawn_blocking(work);
         async move { handle.await.ok() }
     }
 
@@ -116,6 +171,8 @@ impl Exec {
     /// Creates an empty task scope that can be shared between threads.
     pub(crate) fn tasks(&self) -> SharedTaskScope {
         SharedTaskScope {
+            alive: Arc::new(()),
+            exit: self.exit.clone(),
             scope: Mutex::new(self.scope()),
         }
     }
@@ -145,7 +202,7 @@ impl TaskScope {
     pub(crate) fn spawn(&mut self, future: impl Future<Output = ()> + Send + 'static) {
         // Reap finished tasks, so that the set stays bounded even if it is never joined.
         while self.tasks.try_join_next().is_some() {}
-        self.tasks.spawn_on(future, &self.exec.handle);
+        self.tasks.spawn_on(future, self.exec.handle());
     }
 
     /// Waits for all tasks to finish, for at most `limit`.
@@ -168,8 +225,12 @@ impl TaskScope {
     }
 }
 
-/// A [`TaskScope`] that can spawn through a shared reference.
+/// A [`TaskScope`] that can spawn through a shared reference. On a lingering executor, its tasks
+/// outlive the Tokio runtime.
 pub(crate) struct SharedTaskScope {
+    /// Dropped before `scope` aborts the tasks.
+    alive: Arc<()>,
+    exit: Option<Arc<Exit>>,
     scope: Mutex<TaskScope>,
 }
 
@@ -187,7 +248,15 @@ impl SharedTaskScope {
             // run anyway.
             return;
         };
-        self.scope.lock().spawn(future);
+        let Some(exit) = &self.exit else {
+            return self.scope.lock().spawn(future);
+        };
+        // A runtime that is shutting down drops the task at once. The saved tasks must not start
+        // to run while the scope is locked.
+        let _exit_guard = exit.guard();
+        let owner = Arc::downgrade(&self.alive);
+        let task = MovableTask::new(Box::pin(future), Some(owner), exit);
+        self.scope.lock().spawn(task);
     }
 }
 
@@ -220,60 +289,6 @@ impl Drop for SpawnGuard {
             SPAWNING.try_with(|spawning| spawning.borrow_mut().pop());
     }
 }
-
-/// A Tokio runtime that this library created. It shuts down when dropped.
-pub(crate) struct OwnedRuntime(Option<tokio::runtime::Runtime>);
-
-impl OwnedRuntime {
-    /// Starts a multi-threaded runtime with `workers` worker threads.
-    pub(crate) fn new(workers: usize) -> Result<Self> {
-        if workers == 0 {
-            return Err(Error::Runtime("worker_threads must be at least 1".into()));
-        }
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(workers)
-            .thread_name("weida")
-            .enable_all()
-            .build()
-            .map(|runtime| Self(Some(runtime)))
-            .map_err(|error| Error::Runtime(format!("cannot start a runtime: {error}")))
-    }
-
-    pub(crate) fn exec(&self) -> Exec {
-        let runtime = self.0.as_ref().expect("taken only by drop");
-        Exec::from_handle(runtime.handle().clone())
-    }
-}
-
-impl Drop for OwnedRuntime {
-    fn drop(&mut self) {
-        let Some(runtime) = self.0.take() else {
-            return;
-        };
-        // Shut down on another thread, because the last handle may be dropped on one of the
-        // runtime's own workers, where blocking panics.
-        let slot = Arc::new(Mutex::new(Some(runtime)));
-        let take = |slot: &Mutex<Option<tokio::runtime::Runtime>>| slot.lock().take();
-        let thread_slot = Arc::clone(&slot);
-        let shutdown = move || {
-            if let Some(runtime) = take(&thread_slot) {
-                // Let the runtime send pending close packets. Otherwise peers wait for their idle
-                // timeout.
-                runtime.block_on(async { tokio::time::sleep(CLOSE_FLUSH_TIMEOUT).await });
-                runtime.shutdown_background();
-            }
-        };
-        let thread = std::thread::Builder::new().name("weida-end".into());
-        if thread.spawn(shutdown).is_err()
-            && let Some(runtime) = take(&slot)
-        {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-/// Time allowed for sending close packets before an owned runtime shuts down.
-const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Makes a loop that may never wait yield to other tasks periodically.
 pub(crate) struct YieldEvery {

@@ -1,51 +1,59 @@
 //! The handle that keeps a runtime running.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
-use weida_core::codes;
-
 use crate::config::RuntimeConfig;
-use crate::dial::Connector;
-use crate::dispatch::ConnectionRegistry;
-use crate::exec::{Exec, OwnedRuntime};
-use crate::pool::ConnectionPool;
+use crate::drain::RuntimeParts;
+use crate::exec::{Ending as _, Exec, OwnedRuntime};
 use crate::shared::RuntimeShared;
 
-/// Keeps a runtime running. Application handles share it, and dropping it closes the runtime.
+/// Keeps a runtime running. Application handles share it, and dropping it ends the runtime.
 pub(crate) struct RuntimeGuard {
-    pub(crate) shared: Arc<RuntimeShared>,
-    pub(crate) connections: Arc<ConnectionRegistry>,
-    pub(crate) pool: Arc<ConnectionPool>,
+    parts: Arc<RuntimeParts>,
     /// The Tokio runtime, if this library created it.
-    _owned_runtime: Option<OwnedRuntime>,
+    owned_runtime: Option<OwnedRuntime>,
 }
 
 impl RuntimeGuard {
-    pub(crate) fn new(exec: Exec, config: RuntimeConfig, owned: Option<OwnedRuntime>) -> Self {
-        let shared = RuntimeShared::new(exec, config);
-        let connections = ConnectionRegistry::new(&shared);
-        let pool = ConnectionPool::new(Connector::new(&connections));
-        Self {
-            shared,
-            connections,
-            pool,
-            _owned_runtime: owned,
+    pub(crate) fn new(mut exec: Exec, config: RuntimeConfig, owned: Option<OwnedRuntime>) -> Self {
+        // An owned Tokio runtime outlives the lingering, and a simulated network needs the clock
+        // of the one that it was started on.
+        if owned.is_none() && config.network.is_system() && !config.linger.is_zero() {
+            exec = exec.lingering();
         }
+        let parts = Arc::new(RuntimeParts::new(RuntimeShared::new(exec, config)));
+        let ending = Arc::downgrade(&parts);
+        parts.shared.exec.end_at_exit(ending);
+        Self {
+            parts,
+            owned_runtime: owned,
+        }
+    }
+}
+
+impl Deref for RuntimeGuard {
+    type Target = RuntimeParts;
+
+    fn deref(&self) -> &RuntimeParts {
+        &self.parts
     }
 }
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
-        self.shared.stop_admission();
-        self.shared.stop.cancel();
-        for connection in self.connections.all() {
-            connection.close(codes::SHUTDOWN, "runtime shut down");
+        // A panic is a crash. A queue must see it as one, to find the job that causes it.
+        let must_linger = !std::thread::panicking() && self.has_undelivered();
+        if !must_linger {
+            self.close_now();
         }
-        for binding in self.shared.bindings() {
-            binding.close_now();
+        let ending = Arc::clone(&self.parts).end();
+        match self.owned_runtime.take() {
+            Some(runtime) => runtime.shut_down_after(ending),
+            None if must_linger => self.shared.tasks.spawn(ending),
+            None => {}
         }
-        self.pool.connector.sockets.close_now();
     }
 }
 

@@ -22,6 +22,8 @@ mod events;
 mod files;
 #[cfg(feature = "generate")]
 mod generate;
+#[cfg(feature = "generate")]
+mod key_file;
 mod pem;
 mod source;
 #[cfg(test)]
@@ -127,7 +129,7 @@ impl Identity {
     /// Generates a self-signed ECDSA P-256 identity in memory, valid from 1975 to 4096.
     ///
     /// The certificate contains no names, so peers can trust it only by fingerprint. To keep the
-    /// identity across restarts, store the output of [`Identity::to_pem`] securely.
+    /// identity across restarts, use [`Identity::load_or_create`].
     ///
     /// # Errors
     ///
@@ -146,6 +148,27 @@ impl Identity {
     #[cfg(feature = "generate")]
     pub fn generate_for(names: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
         generate::self_signed(names.into_iter().map(Into::into).collect())
+    }
+
+    /// Loads the identity in the file at `path`. If there is no such file, generates an identity
+    /// and stores it there, readable only by its owner. This call blocks.
+    ///
+    /// ```
+    /// # let folder = tempfile::tempdir()?;
+    /// # let path = folder.path().join("me.pem");
+    /// let created = weida::Identity::load_or_create(&path)?;
+    /// let loaded = weida::Identity::load_or_create(&path)?;
+    /// assert_eq!(created.fingerprint()?, loaded.fingerprint()?);
+    /// # Ok::<(), weida::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the file cannot be read or created, and [`Error::Tls`] if it is not
+    /// a valid identity or other users have access to it. An existing file is never replaced.
+    #[cfg(feature = "generate")]
+    pub fn load_or_create(path: impl AsRef<std::path::Path>) -> Result<Self> {
+        key_file::load_or_create(path.as_ref())
     }
 
     /// Creates an identity from PEM data in memory.

@@ -1,30 +1,7 @@
 //! Brokerless messaging over QUIC, with peers authenticated by their public keys.
 //!
-//! Create a [`Runtime`], register server endpoints on a [`Listener`], and connect clients such as
-//! [`Requester`], [`Pusher`] or [`Subscriber`] to them. Each message is its own stream, so payloads
-//! of any size can be sent and received without buffering them. A [receipt](Delivery) means only
-//! that the peer's transport received the message; use a request if you need a confirmation from
-//! the application.
-//!
-//! This is an independent implementation that is wire-compatible with the `weida` crate on
-//! crates.io (0.1.0-alpha.11). `cargo install weida` and a crates.io dependency give you that
-//! crate, not this one. In a clone of this repository, run
-//! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
-//! directory for the library. `docs/migration.md` lists the differences.
-//!
-//! # Terms
-//!
-//! - A *binding* is a socket on which a [`Listener`] accepts connections.
-//! - A *path*, such as `/echo`, identifies an endpoint on a listener.
-//! - A *transfer* is one message on its own stream: a frame head (preamble and header), then the
-//!   payload. Its receiver can report progress with *cursors*: the number of bytes that have
-//!   reached a level such as accepted or stored.
-//! - An *exchange* is a request and its reply on one bidirectional stream.
-//! - A *flow* is a sequence of unreliable datagrams.
-//!
-//! `docs/glossary.md` in the repository defines the project's terms.
-//!
-//! # Example
+//! Create a [`Runtime`]. A server registers endpoints at *paths* of a [`Listener`], and a client
+//! connects an endpoint to a URL with the server's key and one of those paths.
 //!
 //! ```
 //! use weida::{Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
@@ -32,30 +9,55 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> weida::Result<()> {
 //! let runtime = Runtime::new(RuntimeConfig::default())?;
+//!
+//! // The server.
 //! let identity = Identity::generate()?;
 //! let key = identity.fingerprint()?;
 //! let listener = runtime.listener();
+//! let puller = listener.puller("/commands")?;
 //! let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), identity).await?;
-//! let replier = listener.replier("/echo")?;
+//! tokio::spawn(async move {
+//!     while let Ok(command) = puller.recv_message(1024).await {
+//!         assert_eq!(command.payload(), b"open");
+//!         command.ack_pipelined();
+//!     }
+//! });
 //!
-//! let requester = runtime.requester(Trust::by_address());
-//! let url = format!("weida://{key}@{}/echo", binding.local_addr());
-//! requester.connect(&url).await?;
-//!
-//! let answer = async {
-//!     let mut request = replier.accept().await?;
-//!     let body = request.body().read_capped(1024).await?;
-//!     let mut reply = request.reply(TransferMeta::default()).await?;
-//!     reply.write_all(&body).await?;
-//!     reply.finish().map(drop)
-//! };
-//! let (reply, answered) = tokio::join!(requester.request(b"hello"), answer);
-//! answered?;
-//! assert_eq!(reply?.collect(1024).await?, b"hello");
-//! # runtime.shutdown().await;
+//! // The client, which usually runs in another process.
+//! let pusher = runtime.pusher(Trust::by_address());
+//! pusher.connect(&format!("weida://{key}@{}/commands", binding.local_addr())).await?;
+//! pusher.send_confirmed(TransferMeta::default().with_topic("valve.7"), b"open").await?;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Common tasks
+//!
+//! | To | Use |
+//! | --- | --- |
+//! | Send a message and know that it arrived | [`Pusher::send_confirmed`] |
+//! | Receive messages | [`Puller::recv_message`], or [`Puller::messages`] for a `Stream` |
+//! | Ask and answer | [`Requester::request`] and [`IncomingRequest::respond`] |
+//! | Do that with tower | The module `service`, with the Cargo feature `tower` |
+//! | Broadcast by topic | [`Publisher`] and [`Subscriber`] |
+//! | Share jobs among workers | [`QueueProducer`] and [`QueueConsumer`] |
+//! | Name an MQTT topic | [`TransferMeta::with_original_topic`], [`IncomingMeta::original_topic`] |
+//! | Keep a key across restarts | `Identity::load_or_create`, with [`ClientTls::with_identity`] |
+//! | Start before the other side | [`Pusher::connect_lazy`], which every client has |
+//! | End the program | Return from `main`: the runtime [delivers what was sent](Runtime#ending) |
+//!
+//! Each message is its own stream, a *transfer*, so payloads of any size can be
+//! [streamed](streams). A receiver gets the messages of one topic and connection in order.
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
+//! # The crate on crates.io
+//!
+//! This is an independent implementation that is wire-compatible with the `weida` crate on
+//! crates.io (0.1.0-alpha.11). `cargo install weida` and a crates.io dependency give you that
+//! crate, not this one. In a clone of this repository, run
+//! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
+//! directory for the library. `docs/migration.md` lists the differences. The names in the modules
+//! below can also be imported from the crate root, where that crate has them.
 
 // The modules form layers. Each uses only those listed before it:
 //
@@ -63,11 +65,11 @@
 // 2. `shared`: the configuration, tasks and counters of a runtime.
 // 3. `link`: streams over QUIC, Unix sockets or in-process pipes.
 // 4. `connection`: HELLO, frame heads and the state of one connection.
-// 5. `cursor`, `transfer`, `flow`, `pubsub`, `radio`: messages on a connection.
+// 5. `cursor`, `transfer`, `flow`, `pubsub`, `radio`, `reader`: messages on a connection.
 // 6. `dispatch`: accepts streams and routes them to the endpoint at their path.
 // 7. `dial`, `pool`, `slot`, `outbox`: outgoing connections and reconnecting.
-// 8. `guard`, `drain`: the lifetime of a runtime.
-// 9. `stream`, `endpoint`, `listener`, `runtime`, `blocking`: the public API.
+// 8. `drain`, `guard`: the lifetime of a runtime.
+// 9. `stream`, `endpoint`, `listener`, `runtime`, `blocking`, `service`: the public API.
 
 mod access;
 #[cfg(feature = "blocking")]
@@ -95,11 +97,14 @@ mod pubsub;
 mod queue;
 mod quic_config;
 mod radio;
+mod reader;
 mod reconnect;
 mod reset;
 mod resolver;
 mod runtime;
 mod scopes;
+#[cfg(feature = "tower")]
+pub mod service;
 mod shared;
 mod slot;
 mod socket;
@@ -110,60 +115,137 @@ mod totals;
 mod transfer;
 mod trust;
 
-pub use access::{AcceptedConnection, AccessPolicy, DeniedAccess};
-pub use config::{DialOptions, RuntimeConfig};
-pub use connection::ConnectionId;
-pub use cursor::{Cursors, REFUSED_LEVEL, Reporter};
-pub use cursor_set::CursorSet;
-pub use dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
-pub use drain::Drained;
+pub use config::RuntimeConfig;
 pub use endpoint::{
-    Bus, BusDrops, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Publisher, Pull,
-    Puller, Push, Pusher, Radio, Rep, Replier, Req, Requester, Respond, Respondent, Sub,
-    Subscriber, Survey, SurveyRun, Surveyor, Tune,
+    ConsumerOptions, Publisher, Puller, Pusher, QueueConsumer, QueueProducer, Replier, Requester,
+    Subscriber,
 };
-pub use endpoint::{
-    ConsumerOptions, DELETE_SUBSCRIPTION_CONTENT_TYPE, QueueConsumer, QueueProducer,
-    SUBSCRIPTION_CONTENT_TYPE,
-};
-pub use exec::Exec;
-pub use flow::{FlowInfo, FlowMeta, FlowStats, IncomingFlow};
-pub use handoff::Handoff;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub use handoff::fuzzing;
-pub use identity::{
-    FilesOptions, Identity, IdentityEvent, IdentityEvents, IdentitySource, Pem, WeakIdentitySource,
-};
-pub use listener::{Binding, Listener, LocalBinding, UnixBinding};
-pub use network::Network;
-#[cfg(feature = "test-util")]
-pub use network::{SimLink, SimNet, SimStats};
-pub use pubsub::{Admission, FanOut, Join, Published, SubscriptionRequest, TopicDrops};
-pub use radio::{DishDrops, JoinTerms, MAX_SEGMENT_LAYERS, Received, Segment, SegmentTerms};
-pub use reconnect::{GiveUp, OutboxFull, PeerEvent, PeerEvents, ReconnectPolicy};
-pub use resolver::{
-    Discovery, MAX_OUTSTANDING_LOOKUPS, Resolved, Resolver, SharedResolver, SystemResolver,
-};
+pub use identity::Identity;
+pub use listener::{Binding, Listener};
 pub use runtime::Runtime;
-pub use stats::{ConnectionStats, PathStats, RemoteStats, TransportStats, UdpCounts};
-pub use stream::{Acceptor, Flow, Peer, RawConnection};
-pub use tls::{ALPN, Alpn, ClientTls, PeerChain, RAFT_ALPN, ServerTls};
-pub use totals::{BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals};
-pub use transfer::{
-    Acker, Claim, ClientId, Delivery, ForwardedKey, Gap, IncomingMeta, IncomingRequest,
-    IncomingTransfer, Message, OutgoingTransfer, Principal, ReplyStream, TransferFailure,
-    TransferMeta, extension_keys, new_trace,
+pub use tls::{ClientTls, ServerTls};
+pub use transfer::{IncomingMeta, IncomingRequest, IncomingTransfer, Message, TransferMeta};
+pub use trust::Trust;
+pub use weida_core::{Error, Fingerprint, Result};
+
+// The published crate has all its names in the root.
+#[doc(hidden)]
+pub use self::{
+    auth::*, datagrams::*, monitoring::*, net::*, patterns::*, settings::*, streams::*, wire::*,
 };
-pub use trust::{ClientTrust, Trust, TrustSource, WeakTrustSource};
-pub use weida_core::{
-    Acknowledgement, Address, Backpressure, CloseReason, Congestion, CursorLevel,
-    DEFAULT_DATAGRAM_RECEIVE_BYTES, DEFAULT_PORT, Deduplication, DeliveryLevel, Durability,
-    EndpointAddr, Error, ErrorCode, Fingerprint, GuaranteeSet, InprocAddr, Limits, LocalPrincipal,
-    LossCause, OrderingMode, PeerIdentity, PipeAddr, ProducerNaming, ReportMode, Result,
-    StopReason, TraceContext, UnixAddr, codes, filter,
-};
-pub use weida_protocol::{ExtensionItem, ExtensionValue, ExtensionsBuf, VERSION};
+
+/// Keys that rotate, trust in clients, access policies, and claims about a message's sender.
+pub mod auth {
+    pub use weida_core::{LocalPrincipal, PeerIdentity};
+
+    pub use crate::access::{AcceptedConnection, AccessPolicy, DeniedAccess};
+    pub use crate::identity::{
+        FilesOptions, IdentityEvent, IdentityEvents, IdentitySource, Pem, WeakIdentitySource,
+    };
+    pub use crate::pubsub::{Admission, SubscriptionRequest};
+    pub use crate::tls::PeerChain;
+    pub use crate::transfer::{Claim, ClientId, ForwardedKey, Principal};
+    pub use crate::trust::{ClientTrust, TrustSource, WeakTrustSource};
+}
+
+/// Flows of unreliable datagrams.
+pub mod datagrams {
+    pub use weida_core::DEFAULT_DATAGRAM_RECEIVE_BYTES;
+
+    pub use crate::flow::{FlowInfo, FlowMeta, FlowStats, IncomingFlow};
+    pub use crate::stream::Flow;
+}
+
+/// Connection events, statistics, drop counts and trace contexts.
+pub mod monitoring {
+    pub use weida_core::{CloseReason, LossCause, TraceContext};
+
+    pub use crate::connection::ConnectionId;
+    pub use crate::drain::Drained;
+    pub use crate::endpoint::BusDrops;
+    pub use crate::pubsub::TopicDrops;
+    pub use crate::radio::DishDrops;
+    pub use crate::reconnect::{GiveUp, PeerEvent, PeerEvents};
+    pub use crate::stats::{ConnectionStats, PathStats, RemoteStats, TransportStats, UdpCounts};
+    pub use crate::totals::{
+        BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals,
+    };
+    pub use crate::transfer::{Gap, new_trace};
+}
+
+/// Addresses, name resolution, local transports, and the hand-over of a socket.
+pub mod net {
+    pub use weida_core::{Address, DEFAULT_PORT, EndpointAddr, InprocAddr, PipeAddr, UnixAddr};
+
+    pub use crate::config::DialOptions;
+    pub use crate::handoff::Handoff;
+    pub use crate::listener::{LocalBinding, UnixBinding};
+    pub use crate::network::Network;
+    #[cfg(feature = "test-util")]
+    pub use crate::network::{SimLink, SimNet, SimStats};
+    pub use crate::resolver::{
+        Discovery, MAX_OUTSTANDING_LOOKUPS, Resolved, Resolver, SharedResolver, SystemResolver,
+    };
+    pub use crate::stream::RawConnection;
+}
+
+/// The patterns PAIR, SURVEY, BUS and RADIO/DISH, and the types that all endpoints are made of.
+pub mod patterns {
+    pub use weida_core::filter;
+
+    pub use crate::endpoint::{
+        Bus, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Pull, Push, Radio, Rep,
+        Req, Respond, Respondent, Sub, Survey, SurveyRun, Surveyor, Tune,
+    };
+    pub use crate::pubsub::{FanOut, Join, Published};
+    pub use crate::radio::{JoinTerms, MAX_SEGMENT_LAYERS, Received, Segment, SegmentTerms};
+}
+
+/// The parts with which a relay or a queue reads transfers fairly, in order and within bounds.
+pub mod relay {
+    pub use crate::reader::{
+        FairQueue, PayloadError, PayloadReader, ReadOrder, ReadPermit, ReadTransfer, SenderKey,
+    };
+}
+
+/// The types of the fields of [`RuntimeConfig`], and the executor.
+pub mod settings {
+    pub use weida_core::{
+        Backpressure, Congestion, Deduplication, DeliveryLevel, Durability, GuaranteeSet, Limits,
+        OrderingMode, ProducerNaming,
+    };
+
+    pub use crate::exec::Exec;
+    pub use crate::reconnect::{OutboxFull, ReconnectPolicy};
+}
+
+/// Streamed transfers, their receipts and reports, and endpoints without a pattern.
+///
+/// A *receipt* means that the peer's transport has a transfer. A *report* comes from the receiving
+/// application, with *cursors*: the number of bytes that have reached a level such as accepted or
+/// stored. An *exchange* is a request and its reply on one bidirectional stream.
+pub mod streams {
+    pub use weida_core::{Acknowledgement, CursorLevel, ErrorCode, ReportMode, StopReason};
+
+    pub use crate::cursor::{Cursors, REFUSED_LEVEL, Reporter};
+    pub use crate::cursor_set::CursorSet;
+    pub use crate::dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
+    pub use crate::stream::{Acceptor, Peer};
+    pub use crate::transfer::{Acker, Delivery, OutgoingTransfer, ReplyStream, TransferFailure};
+}
+
+/// Constants of the wire protocol, and application-defined header fields.
+pub mod wire {
+    pub use weida_core::codes;
+    pub use weida_protocol::{ExtensionItem, ExtensionValue, ExtensionsBuf, VERSION};
+
+    pub use crate::endpoint::{DELETE_SUBSCRIPTION_CONTENT_TYPE, SUBSCRIPTION_CONTENT_TYPE};
+    pub use crate::tls::{ALPN, Alpn, RAFT_ALPN};
+    pub use crate::transfer::extension_keys;
+}
 
 /// Runs the README's example as a doctest.
 #[cfg(doctest)]

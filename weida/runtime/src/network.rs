@@ -56,6 +56,15 @@ impl Network {
 }
 
 impl Network {
+    /// Returns whether this is the system's network.
+    pub(crate) fn is_system(&self) -> bool {
+        #[cfg(feature = "test-util")]
+        if self.sim.is_some() {
+            return false;
+        }
+        true
+    }
+
     /// Binds a socket to `addr`.
     pub(crate) fn bind(&self, exec: &Exec, addr: SocketAddr) -> io::Result<NetworkSocket> {
         #[cfg(feature = "test-util")]

@@ -3,8 +3,8 @@
 //! The outbox is in memory and local to the sender. It provides no acknowledgements or
 //! retransmission: a message leaves the outbox when it is written to a connection.
 //!
-//! Once the endpoint is dropped or the runtime drains, the outbox stops waiting for reconnects. It
-//! still writes to connected peers, and discards and counts the rest.
+//! The outbox stops waiting for a connection when the runtime drains, or `linger` after the endpoint
+//! was dropped. It still writes to connected peers, and discards and counts the rest.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ pub(crate) struct Outbox {
 struct OutboxQueue {
     state: Mutex<State>,
     capacity_freed: Notify,
+    emptied: Notify,
     dropped: AtomicU64,
     /// Cancelled when the endpoint is dropped.
     endpoint_dropped: CancellationToken,
@@ -104,6 +105,17 @@ impl Outbox {
         self.enqueue(meta, body).await
     }
 
+    /// Waits until no message is queued, so that a direct write cannot overtake one.
+    pub(crate) async fn flushed(&self) {
+        loop {
+            let emptied = self.queue.emptied.notified();
+            if !self.queue.state.lock().flushing {
+                return;
+            }
+            emptied.await;
+        }
+    }
+
     async fn enqueue(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
         let config = &self.dialer.shared().config;
         if body.len() > config.outbox_bytes {
@@ -132,7 +144,7 @@ impl Outbox {
                     drop(state);
                     if is_idle {
                         let queue = Arc::clone(&self.queue);
-                        shared.tasks.spawn(flush(queue, Arc::clone(&self.dialer)));
+                        shared.spawn_sender(flush(queue, Arc::clone(&self.dialer)));
                     }
                     return Ok(());
                 }
@@ -168,6 +180,8 @@ impl OutboxQueue {
         let mut state = self.state.lock();
         let Some((meta, body)) = state.messages.pop_front() else {
             state.flushing = false;
+            drop(state);
+            self.emptied.notify_waiters();
             return None;
         };
         state.bytes -= body.len();
@@ -187,6 +201,7 @@ impl OutboxQueue {
         self.count_dropped(count, shared);
         tracing::warn!(bodies = count, "dropped queued messages: no peer connected");
         self.capacity_freed.notify_waiters();
+        self.emptied.notify_waiters();
     }
 
     fn count_dropped(&self, bodies: usize, shared: &RuntimeShared) {
@@ -194,17 +209,21 @@ impl OutboxQueue {
         shared.pending_writes.abandon(bodies);
     }
 
-    /// Waits for the next connected peer. After the endpoint is dropped or a drain starts, returns
-    /// `None` instead of waiting.
+    /// Waits for the next connected peer. Returns `None` once a drain has started, or the endpoint
+    /// is dropped and the wait has lasted for `linger`.
     async fn wait_for_peer(
         &self,
         selector: &mut PeerSelector,
         shared: &RuntimeShared,
     ) -> Option<(Connection, Arc<AddressSlot>)> {
+        let lingered = async {
+            self.endpoint_dropped.cancelled().await;
+            shared.exec.delay(shared.config.linger).await;
+        };
         tokio::select! {
             biased;
             next = selector.next() => next.ok(),
-            () = self.endpoint_dropped.cancelled() => None,
+            () = lingered => None,
             () = shared.drain_started.cancelled() => None,
         }
     }

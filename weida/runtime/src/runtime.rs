@@ -29,10 +29,21 @@ use crate::totals::{LiveConnection, TransportTotals};
 /// Clones refer to the same runtime, and separate runtimes are independent. All background work
 /// runs on the Tokio runtime given at creation, so any executor can poll the returned futures.
 ///
-/// Dropping the last handle, including those held by endpoints, closes everything like
-/// [`Runtime::shutdown`] but without waiting. The ports stay bound for about 100 ms while close
-/// packets are sent. To rebind a port immediately, await `shutdown` or
-/// [`Binding::close`](crate::Binding::close) first.
+/// # Ending
+///
+/// A runtime ends when you call [`shutdown`](Self::shutdown), when its last handle is dropped
+/// (endpoints hold one too), or when its Tokio runtime shuts down. It then keeps delivering what
+/// was sent for up to [`RuntimeConfig::linger`], and logs a warning with the number of messages
+/// that are left. So a program can send and return from `main`.
+///
+/// A drop returns at once, and the runtime lingers in the background. Only the shutdown of the
+/// Tokio runtime waits for that, or with [`owned`](Self::owned) the exit of the thread that dropped
+/// the handle. A panic and [`std::process::exit`] do not linger.
+///
+/// Use [`drain`](Self::drain) to choose the deadline and get the counts, and
+/// [`close_now`](Self::close_now) to give up what is in flight. After a drop, the ports stay bound
+/// until the runtime has closed. To rebind one immediately, await one of these methods or
+/// [`Binding::close`](crate::Binding::close).
 #[derive(Clone, Debug)]
 pub struct Runtime {
     pub(crate) guard: Arc<RuntimeGuard>,
@@ -88,7 +99,7 @@ impl Runtime {
 
     /// Returns the number of outbox messages discarded by all endpoints, including dropped ones. An
     /// outbox discards its messages when reconnection is abandoned, or if no peer is connected when
-    /// the endpoint is dropped or the runtime drains.
+    /// the runtime drains or a dropped endpoint has lingered.
     pub fn abandoned_bodies(&self) -> u64 {
         self.shared().pending_writes.abandoned()
     }
@@ -238,25 +249,37 @@ impl Runtime {
         Surveyor::new(Arc::clone(&self.guard), tls.into())
     }
 
+    /// Delivers what was sent for up to [`RuntimeConfig::linger`], and then closes like
+    /// [`Runtime::close_now`]. Messages that are left are logged; see [Ending](#ending).
+    ///
+    /// Unlike [`Runtime::drain`], this also waits for a peer that is not connected yet.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Runtime::close_now`]. Messages in flight may then be lost.
+    pub async fn shutdown(self) {
+        drain::linger(&self.guard).await;
+    }
+
     /// Closes all connections with SHUTDOWN and waits up to [`RuntimeConfig::shutdown_timeout`] for
     /// the sockets to become idle.
     ///
-    /// Data in flight may be lost; see [`Runtime::drain`] for a graceful alternative. When this
+    /// Data in flight may be lost; see [`Runtime::shutdown`] for a graceful alternative. When this
     /// returns, all ports are released even if other handles exist.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops this handle. Anything still open is closed, without waiting, when
-    /// the last handle is dropped.
-    pub async fn shutdown(self) {
+    /// Dropping the future drops this handle. Anything still open is closed when the last handle
+    /// is dropped.
+    pub async fn close_now(self) {
         let limit = self.shared().config.shutdown_timeout;
         drain::close(&self.guard, limit).await;
     }
 
-    /// Shuts down gracefully.
+    /// Shuts down within `deadline`, and returns what was delivered.
     ///
     /// Stops accepting new work and waits up to `deadline` for finished transfers to be
-    /// acknowledged. Then closes like [`Runtime::shutdown`] within the remaining time, but allows
+    /// acknowledged. Then closes like [`Runtime::close_now`] within the remaining time, but allows
     /// at least 100 ms for sending close packets.
     ///
     /// The result counts transport receipts, not application acknowledgements. Unfinished transfers
@@ -265,7 +288,7 @@ impl Runtime {
     ///
     /// # Cancel safety
     ///
-    /// Same as [`Runtime::shutdown`]. After cancellation, the runtime still accepts no new work,
+    /// Same as [`Runtime::close_now`]. After cancellation, the runtime still accepts no new work,
     /// and the counts are lost.
     pub async fn drain(self, deadline: Duration) -> Drained {
         drain::drain(&self.guard, deadline).await

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use weida_core::{Error, LossCause, Result};
 
 use crate::config::RuntimeConfig;
@@ -21,6 +22,8 @@ pub(crate) struct RuntimeShared {
     pub(crate) config: RuntimeConfig,
     pub(crate) exec: Exec,
     pub(crate) tasks: SharedTaskScope,
+    /// The tasks of [`spawn_sender`](Self::spawn_sender).
+    pub(crate) senders: TaskTracker,
     /// Messages accepted for sending but not yet written.
     pub(crate) pending_writes: PendingWrites,
     /// Limits the disconnect notifications that wait for a full acceptor queue to
@@ -47,6 +50,7 @@ impl RuntimeShared {
             tasks: exec.tasks(),
             exec,
             config,
+            senders: TaskTracker::new(),
             pending_writes: PendingWrites::default(),
             disconnect_permits: Arc::new(Semaphore::new(disconnect_permits)),
             undelivered: AtomicU64::new(0),
@@ -58,6 +62,12 @@ impl RuntimeShared {
             stray_datagrams: AtomicU64::new(0),
             bindings: Mutex::default(),
         })
+    }
+
+    /// Spawns a task that sends something for the application. A shutdown waits for it while
+    /// connections can still be opened.
+    pub(crate) fn spawn_sender(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.senders.track_future(task));
     }
 
     /// Returns whether the runtime has stopped accepting new work.

@@ -9,6 +9,8 @@
 //!                                     GaveUp ◀───────────────────┘
 //! ```
 //!
+//! `connect_lazy` starts in `Reconnecting`.
+//!
 //! A reconnect restores the transport and locally owned state such as filters. The key of the first
 //! connection is pinned for all later ones.
 
@@ -43,6 +45,9 @@ mod watcher;
 pub(crate) use methods::impl_client_methods;
 pub(crate) use selector::PeerSelector;
 pub(crate) use watcher::SlotWatcher;
+
+/// The loss cause of a slot that has never been connected.
+const UNANSWERED: LossCause = LossCause::IdleTimeout;
 
 /// The future returned by [`ConnectionHook::install`].
 pub(crate) type InstallFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
@@ -111,6 +116,8 @@ enum SlotFailure {
     Lost(LossCause),
     Limit(CloseReason),
     PeerChanged(Option<Fingerprint>),
+    /// The first connection has failed with this error, which a retry would repeat.
+    NeverConnected(String),
 }
 
 impl SlotFailure {
@@ -120,6 +127,7 @@ impl SlotFailure {
             Self::Limit(reason) => Error::LimitExceeded(Some(reason.clone())),
             Self::PeerChanged(Some(presented)) => Error::Untrusted(*presented),
             Self::PeerChanged(None) => Error::Tls("the peer presented no key".into()),
+            Self::NeverConnected(error) => Error::Transport(format!("cannot connect: {error}")),
         }
     }
 }
@@ -166,6 +174,34 @@ impl Dialer {
     /// Dropping the future aborts the connection attempt.
     pub(crate) async fn connect(&self, url: &str) -> Result<()> {
         let set = &self.0;
+        let slot = self.new_slot(url)?;
+        let lease = set.pool.lease(&slot.target, None).await?;
+        set.install(&lease).await?;
+        let pinned_key = peer_key(&lease);
+        // Connecting to the same address again adds a second slot, which doubles its round-robin
+        // share.
+        set.slots.write().push(Arc::clone(&slot));
+        if set.set_live(&slot, lease) {
+            let task = reconnect::run(Arc::clone(set), slot, pinned_key);
+            set.shared.tasks.spawn(task);
+        }
+        Ok(())
+    }
+
+    /// Adds a slot for `url`, which connects in the background.
+    pub(crate) fn connect_lazy(&self, url: &str) -> Result<()> {
+        let set = &self.0;
+        set.shared.check_open()?;
+        let slot = self.new_slot(url)?;
+        set.slots.write().push(Arc::clone(&slot));
+        set.notify_changed();
+        let task = reconnect::connect_and_run(Arc::clone(set), slot);
+        set.shared.tasks.spawn(task);
+        Ok(())
+    }
+
+    fn new_slot(&self, url: &str) -> Result<Arc<AddressSlot>> {
+        let set = &self.0;
         let addr = Address::parse(url)?;
         let allows_spare_connections = set.shared.config.limits.max_parked_reverse > 0;
         let needs_spare_connections = set
@@ -182,25 +218,14 @@ impl Dialer {
             addr,
             tls: set.tls.clone(),
         };
-        let lease = set.pool.lease(&target, None).await?;
-        set.install(&lease).await?;
-        let pinned_key = peer_key(&lease);
-        let slot = Arc::new(AddressSlot {
+        Ok(Arc::new(AddressSlot {
             url: url.into(),
             target,
             plain_head,
-            state: Mutex::new(SlotState::Reconnecting(LossCause::LocallyClosed)),
+            state: Mutex::new(SlotState::Reconnecting(UNANSWERED)),
             redials: AtomicU64::new(0),
             stop: set.stop.child_token(),
-        });
-        // Connecting to the same address again adds a second slot, which doubles its round-robin
-        // share.
-        set.slots.write().push(Arc::clone(&slot));
-        if set.set_live(&slot, lease) {
-            let task = reconnect::run(Arc::clone(set), slot, pinned_key);
-            set.shared.tasks.spawn(task);
-        }
-        Ok(())
+        }))
     }
 
     /// Removes all slots for `url` and returns whether there were any.

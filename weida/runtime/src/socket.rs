@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use parking_lot::{Mutex, RwLock};
@@ -36,6 +37,9 @@ pub(crate) struct ClosableUdpSocket {
     io: RwLock<SocketState>,
     state: UdpSocketState,
     local_addr: SocketAddr,
+    exec: Exec,
+    /// Whether the socket is registered with the Tokio runtime to which the tasks have moved.
+    has_moved: AtomicBool,
 }
 
 /// The state of a [`ClosableUdpSocket`].
@@ -82,7 +86,22 @@ impl ClosableUdpSocket {
             io: RwLock::new(SocketState::Open(Arc::new(io))),
             state,
             local_addr,
+            exec: exec.clone(),
+            has_moved: AtomicBool::new(exec.has_moved()),
         }))
+    }
+
+    /// Registers the socket again if its tasks have moved to another Tokio runtime.
+    fn follow_tasks(&self) -> io::Result<()> {
+        if !self.exec.has_moved() || self.has_moved.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        if let SocketState::Open(socket) = &mut *self.io.write() {
+            let duplicate = socket.as_fd().try_clone_to_owned()?;
+            let _context = self.exec.handle().enter();
+            *socket = Arc::new(UdpSocket::from_std(duplicate.into())?);
+        }
+        Ok(())
     }
 
     /// Closes the descriptor unless the socket is paused. Later sends are discarded.
@@ -163,6 +182,7 @@ impl AsyncUdpSocket for ClosableUdpSocket {
         Box::pin(WritablePoller {
             socket: self,
             waiting: None,
+            had_moved: false,
         })
     }
 
@@ -188,6 +208,7 @@ impl AsyncUdpSocket for ClosableUdpSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        self.follow_tasks()?;
         let guard = self.io.read();
         let SocketState::Open(io) = &*guard else {
             return Poll::Pending;
@@ -235,11 +256,17 @@ struct WritablePoller {
     socket: Arc<ClosableUdpSocket>,
     /// Set only while waiting, so that an idle poller does not keep the descriptor open.
     waiting: Option<WritableFuture>,
+    had_moved: bool,
 }
 
 impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        if !this.had_moved && this.socket.exec.has_moved() {
+            this.had_moved = true;
+            this.waiting = None;
+            this.socket.follow_tasks()?;
+        }
         if this.waiting.is_some() && this.socket.socket_if_open().is_none() {
             // Release the descriptor, because the socket was closed or paused.
             this.waiting = None;

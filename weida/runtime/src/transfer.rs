@@ -11,6 +11,7 @@ mod failure;
 mod incoming;
 mod message;
 mod meta;
+mod mqtt_topic;
 mod origin;
 mod outgoing;
 

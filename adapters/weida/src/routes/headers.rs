@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida::extension_keys::HEADERS;
+use weida::extension_keys::{ARRIVAL, HEADER_TYPES, HEADERS, HOPS, LABEL, LIFETIME, VIA};
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
@@ -31,13 +31,6 @@ use crate::errors::SendFailure;
 use crate::origin;
 use crate::origin::Origin;
 
-// Extension keys in the frame header.
-const HOPS: u64 = 64;
-const VIA: u64 = 65;
-const LABEL: u64 = 67;
-const LIFETIME: u64 = 68;
-const HEADER_TYPES: u64 = 69;
-const ARRIVAL: u64 = 82;
 const MAX_LABEL_BYTES: usize = 128;
 /// Maximum number of message headers in a frame header. An extension list has at most 64 items, and
 /// each header takes two.

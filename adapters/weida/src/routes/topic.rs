@@ -52,6 +52,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn programs_spell_an_mqtt_topic_as_the_gateway_does() {
+        use weida_engine::message::names::{WEIDA, syntax::MQTT};
+
+        let parts = [
+            "a", ".", "/", "*", "%", "25", "2E", "2B", "2A", "23", "2F", "00", "",
+        ];
+        let pairs = Vec::from_iter(
+            parts
+                .iter()
+                .flat_map(|first| parts.map(|next| [*first, next].concat())),
+        );
+        for first in &pairs {
+            for next in &pairs {
+                let topic = format!("x/{first}{next}");
+                let meta = weida::TransferMeta::default().with_original_topic(&topic);
+                assert_eq!(
+                    meta.unwrap().topic,
+                    MQTT.name_to(&WEIDA, &topic).ok(),
+                    "{topic}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn shortened_topic_fits_and_matches_wildcard_filters() {
         let long = "x".repeat(300);
         assert_eq!(shorten(&format!("plant.{long}.temp")), "plant.%.temp");

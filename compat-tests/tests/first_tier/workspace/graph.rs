@@ -10,7 +10,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-core", &[]),
     ("weida-protocol", &["weida-core"]),
     ("weida", &["weida-core", "weida-protocol"]),
-    ("weida-broker", &["weida-core", "weida"]),
+    ("weida-broker", &["weida-core", "weida", "weida-store"]),
     ("weida-engine", &["weida-core"]),
     ("weida-store", &[]),
     ("weida-net", &["weida-engine"]),
@@ -80,7 +80,9 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
     ),
     // With the `bridge` feature. Another test checks the library without it.
     ("weida-zmq", &["weida", "weida-protocol", "quinn", "rustls"]),
+    // The `tower` feature needs only `tower-service`.
     ("weida", &["weida-engine", "weida-mqtt", "axum", "tower"]),
+    ("weida-broker", &["weida-engine", "tower"]),
     (
         "weida-gateway",
         &[
@@ -183,17 +185,29 @@ fn forbidden_crates_are_not_indirect_dependencies() {
 /// Uses `cargo tree`, because `cargo metadata` unifies the features of the whole workspace.
 #[test]
 fn zmq_library_depends_on_no_other_weida_crate_by_default() {
-    let alone = zmq_dependencies(&[]);
+    let alone = dependencies("adapters/zmq", &[]);
     assert!(alone.contains("tokio"), "{alone:?}");
     let ours = alone.iter().filter(|name| name.starts_with("weida"));
     assert_eq!(ours.collect::<Vec<_>>(), ["weida-zmq"]);
-    assert!(zmq_dependencies(&["--features", "bridge"]).contains("weida-engine"));
+    assert!(dependencies("adapters/zmq", &["--features", "bridge"]).contains("weida-engine"));
 }
 
-/// Returns the names of the crates that `weida-zmq` is built from.
-fn zmq_dependencies(features: &[&str]) -> BTreeSet<String> {
+#[test]
+fn store_and_tower_are_optional_for_programs() {
+    for (package, feature, dependency) in [
+        ("weida/broker", "store", "weida-store"),
+        ("weida/runtime", "tower", "tower-service"),
+    ] {
+        assert!(!dependencies(package, &[]).contains(dependency));
+        assert!(dependencies(package, &["--features", feature]).contains(dependency));
+    }
+}
+
+/// Returns the names of the crates that the crate in `folder` is built from.
+fn dependencies(folder: &str, features: &[&str]) -> BTreeSet<String> {
     let output = std::process::Command::new(env!("CARGO"))
-        .args(["tree", "-p", "weida-zmq", "-e", "normal,build"])
+        .args(["tree", "-e", "normal,build", "--manifest-path"])
+        .arg(format!("{folder}/Cargo.toml"))
         .args(["--prefix", "none", "--locked", "--offline"])
         .args(features)
         // These would unify the features of the workspace.

@@ -212,7 +212,7 @@ async fn pull(
         }
     };
     stop.run_until_cancelled(receive).await;
-    runtime.shutdown().await;
+    runtime.close_now().await;
     Ok(())
 }
 

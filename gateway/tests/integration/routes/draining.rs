@@ -53,7 +53,7 @@ async fn drain_during(runtime: &Runtime, during: impl Future<Output = ()>) -> Dr
     let draining = runtime.clone().drain(TIMEOUT * 2);
     let ended = async {
         during.await;
-        runtime.clone().shutdown().await;
+        runtime.clone().close_now().await;
     };
     // The drain is polled first, so it starts before `during` does.
     let (drained, ()) = with_timeout("the drain", async { tokio::join!(draining, ended) }).await;

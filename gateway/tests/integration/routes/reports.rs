@@ -113,7 +113,8 @@ async fn incomplete_report_is_shown_in_the_route_state_and_never_dead_lettered()
     assert!(copy.await.is_err());
     let third = next().await;
     let reason = gateway.state("up").1;
-    assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
+    assert!(reason.contains("the peer requeued the message"), "{reason}");
+    assert!(!reason.contains("receipt"), "{reason}");
     read_and_report(third, Acknowledgement::Accepted, None).await;
     assert_eq!(sent.await, [Outcome::Accepted]);
 }

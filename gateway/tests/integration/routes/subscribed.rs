@@ -190,7 +190,7 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     })
     .await;
     let identity = strict.identity.clone();
-    with_timeout("shutdown", strict.runtime.shutdown()).await;
+    with_timeout("shutdown", strict.runtime.close_now()).await;
 
     let lenient = Peer {
         identity,
@@ -216,7 +216,7 @@ async fn disconnected_publisher_shows_in_the_route_state() {
     let state = || gateway.route("a").state(tokio::time::Instant::now());
     wait_for("the connection", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
-    with_timeout("shutdown", peer.runtime.shutdown()).await;
+    with_timeout("shutdown", peer.runtime.close_now()).await;
     wait_for("the disconnect", || {
         gateway.state("a").1.contains("is disconnected")
     })

@@ -196,8 +196,15 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
     let consumer = hub.consumer("/jobs").await;
     let meta = TransferMeta::default().with_topic("a.b");
     producer.send_with(meta.clone(), b"fails").await.unwrap();
+    // These count as one attempt, because nothing succeeds in between.
     expect(&consumer, "fails").await.requeue();
     drop(expect(&consumer, "fails").await);
+    drop(expect(&consumer, "fails").await);
+    let last_attempt = expect(&consumer, "fails").await;
+    producer.send_with(meta.clone(), b"works").await.unwrap();
+    expect(&consumer, "works").await.ack().await.unwrap();
+    hub.wait_for("messages", 1);
+    last_attempt.requeue();
     producer.send_with(meta, b"invalid").await.unwrap();
     expect(&consumer, "invalid").await.reject().await.unwrap();
     hub.wait_for("messages", 0);

@@ -176,7 +176,7 @@ impl<C: Codec> ConsumerTask<C> {
             Ok(transfer) => transfer,
             // Usually the header is too large for this consumer. Another one may accept it.
             Err(Error::LimitExceeded(None)) if C::has_headers(message) => {
-                return self.unsent(Ending::Settled(Verdict::Requeued));
+                return self.unsent(Ending::Settled(Verdict::Misfit));
             }
             Err(_) => return self.unsent(Ending::Settled(Verdict::Released)),
         };
@@ -236,7 +236,7 @@ impl<C: Codec> ConsumerTask<C> {
     /// Settles the deliveries as their reports arrive, until the writer has ended and none is left.
     ///
     /// A consumer that returns a message is paused with a backoff. Other consumers can take the
-    /// message at once, and a single one does not use up its attempts in a tight loop.
+    /// message at once, and a single one does not retry it in a tight loop.
     async fn settle_all(&self, mut written: mpsc::Receiver<(u64, Sent)>) {
         let mut waiting = FuturesUnordered::new();
         let mut arrived = Vec::new();
@@ -258,15 +258,21 @@ impl<C: Codec> ConsumerTask<C> {
                     ended.push(first);
                     ended.extend(std::iter::from_fn(|| waiting.next().now_or_never().flatten()));
                     self.queue.update(|state, now| {
-                        let (mut has_returned, (first, longest)) = (false, state.limits.backoff);
+                        let (first, longest) = state.limits.backoff;
+                        let mut has_returned = false;
                         for (seq, ending) in ended.drain(..) {
                             let cause = match ending {
                                 Ending::Rejected(cause) => cause,
                                 Ending::Settled(verdict) => {
                                     match verdict {
-                                        Verdict::Done | Verdict::Skipped | Verdict::Damaged => {
+                                        Verdict::Done => {
                                             pauses = 0;
+                                            // The success of a probe ends a long pause.
+                                            if is_paused && pause.deadline() > now + first {
+                                                pause.as_mut().reset(now + first);
+                                            }
                                         }
+                                        Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {}
                                         _ => has_returned = true,
                                     }
                                     match state.settle(self.key, seq, verdict, now) {
@@ -280,7 +286,9 @@ impl<C: Codec> ConsumerTask<C> {
                         }
                         if has_returned && !std::mem::replace(&mut is_paused, true) {
                             let delay = first.saturating_mul(1 << pauses.min(20)).min(longest);
-                            pause.as_mut().reset(now + delay);
+                            let end = now + delay;
+                            let probe_at = state.probe_deadline(self.key, now);
+                            pause.as_mut().reset(probe_at.map_or(end, |at| at.min(end)));
                             pauses += 1;
                         }
                         state.set_paused(self.key, is_paused);
@@ -299,7 +307,7 @@ impl<C: Codec> ConsumerTask<C> {
         let stored = self.queue.dead_letter(vec![seq], cause, self.group).await;
         Ending::Settled(match stored {
             Some(0) => Verdict::Damaged,
-            Some(_) if matches!(cause, DeadLetterCause::Rejected(_)) => Verdict::Done,
+            Some(_) if matches!(cause, DeadLetterCause::Rejected(_)) => Verdict::Rejected,
             Some(_) => Verdict::Skipped,
             None => Verdict::Released,
         })
@@ -309,7 +317,7 @@ impl<C: Codec> ConsumerTask<C> {
 fn refusal<C: Codec>(code: u64) -> Ending {
     match C::refusal_action(code) {
         RefusalAction::DeadLetter => Ending::Rejected(DeadLetterCause::Rejected(code)),
-        RefusalAction::Discard => Ending::Settled(Verdict::Done),
+        RefusalAction::Discard => Ending::Settled(Verdict::Rejected),
         RefusalAction::Release => Ending::Settled(Verdict::Released),
     }
 }

@@ -26,7 +26,8 @@ use super::host::{Host, Inlet, InletResult};
 use crate::codec::Codec;
 use crate::queue::{PendingCommits, Queue};
 use crate::transfer::{
-    DeliveryReport, FairQueue, PayloadReader, ReadPermit, ReceivedTransfer, ReportQueue, SenderKey,
+    DeliveryReport, FairQueue, PayloadReader, ReadOrder, ReadPermit, ReceivedTransfer, ReportQueue,
+    SenderKey,
 };
 
 /// Limits of the messages that have been read and are not synced yet.
@@ -60,7 +61,7 @@ pub(super) struct Producers<'a, C: Codec, H> {
     unread: Unread,
     /// Pushes whose senders cannot be told of a refusal. They stay unread while the queue is full.
     unread_unconfirmed: Unread,
-    reader: PayloadReader<C, (ReadPermit, Responder)>,
+    reader: PayloadReader<C, Responder>,
 
     uncommitted: PendingCommits<(Responder, Arc<C::Message>)>,
     uncommitted_bytes: u64,
@@ -147,25 +148,35 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     /// Reads the transfers for which there is room.
     pub(super) fn start_reads(&mut self) {
         let max_bytes = self.host.max_message_bytes();
-        while self.uncommitted.len() < MAX_UNCOMMITTED
-            && self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
-            && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
+        while self.has_capacity()
             && let Some((permit, (transfer, responder, received_at))) = self.next_unread()
         {
-            // All messages keep the order of their connection.
-            let key = Some(0);
             let reader = &mut self.reader;
-            let context = (permit, responder);
-            if let Some(received) = reader.start(transfer, key, max_bytes, received_at, context) {
+            let order = ReadOrder::Topic;
+            let read = reader.start(
+                transfer,
+                order,
+                Some(permit),
+                max_bytes,
+                received_at,
+                responder,
+            );
+            if let Some(received) = read {
                 self.push(received);
             }
         }
     }
 
+    fn has_capacity(&self) -> bool {
+        self.uncommitted.len() < MAX_UNCOMMITTED
+            && self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
+            && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
+    }
+
     fn next_unread(&mut self) -> Option<(ReadPermit, (IncomingTransfer, Responder, Instant))> {
-        self.unread.pop_for(&self.reader).or_else(|| {
+        self.unread.pop_for(self.reader.is_full()).or_else(|| {
             let must_wait = self.unread_unconfirmed.is_empty() || self.is_full();
-            (!must_wait).then(|| self.unread_unconfirmed.pop_for(&self.reader))?
+            (!must_wait).then(|| self.unread_unconfirmed.pop_for(self.reader.is_full()))?
         })
     }
 
@@ -183,6 +194,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub(super) async fn advance(&mut self) {
+        let has_capacity = self.has_capacity();
         let inlet = &mut self.inlet;
         let results = &mut self.results;
         let routed = poll_fn(|cx| match inlet {
@@ -195,7 +207,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             () = routed => self.confirm_routed(),
             Some(()) = self.reports.next() => {}
             Some(()) = self.blocked_replies.next() => {}
-            Some(received) = self.reader.next() => self.push(received),
+            Some(received) = self.reader.next(has_capacity) => self.push(received),
         }
     }
 
@@ -209,13 +221,13 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         }
     }
 
-    fn push(&mut self, received: ReceivedTransfer<C::Message, (ReadPermit, Responder)>) {
+    fn push(&mut self, received: ReceivedTransfer<C::Message, Responder>) {
         let ReceivedTransfer {
             transfer,
             message,
             error,
             bytes,
-            context: (_permit, mut responder),
+            context: mut responder,
         } = received;
         responder.bytes = bytes;
         if let Some(error) = error {

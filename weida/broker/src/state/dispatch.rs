@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_core::Fingerprint;
 
+use super::evidence::Probing;
 use super::{GroupId, QueueState};
 use crate::codec::Codec;
 
@@ -56,6 +57,7 @@ pub(super) struct ConsumerState {
     is_paused: bool,
     /// Whether it holds a suspected poison message, and must get no other.
     is_isolating: bool,
+    probing: Probing,
 }
 
 /// The next step of a consumer's task.
@@ -85,8 +87,10 @@ pub(crate) enum Takeover {
 /// The result of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The consumer has processed or rejected the message.
+    /// The consumer has processed the message.
     Done,
+    /// The consumer has rejected the message, and it was dead-lettered or discarded.
+    Rejected,
     /// The message has expired or was dead-lettered, and the consumer may not have seen it.
     Skipped,
     /// The message cannot be read from the store.
@@ -97,6 +101,8 @@ pub(crate) enum Verdict {
     Interrupted,
     /// The consumer failed to process the message.
     Requeued,
+    /// The message's header exceeds the consumer's limit.
+    Misfit,
     /// The connection ended with the message in flight.
     Lost,
 }
@@ -123,6 +129,7 @@ impl<C: Codec> QueueState<C> {
             is_evicted: false,
             is_paused: false,
             is_isolating: false,
+            probing: Probing::default(),
         };
         self.consumers.insert(self.next_consumer, consumer);
         Some(self.next_consumer)
@@ -223,9 +230,20 @@ impl<C: Codec> QueueState<C> {
     }
 
     /// Assigns messages after a batch of [`settle`](Self::settle) calls. A paused consumer gets
-    /// none.
+    /// only a probe.
     pub(crate) fn set_paused(&mut self, key: ConsumerKey, is_paused: bool) {
-        self.edit(key, |consumer| consumer.is_paused = is_paused);
+        self.edit(key, |consumer| {
+            consumer.is_paused = is_paused;
+            if !is_paused {
+                consumer.probing.on_resume();
+            }
+        });
+    }
+
+    /// Returns the time by which a consumer's pause should end, so that a probe can follow.
+    pub(crate) fn probe_deadline(&self, key: ConsumerKey, now: Instant) -> Option<Instant> {
+        let at = self.consumers.get(&key)?.probing.same_topic_at()?;
+        (at > now).then_some(at)
     }
 
     /// Stops assigning messages to a consumer. It may still settle those that it was sent.
@@ -294,11 +312,16 @@ impl<C: Codec> QueueState<C> {
         }
         let max_attempts = self.limits.max_attempts;
         match verdict {
-            Verdict::Done | Verdict::Skipped | Verdict::Damaged => {
+            Verdict::Done | Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {
+                if verdict == Verdict::Done {
+                    group.successes += 1;
+                    consumer.probing = Probing::default();
+                }
                 group.active_at = now;
                 group.has_progressed = true;
                 if let Some((noticed, count)) = group.missed_notice
-                    && (noticed, verdict) == (seq, Verdict::Done)
+                    && noticed == seq
+                    && matches!(verdict, Verdict::Done | Verdict::Rejected)
                 {
                     group.missed -= count;
                 }
@@ -313,10 +336,16 @@ impl<C: Codec> QueueState<C> {
             // The entry marks the next delivery as a redelivery.
             Verdict::Interrupted => _ = group.failures.entry(seq).or_default(),
             Verdict::Requeued => {
+                let probing = &mut consumer.probing;
+                if let Some(attempts) = group.record_requeue(seq, probing, max_attempts, now) {
+                    return Some(attempts);
+                }
+            }
+            Verdict::Misfit => {
                 let failures = group.failures.entry(seq).or_default();
-                failures.requeues += 1;
-                if failures.requeues >= max_attempts {
-                    return Some(failures.requeues);
+                failures.misfits += 1;
+                if failures.misfits >= max_attempts {
+                    return Some(failures.misfits);
                 }
             }
             Verdict::Lost => {
@@ -384,7 +413,13 @@ impl<C: Codec> QueueState<C> {
             if self.connections.get(connection) >= Some(&MAX_UNSETTLED_PER_CONNECTION) {
                 continue;
             }
-            let Some(seq) = group.peek(&self.log, filter, &mut consumer.scan_from) else {
+            let next = if consumer.is_paused {
+                let from = consumer.scan_from;
+                consumer.probing.choose(group, &self.log, filter, from)
+            } else {
+                group.peek(&self.log, filter, &mut consumer.scan_from)
+            };
+            let Some(seq) = next else {
                 continue;
             };
             let failures = group.failures.get(&seq);
@@ -402,11 +437,13 @@ impl<C: Codec> QueueState<C> {
 
 impl ConsumerState {
     fn has_credit(&self) -> bool {
+        let needs_probe = self.probing.is_due() && self.unsettled.is_empty();
         self.delivered < self.limit
             && self.unsettled.len() < MAX_UNSETTLED
             && self.is_subscribed
             && self.predecessors.is_empty()
-            && !(self.is_paused || self.is_isolating)
+            && !self.is_isolating
+            && (!self.is_paused || needs_probe)
     }
 
     fn assign(&mut self, seq: u64, is_alone: bool) {

@@ -31,6 +31,8 @@ pub(super) struct Group {
     pub(super) overflowing: BTreeSet<u64>,
     /// The failed deliveries of the messages that had any.
     pub(super) failures: HashMap<u64, Failures>,
+    /// The number of messages that consumers have processed.
+    pub(super) successes: u64,
     /// The consumers, in the order in which they get the next messages.
     pub(super) consumers: VecDeque<ConsumerKey>,
     /// The number and size of all messages that the group holds.
@@ -62,10 +64,21 @@ pub(super) struct Owner {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Failures {
-    /// How often a consumer requeued the message.
-    pub(super) requeues: u32,
+    pub(super) requeues: Option<Requeues>,
+    /// How often the message's header was too large for a consumer.
+    pub(super) misfits: u32,
     /// How often a connection ended with the message in flight.
     pub(super) losses: u32,
+}
+
+/// The requeues of one message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Requeues {
+    /// The first one, and those that followed the success of another message.
+    pub(super) attempts: u32,
+    /// The group's number of successes at the latest one.
+    pub(super) successes: u64,
+    pub(super) first_at: Instant,
 }
 
 impl Group {
@@ -78,6 +91,7 @@ impl Group {
             ready: BTreeSet::new(),
             overflowing: BTreeSet::new(),
             failures: HashMap::new(),
+            successes: 0,
             consumers: VecDeque::new(),
             messages: 0,
             bytes: 0,

@@ -5,11 +5,13 @@ use std::ops::Range;
 use weida_core::Fingerprint;
 
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
+use super::evidence::SAME_TOPIC_AFTER;
 use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
 use super::producers::{MAX_NAMES_PER_KEY, MAX_RANGES};
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
 use super::*;
-use crate::codec::{Message, ProducerSequence, RawCodec};
+use crate::codec::ProducerSequence;
+use crate::message::{Message, RawCodec};
 
 const LIMITS: QueueLimits = QueueLimits {
     max_messages: 10_000,
@@ -193,16 +195,89 @@ fn unsettled_messages_are_bounded_per_consumer_and_per_connection() {
     assert_eq!(queue.receive(other).len(), 1);
 }
 
-#[test]
-fn requeued_message_is_poison_after_max_attempts_and_a_released_one_never() {
-    let mut queue = Fixture::new(false);
-    queue.send("a", 1);
-    let consumer = queue.attach(SHARED_GROUP, 1, "", u64::MAX);
-    for verdict in [[Verdict::Released; 9].as_slice(), &[Verdict::Requeued; 2]].concat() {
-        assert_eq!(queue.receive(consumer), [0]);
-        assert!(queue.settle(consumer, &[0], verdict).is_empty());
+impl Fixture {
+    /// Runs a worker for `seconds`, with a pause of a second after each requeue. It requeues the
+    /// messages for which `fails` is true. Returns those that it has processed, and the poison ones.
+    fn work(
+        &mut self,
+        consumer: ConsumerKey,
+        seconds: u64,
+        fails: impl Fn(u64) -> bool,
+    ) -> (Vec<u64>, Vec<u64>) {
+        let mut done = Vec::new();
+        let mut poison = Vec::new();
+        for _ in 0..seconds {
+            self.state.set_paused(consumer, false);
+            let mut is_paused = false;
+            while let seqs @ [_, ..] = &self.receive(consumer)[..] {
+                for &seq in seqs {
+                    if !fails(seq) {
+                        self.state.settle(consumer, seq, Verdict::Done, self.now);
+                        done.push(seq);
+                    } else if let Some(attempts) =
+                        self.state
+                            .settle(consumer, seq, Verdict::Requeued, self.now)
+                    {
+                        assert_eq!(attempts, LIMITS.max_attempts);
+                        self.state.settle(consumer, seq, Verdict::Skipped, self.now);
+                        poison.push(seq);
+                    } else {
+                        is_paused = true;
+                    }
+                    self.state.refund(consumer);
+                }
+                self.state.set_paused(consumer, is_paused);
+            }
+            self.now += Duration::from_secs(1);
+        }
+        (done, poison)
     }
-    assert_eq!(queue.settle(consumer, &[0], Verdict::Requeued), [0]);
+}
+
+#[test]
+fn outage_of_a_worker_costs_no_message_and_keeps_the_order() {
+    for prefetch in [1, 4, 64] {
+        for topics in [1, 5] {
+            let mut queue = Fixture::new(false);
+            (0..20).for_each(|number| queue.send(&(number % topics).to_string(), 1));
+            let consumer = queue.attach(SHARED_GROUP, 1, "", prefetch);
+            assert_eq!(queue.work(consumer, 300, |_| true), (vec![], vec![]));
+            let (done, poison) = queue.work(consumer, 1, |_| false);
+            assert_eq!((done, poison), (Vec::from_iter(0..20), vec![]));
+        }
+    }
+}
+
+#[test]
+fn probes_find_poison_messages_at_a_prefetch_of_one() {
+    for (topics, wait) in [(1, SAME_TOPIC_AFTER.as_secs()), (5, 0)] {
+        let mut queue = Fixture::new(false);
+        (0..20).for_each(|number| queue.send(&(number % topics).to_string(), 1));
+        let consumer = queue.attach(SHARED_GROUP, 1, "", 1);
+        let fails = |seq| seq < 2;
+        // Nothing overtakes a message of its topic before that time.
+        assert_eq!(queue.work(consumer, wait, fails), (vec![], vec![]));
+        let (mut done, mut poison) = queue.work(consumer, 20, fails);
+        done.sort_unstable();
+        poison.sort_unstable();
+        assert_eq!((done, poison), (Vec::from_iter(2..20), vec![0, 1]));
+    }
+}
+
+#[test]
+fn released_message_is_never_poison_and_a_rejection_is_no_success() {
+    for (first, other) in [
+        (Verdict::Released, Verdict::Done),
+        (Verdict::Requeued, Verdict::Rejected),
+    ] {
+        let mut queue = Fixture::new(false);
+        queue.send("a", 9);
+        let consumer = queue.attach(SHARED_GROUP, 1, "", u64::MAX);
+        for seq in 1..9 {
+            queue.settle(consumer, &[seq], other);
+            assert!(queue.settle(consumer, &[0], first).is_empty());
+        }
+    }
 }
 
 #[test]

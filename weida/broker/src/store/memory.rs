@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::{
     DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
 };
-use crate::codec::{Codec as _, Message, RawCodec};
+use crate::message::Message;
 
 /// Maximum number of entries in a page of the index.
 const PAGE_ENTRIES: usize = 4096;
@@ -57,15 +57,8 @@ impl QueueStore<Message> for MemoryStore {
 
     fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>> {
         let messages = self.messages.lock();
-        let entries = messages.range(from..).map(|(seq, message)| IndexEntry {
-            seq: *seq,
-            topic: message.topic.clone(),
-            size: RawCodec::size(message),
-            received_at: message.received_at,
-            expires_at: None,
-            subscription: None,
-            producer_sequence: message.sequence.clone(),
-        });
+        let entries = messages.range(from..);
+        let entries = entries.map(|(seq, message)| IndexEntry::of(*seq, message));
         done(entries.take(PAGE_ENTRIES).collect())
     }
 
@@ -116,10 +109,12 @@ impl QueueStore<Message> for MemoryStore {
         &self,
         messages: Vec<Arc<Message>>,
         cause: DeadLetterCause,
-        _subscription: Option<u64>,
+        subscription: Option<u64>,
     ) -> StoreFuture<'_, ()> {
         let mut dead_letters = self.dead_letters.lock();
-        dead_letters.extend(messages.into_iter().map(|message| (message, cause)));
+        for message in messages {
+            dead_letters.push_back((Arc::new(message.to_dead_letter(subscription)), cause));
+        }
         let excess = dead_letters.len().saturating_sub(MAX_DEAD_LETTERS);
         dead_letters.drain(..excess);
         done(())

@@ -32,6 +32,15 @@ macro_rules! impl_client_methods {
             self.wait.run(self.inner.connect(url))
         }
 
+        /// Connects in the background, so the peer need not be running yet.
+        ///
+        /// # Errors
+        ///
+        /// See [`weida::Pusher::connect_lazy`](crate::Pusher::connect_lazy).
+        pub fn connect_lazy(&self, url: &str) -> ::weida_core::Result<()> {
+            self.inner.connect_lazy(url)
+        }
+
         $(#[$disconnect])*
         pub fn disconnect(&self, url: &str) -> bool {
             self.inner.disconnect(url)

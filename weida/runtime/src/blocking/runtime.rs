@@ -101,7 +101,7 @@ impl Runtime {
         }
     }
 
-    /// Closes all connections without draining; see
+    /// Delivers what was sent, for a bounded time, and closes all connections; see
     /// [`weida::Runtime::shutdown`](crate::Runtime::shutdown).
     ///
     /// # Errors
@@ -109,8 +109,21 @@ impl Runtime {
     /// Returns [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
     pub fn shutdown(self) -> Result<()> {
         let runtime = self.wait.into_runtime();
-        let limit = shutdown_limit(&runtime, Duration::ZERO);
+        let limit = shutdown_limit(&runtime, runtime.config().linger);
         let mut closing = Box::pin(runtime.shutdown());
+        park_until(limit, |cx| closing.as_mut().poll(cx))
+    }
+
+    /// Closes all connections at once; see
+    /// [`weida::Runtime::close_now`](crate::Runtime::close_now).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) on a tokio thread.
+    pub fn close_now(self) -> Result<()> {
+        let runtime = self.wait.into_runtime();
+        let limit = shutdown_limit(&runtime, Duration::ZERO);
+        let mut closing = Box::pin(runtime.close_now());
         park_until(limit, |cx| closing.as_mut().poll(cx))
     }
 

@@ -40,6 +40,11 @@ impl Drop for InUseGuard {
 impl Connection {
     /// Returns whether the application holds a stream, or a finished stream is unacknowledged.
     pub(crate) fn is_in_use(&self) -> bool {
-        self.0.in_use.load(Ordering::Relaxed) > 0 || self.0.receipts.lock().any_pending()
+        self.0.in_use.load(Ordering::Relaxed) > 0 || self.has_pending_receipts()
+    }
+
+    /// Returns whether a finished stream is unacknowledged.
+    pub(crate) fn has_pending_receipts(&self) -> bool {
+        self.0.receipts.lock().any_pending()
     }
 }

@@ -14,7 +14,7 @@ use super::chunks::whole_transfer;
 use super::counters::SequenceCounters;
 use super::head::EncodedHead;
 use crate::exec::poll_once;
-use crate::link::{SendError, SendHalf};
+use crate::link::{Link, SendError, SendHalf};
 
 /// Maximum number of bytes that a sequence number adds to a header.
 const MAX_SEQUENCE_NUMBER_BYTES: usize = 10;
@@ -65,10 +65,22 @@ pub(crate) async fn start_stream(
         Err(error @ Error::NoParkedConnection) => return Err(StartError::Failed(error)),
         Err(_) => return Err(StartError::ConnectionLost),
     };
+    // quinn shares new credit among blocked writers in no particular order. Later messages, which
+    // wait unread at the receiver, could so take all the credit that an earlier one needs.
+    let turn = match connection.link() {
+        // `lock` may yield even if the mutex is free, and a later stream would then go first.
+        Link::Quic(_) => Some(match connection.0.write_turn.try_lock() {
+            Ok(turn) => turn,
+            Err(_) => connection.0.write_turn.lock().await,
+        }),
+        Link::Inproc(_) | Link::Unix(_) => None,
+    };
+    let window = connection.limits().stream_receive_window;
+    let turn_bytes = usize::try_from(window).unwrap_or(usize::MAX);
     let written = match counters {
         None => {
             let mut chunks = chunks(head, body);
-            write(&mut stream, &mut chunks, body.is_some()).await
+            write_in_turn(&mut stream, &mut chunks, body.is_some(), turn, turn_bytes).await
         }
         Some(counters) => {
             let mut guard = SequenceNumberGuard::new(counters, path);
@@ -89,7 +101,12 @@ pub(crate) async fn start_stream(
             match first {
                 Poll::Ready(written) => written,
                 // The unwritten rest remains in the chunks.
-                Poll::Pending => write(&mut stream, &mut guard.chunks, body.is_some()).await,
+                Poll::Pending => {
+                    let written = guard.chunk_bytes - guard.remaining();
+                    let turn_bytes = turn_bytes.saturating_sub(written);
+                    let chunks = &mut guard.chunks;
+                    write_in_turn(&mut stream, chunks, body.is_some(), turn, turn_bytes).await
+                }
             }
         }
     };
@@ -97,6 +114,25 @@ pub(crate) async fn start_stream(
         Ok(()) => Ok(stream),
         Err(error) => Err(StartError::Failed(connection.send_error(error))),
     }
+}
+
+/// Holds `turn` for the first `turn_bytes`. The rest depends on the receiver reading this stream,
+/// for which other messages must not wait.
+async fn write_in_turn(
+    stream: &mut SendHalf,
+    chunks: &mut [Bytes; 2],
+    is_complete: bool,
+    turn: Option<tokio::sync::MutexGuard<'_, ()>>,
+    turn_bytes: usize,
+) -> Result<(), SendError> {
+    let [head, body] = &mut *chunks;
+    if turn.is_some() && head.len() + body.len() > turn_bytes {
+        let head = head.split_to(turn_bytes.min(head.len()));
+        let body = body.split_to(turn_bytes - head.len());
+        stream.write_chunks(&mut [head, body]).await?;
+        drop(turn);
+    }
+    write(stream, chunks, is_complete).await
 }
 
 async fn write(

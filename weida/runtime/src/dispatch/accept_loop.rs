@@ -1,14 +1,15 @@
 //! The accept loop of a connection.
 //!
 //! One task per connection accepts streams. The frame head (preamble and header) usually arrives in
-//! a stream's first packet, so the task reads and dispatches it inline. A stream gets its own task
-//! only if its head is incomplete or it must wait for HELLO. The stream limits bound these tasks,
-//! and `max_header_streams` bounds the heads being read.
+//! a stream's first packet, so the task reads and dispatches it inline. A stream whose head is
+//! incomplete, or that must wait for HELLO, waits in the `DispatchOrder` or, if it is an exchange, in
+//! its own task. The stream limits bound these, and `max_header_streams` bounds the heads being read.
 //!
 //! After the connection is lost, the loop continues until it has accepted every stream that had
 //! arrived, so complete transfers are still delivered.
 
 use std::future::{Future, poll_fn};
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,6 +22,7 @@ use super::ServedConnection;
 use super::backlog::Backlog;
 use super::delivery::PendingDelivery;
 use super::inbound_stream::InboundStream;
+use super::order::{DispatchOrder, Turn};
 use super::registry::ConnectionRegistry;
 use super::table::EndpointTable;
 use crate::connection::{Connection, PeerAuth, PendingHello, closing, control, hello};
@@ -46,7 +48,9 @@ pub(super) async fn serve(
     let mut scope = connection.exec().scope();
     match connection.link() {
         Link::Unix(group) => {
-            scope.spawn(control::run(Connection::clone(&connection), group.clone()))
+            // Not in `scope`, because the socket must stay open while the runtime lingers.
+            let control = control::run(Connection::clone(&connection), group.clone());
+            connection.shared().tasks.spawn(control);
         }
         Link::Quic(_) | Link::Inproc(_) => {
             let mut exchange = Box::pin(hello::exchange(
@@ -58,14 +62,26 @@ pub(super) async fn serve(
             }
         }
     }
-    let mut backlog = Backlog::default();
-    let close_cause = match connection.link() {
-        Link::Quic(quic) => {
-            CloseCause::Quic(accept(&connection, quic, &mut scope, &mut backlog).await)
-        }
-        Link::Inproc(link) => accept_inproc(&connection, link, &mut scope, &mut backlog).await,
-        Link::Unix(group) => accept_unix(&connection, group, &mut scope, &mut backlog).await,
+    let mut dispatcher = Dispatcher {
+        connection: &connection,
+        order: DispatchOrder::default(),
+        backlog: Backlog::default(),
+        scope,
     };
+    let close_cause = match connection.link() {
+        Link::Quic(quic) => CloseCause::Quic(accept(&mut dispatcher, quic).await),
+        Link::Inproc(link) => accept_inproc(&mut dispatcher, link).await,
+        Link::Unix(group) => accept_unix(&mut dispatcher, group).await,
+    };
+    let Dispatcher {
+        order,
+        backlog,
+        mut scope,
+        ..
+    } = dispatcher;
+    if !order.is_empty() {
+        scope.spawn(order.finish(connection.clone()));
+    }
     let cause = closing::loss_cause(&close_cause);
     tracing::debug!(connection = %connection.id(), %cause, "connection closed");
     if connection.in_handshake() {
@@ -81,6 +97,38 @@ pub(super) async fn serve(
     deliver_remaining(&connection, scope).await;
     if let Some(sequence) = connection.sequence() {
         sequence.release_all(&connection);
+    }
+}
+
+/// The streams of one connection that have not reached their endpoints yet.
+struct Dispatcher<'a> {
+    connection: &'a ServedConnection,
+    order: DispatchOrder,
+    backlog: Backlog,
+    scope: TaskScope,
+}
+
+impl Dispatcher<'_> {
+    async fn accept(&mut self, stream: InboundStream) {
+        let delivery = stream.accept(self.connection, &mut self.order, &mut self.scope);
+        self.backlog.add(delivery, &mut self.scope).await;
+    }
+
+    /// Dispatches the waiting streams in their turns until `event` completes. They come first, so
+    /// that the next stream can usually be dispatched inline again.
+    async fn run_until<T>(&mut self, event: impl Future<Output = T>) -> T {
+        let mut event = pin!(event);
+        loop {
+            let next = poll_fn(|cx| match self.order.poll_turn(cx) {
+                Poll::Ready(turn) => Poll::Ready(ControlFlow::<T, Turn>::Continue(turn)),
+                Poll::Pending => event.as_mut().poll(cx).map(ControlFlow::Break),
+            });
+            let delivery = match next.await {
+                ControlFlow::Continue(turn) => turn.take(self.connection, &mut self.scope),
+                ControlFlow::Break(output) => return output,
+            };
+            self.backlog.add(delivery, &mut self.scope).await;
+        }
     }
 }
 
@@ -138,12 +186,8 @@ impl Drop for CleanupGuard<'_> {
 }
 
 /// Accepts QUIC streams until both kinds are exhausted, then returns the connection error.
-async fn accept(
-    connection: &ServedConnection,
-    quic: &quinn::Connection,
-    scope: &mut TaskScope,
-    backlog: &mut Backlog,
-) -> ConnectionError {
+async fn accept(dispatcher: &mut Dispatcher<'_>, quic: &quinn::Connection) -> ConnectionError {
+    let connection = dispatcher.connection;
     let mut uni = pin!(quic.accept_uni());
     let mut bi = pin!(quic.accept_bi());
     let mut uni_error = None;
@@ -164,27 +208,21 @@ async fn accept(
                     Some(_) => Poll::Pending,
                 },
             )
-        })
-        .await;
-        let pending = match next {
+        });
+        match dispatcher.run_until(next).await {
             Accepted::Uni(Ok(recv)) => {
                 uni.set(quic.accept_uni());
-                InboundStream::one_way(RecvHalf::Quic(recv)).accept(connection, scope)
+                let stream = InboundStream::one_way(RecvHalf::Quic(recv));
+                dispatcher.accept(stream).await;
             }
             Accepted::Bi(Ok((send, recv))) => {
                 bi.set(quic.accept_bi());
-                InboundStream::exchange(SendHalf::quic(send), RecvHalf::Quic(recv))
-                    .accept(connection, scope)
+                let stream = InboundStream::exchange(SendHalf::quic(send), RecvHalf::Quic(recv));
+                dispatcher.accept(stream).await;
             }
-            Accepted::Uni(Err(error)) => {
-                uni_error = Some(error);
-                None
-            }
-            Accepted::Bi(Err(error)) => {
-                bi_error = Some(error);
-                None
-            }
-        };
+            Accepted::Uni(Err(error)) => uni_error = Some(error),
+            Accepted::Bi(Err(error)) => bi_error = Some(error),
+        }
         opened = opened.saturating_add(1);
         if opened == quic_config::FULL_LIMIT_THRESHOLD {
             match connection.access() {
@@ -192,33 +230,10 @@ async fn accept(
                 None => quic_config::grant_all_streams(quic, connection.limits()),
             }
         }
-        backlog.add(pending, scope).await;
-        if connection.keeps_stream_order() {
-            wait_for_dispatch(connection, quic).await;
-        }
         if let (Some(_), Some(error)) = (&uni_error, &bi_error) {
             return error.clone();
         }
         batch.tick().await;
-    }
-}
-
-/// Waits until all accepted streams are dispatched, so that the next stream can be dispatched
-/// inline instead of waiting for them in its own task.
-async fn wait_for_dispatch(connection: &ServedConnection, quic: &quinn::Connection) {
-    let Some(queue_empty) = connection.0.dispatch_order.empty_token() else {
-        return;
-    };
-    let shared = connection.shared();
-    let wait = queue_empty.run_until_cancelled(quic.closed());
-    let limit = shared.config.limits.header_timeout();
-    // Stop waiting after the timeout: later streams may be using up the flow-control window that
-    // the delayed header needs.
-    if Box::pin(connection.unless_stalled(limit, wait))
-        .await
-        .is_none()
-    {
-        connection.0.dispatch_order.reset();
     }
 }
 
@@ -243,25 +258,22 @@ fn poll_fairly<T>(
 }
 
 /// Accepts in-process streams until the link is closed, then returns the cause.
-async fn accept_inproc(
-    connection: &ServedConnection,
-    link: &InprocLink,
-    scope: &mut TaskScope,
-    backlog: &mut Backlog,
-) -> CloseCause {
+async fn accept_inproc(dispatcher: &mut Dispatcher<'_>, link: &InprocLink) -> CloseCause {
     let Some(mut incoming) = link.take_incoming() else {
         return CloseCause::Local;
     };
     let mut closed = pin!(link.closed());
     let mut batch = YieldEvery::new(BATCH);
     loop {
-        let stream = tokio::select! {
-            biased;
-            stream = incoming.recv() => stream,
-            // The bias ensures that queued streams are accepted first.
-            () = closed.as_mut() => None,
+        let next = async {
+            tokio::select! {
+                biased;
+                stream = incoming.recv() => stream,
+                // The bias ensures that queued streams are accepted first.
+                () = closed.as_mut() => None,
+            }
         };
-        let Some(stream) = stream else {
+        let Some(stream) = dispatcher.run_until(next).await else {
             link.mark_peer_dropped();
             return link.close_cause().unwrap_or(CloseCause::Local);
         };
@@ -270,9 +282,7 @@ async fn accept_inproc(
             None => InboundStream::one_way(recv),
             Some(reply) => InboundStream::exchange(SendHalf::inproc(reply), recv),
         };
-        backlog
-            .add(inbound_stream.accept(connection, scope), scope)
-            .await;
+        dispatcher.accept(inbound_stream).await;
         batch.tick().await;
     }
 }
@@ -281,12 +291,7 @@ async fn accept_inproc(
 ///
 /// Sockets beyond the stream limit wait unread in accept order, so the kernel buffer applies
 /// backpressure to their senders.
-async fn accept_unix(
-    connection: &ServedConnection,
-    group: &SocketGroup,
-    scope: &mut TaskScope,
-    backlog: &mut Backlog,
-) -> CloseCause {
+async fn accept_unix(dispatcher: &mut Dispatcher<'_>, group: &SocketGroup) -> CloseCause {
     let Some(mut incoming) = group.take_incoming() else {
         return CloseCause::Local;
     };
@@ -297,12 +302,14 @@ async fn accept_unix(
             let permit = group.acquire_inbound_permit().await?;
             Some((permit, incoming.recv().await?))
         };
-        let next = tokio::select! {
-            biased;
-            close_cause = closed.as_mut() => return close_cause,
-            next = next => next,
+        let next = async {
+            tokio::select! {
+                biased;
+                _ = closed.as_mut() => None,
+                next = next => next,
+            }
         };
-        let Some((permit, inbound)) = next else {
+        let Some((permit, inbound)) = dispatcher.run_until(next).await else {
             return group.close_cause().unwrap_or(CloseCause::Local);
         };
         match inbound {
@@ -310,17 +317,20 @@ async fn accept_unix(
                 let (recv, reply) = group.serve(socket, early, permit);
                 let recv = RecvHalf::unix(recv);
                 let inbound_stream = InboundStream::unix(recv, reply.map(SendHalf::unix));
-                backlog
-                    .add(inbound_stream.accept(connection, scope), scope)
-                    .await;
+                dispatcher.accept(inbound_stream).await;
             }
             GroupEvent::Disconnected => {
                 drop(permit);
                 // Let admitted transfers finish. The control task enforces the timeout.
-                tokio::select! {
-                    biased;
-                    close_cause = closed.as_mut() => return close_cause,
-                    () = group.wait_until_all_served() => {}
+                let served = async {
+                    tokio::select! {
+                        biased;
+                        close_cause = closed.as_mut() => Some(close_cause),
+                        () = group.wait_until_all_served() => None,
+                    }
+                };
+                if let Some(close_cause) = dispatcher.run_until(served).await {
+                    return close_cause;
                 }
                 group.close(CloseCause::Peer(None));
             }

@@ -24,7 +24,6 @@ pub(super) fn handle_data(
     let path = header.initiating_endpoint()?;
     let handler = connection.endpoint(path);
     let is_unix = stream.is_unix;
-    let position = stream.position;
     let reply = reply_half(stream.reply, is_unix, handler.as_ref());
     let meta = IncomingMeta::from_header(header, connection);
     let transfer = IncomingTransfer::new(Connection::clone(connection), stream.recv, rest, meta);
@@ -39,7 +38,6 @@ pub(super) fn handle_data(
                 topic: header.topic,
             },
             number,
-            position,
         });
 
     if (reply.is_none() || is_unix) && is_stale(connection, header, path, handler.as_ref()) {
@@ -74,8 +72,6 @@ struct SequenceNumber<'a> {
     sequence: &'a Sequencer,
     scope: SequenceScope<'a>,
     number: u64,
-    /// The stream's arrival position among the streams whose header arrived incomplete.
-    position: u64,
 }
 
 impl SequenceNumber<'_> {
@@ -161,8 +157,7 @@ fn deliver_sequenced(
         sequence,
         scope,
         number,
-        position,
     } = numbered;
-    sequence.receive(connection, scope, number, transfer, accepted, position);
+    sequence.receive(connection, scope, number, transfer, accepted);
     None
 }

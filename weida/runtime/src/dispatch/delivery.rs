@@ -21,6 +21,8 @@ pub(crate) enum PendingDelivery {
     Waiting(QueueWaiter<IncomingTransfer>),
     Request(Arc<EndpointQueue<IncomingRequest>>, IncomingRequest),
     Raw(Arc<EndpointQueue<Incoming>>, Incoming),
+    /// A transfer whose position in an acceptor's queue is fixed.
+    RawWaiting(QueueWaiter<Incoming>),
     /// An event and the stream that carried it.
     Event(Arc<EndpointQueue<Incoming>>, Incoming, EventStream),
 }
@@ -34,12 +36,22 @@ impl PendingDelivery {
     /// Fixes a transfer's position in its queue, so that later transfers cannot overtake it.
     /// Returns `None` if the endpoint is gone.
     pub(super) fn reserve_position(self) -> Option<Self> {
-        let Self::Transfer(queue, mut transfer) = self else {
-            return Some(self);
-        };
-        transfer.detach_from_packet();
-        let waiter = queue.enqueue(transfer).map_err(Deliverable::reject);
-        waiter.ok().map(Self::Waiting)
+        match self {
+            Self::Transfer(queue, mut transfer) => {
+                transfer.detach_from_packet();
+                let waiter = queue.enqueue(transfer).map_err(Deliverable::reject);
+                waiter.ok().map(Self::Waiting)
+            }
+            Self::Raw(queue, Incoming::Stream(mut transfer)) => {
+                transfer.detach_from_packet();
+                let waiter = queue.enqueue(Incoming::Stream(transfer));
+                waiter
+                    .map_err(Deliverable::reject)
+                    .ok()
+                    .map(Self::RawWaiting)
+            }
+            other => Some(other),
+        }
     }
 
     /// Retries the delivery without waiting.
@@ -47,6 +59,7 @@ impl PendingDelivery {
         match self {
             Self::Transfer(queue, item) => queue.offer(item),
             Self::Waiting(waiter) => waiter.is_waiting().then_some(Self::Waiting(waiter)),
+            Self::RawWaiting(waiter) => waiter.is_waiting().then_some(Self::RawWaiting(waiter)),
             Self::Request(queue, item) => queue.offer(item),
             Self::Raw(queue, item) => queue.offer(item),
             Self::Event(queue, event, stream) => stream.offer(queue, event),
@@ -62,6 +75,7 @@ impl PendingDelivery {
                 queue.push(item).await.unwrap_or_else(Deliverable::reject)
             }
             Self::Waiting(waiter) => waiter.await,
+            Self::RawWaiting(waiter) => waiter.await,
             Self::Request(queue, item) => {
                 queue.push(item).await.unwrap_or_else(Deliverable::reject)
             }
@@ -83,7 +97,7 @@ impl PendingDelivery {
             Self::Request(_, request) | Self::Raw(_, Incoming::Exchange(request)) => {
                 request.detach_from_packet();
             }
-            Self::Waiting(_) | Self::Raw(..) | Self::Event(..) => {}
+            Self::Waiting(_) | Self::RawWaiting(_) | Self::Raw(..) | Self::Event(..) => {}
         }
     }
 }

@@ -14,9 +14,10 @@ use weida_protocol::{
     Hello, ReportHead, SubscriptionHeader,
 };
 
+use super::backlog::QueuedDelivery;
 use super::consumer::{Consumer, CreditGrant};
 use super::delivery::{EventStream, PendingDelivery, discard_rest};
-use super::inbound_stream::InboundStream;
+use super::inbound_stream::{ArrivedHead, InboundStream};
 use super::incoming::Incoming;
 use super::table::EndpointHandler;
 use super::{ServedConnection, data, flows};
@@ -25,19 +26,33 @@ use crate::cursor;
 use crate::pubsub::SubscribeOutcome;
 use crate::queue::EndpointQueue;
 
-/// Handles a frame head without waiting. Returns the delivery if the endpoint's queue is full.
-pub(super) fn dispatch(
-    connection: &ServedConnection,
-    stream: InboundStream,
-    head: &FrameHead,
-    rest: Bytes,
-) -> Option<PendingDelivery> {
-    match try_dispatch(connection, stream, head, rest) {
-        Ok(pending) => pending,
-        Err(error) => {
-            connection.close_for_violation(&error.to_string());
-            None
+impl ArrivedHead {
+    /// Handles the head without waiting. Returns the delivery if the endpoint's queue is full.
+    pub(super) fn dispatch(self, connection: &ServedConnection) -> Option<QueuedDelivery> {
+        match try_dispatch(connection, self.stream, &self.head, self.rest) {
+            Ok(pending) => QueuedDelivery::new(pending?, self.permit),
+            Err(error) => {
+                connection.close_for_violation(&error.to_string());
+                None
+            }
         }
+    }
+
+    /// Returns whether the stream must not overtake earlier ones.
+    pub(super) fn is_ordered(&self, connection: &ServedConnection) -> bool {
+        if self.head.kind != FrameKind::Data {
+            return false;
+        }
+        let Ok(header) = DataHeader::decode(&self.head.header) else {
+            return false;
+        };
+        // On a Unix socket, only the endpoint shows that a stream is an exchange.
+        let handler = header
+            .endpoint
+            .and_then(|path| connection.table().get(path));
+        let is_request =
+            self.stream.is_unix && matches!(handler, Some(EndpointHandler::Replier(_)));
+        header.segment.is_none() && !is_request
     }
 }
 

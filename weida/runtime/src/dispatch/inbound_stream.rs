@@ -1,18 +1,8 @@
 //! Reads the frame head (preamble and header) of a stream that the peer opened, then dispatches the
 //! stream to its endpoint.
 //!
-//! A head that arrived complete is dispatched inline. Otherwise a task reads it, and holds a
-//! *header permit* meanwhile. There are `max_header_streams` permits, which bounds the memory used
-//! for heads.
-//!
-//! Tasks finish in any order, but one-way streams must keep their order in two cases:
-//!
-//! - The connection uses sequence numbers. Streams that arrive before HELLO wait in the dispatch
-//!   queue (`order.rs`). After HELLO, the sequencer is notified of each incomplete head instead
-//!   (see `IncompleteHeadGuard`).
-//! - Both peers listed the same `RuntimeConfig::private_capability` code, or a queue consumer uses
-//!   the connection. Both require dispatch in the order in which the streams were opened. Every
-//!   stream that cannot be dispatched inline waits in the dispatch queue.
+//! A head that arrived complete is dispatched inline. Otherwise its stream holds a *header permit*
+//! while it is read. There are `max_header_streams` permits, which bounds the memory used for heads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +13,12 @@ use weida_core::codes;
 use weida_protocol::FrameHead;
 
 use super::ServedConnection;
-use super::order::DispatchTicket;
-use super::sequence::LAST_POSITION;
 use crate::connection::{HeadError, HeadReader};
 use crate::link::{RecvHalf, SendHalf};
+
+/// Enough for a path, topic, content type and trace context of typical length. The stream limit
+/// alone bounds the memory of such heads.
+const SMALL_HEAD_BYTES: usize = 1 << 10;
 
 /// An inbound stream whose frame head has not been read yet.
 pub(super) struct InboundStream {
@@ -36,9 +28,6 @@ pub(super) struct InboundStream {
     /// Whether the stream is a Unix socket. These are always bidirectional, so the endpoint type
     /// determines whether the stream is an exchange.
     pub(super) is_unix: bool,
-    /// Arrival position among the streams whose head arrived incomplete, or `LAST_POSITION` if the
-    /// head was complete. Used only with sequence numbers.
-    pub(super) position: u64,
 }
 
 impl InboundStream {
@@ -47,7 +36,6 @@ impl InboundStream {
             recv,
             reply: None,
             is_unix: false,
-            position: LAST_POSITION,
         }
     }
 
@@ -56,7 +44,6 @@ impl InboundStream {
             recv,
             reply: Some(reply),
             is_unix: false,
-            position: LAST_POSITION,
         }
     }
 
@@ -66,7 +53,6 @@ impl InboundStream {
             recv,
             reply,
             is_unix: true,
-            position: LAST_POSITION,
         }
     }
 
@@ -75,19 +61,14 @@ impl InboundStream {
         self.reply.is_some() && !self.is_unix
     }
 
-    /// Waits for a header permit, the head and, if necessary, HELLO and the streams ahead in the
-    /// dispatch queue. Returns the head together with the permit.
+    /// Waits for the head and, if necessary, for HELLO.
     pub(super) async fn read_head(
         mut self,
-        connection: &ServedConnection,
+        connection: ServedConnection,
         mut reader: HeadReader,
-        permit: Option<OwnedSemaphorePermit>,
-        queue_ticket: Option<&DispatchTicket>,
-    ) -> Option<(Self, FrameHead, Bytes, Option<OwnedSemaphorePermit>)> {
-        let mut permit = match permit {
-            Some(permit) => permit,
-            None => acquire_header_permit(connection).await?,
-        };
+        mut permit: OwnedSemaphorePermit,
+    ) -> Option<ArrivedHead> {
+        let connection = &connection;
         let read = connection.unless_stalled(
             head_timeout(connection),
             reader.read_preamble(&mut self.recv),
@@ -110,20 +91,21 @@ impl InboundStream {
         // Release the permit while waiting for HELLO, so that early streams cannot use up the
         // permits that HELLO needs. The wait includes our own HELLO: the peer may receive it and
         // respond before the writing task has recorded that it was sent.
-        let in_handshake = connection.in_handshake();
-        if !reader.is_hello() && (in_handshake || queue_ticket.is_some()) {
+        if !reader.is_hello() && connection.in_handshake() {
             drop(permit);
             connection.wait_for_handshake_end().await;
             connection.negotiated()?;
-            if let Some(queue_ticket) = queue_ticket {
-                queue_ticket.wait().await;
-            }
             permit = acquire_header_permit(connection).await?;
         }
         let read =
             connection.unless_stalled(head_timeout(connection), reader.read_header(&mut self.recv));
         match read.await {
-            Some(Ok((head, rest))) => Some((self, head, rest, Some(permit))),
+            Some(Ok((head, rest))) => Some(ArrivedHead {
+                stream: self,
+                permit: is_large(&head).then_some(permit),
+                head,
+                rest,
+            }),
             Some(Err(error)) => {
                 self.handle_error(connection, &error);
                 None
@@ -166,13 +148,28 @@ impl InboundStream {
     }
 }
 
+/// A stream whose head has been read.
+pub(super) struct ArrivedHead {
+    pub(super) stream: InboundStream,
+    pub(super) head: FrameHead,
+    /// The payload bytes that were read with the head.
+    pub(super) rest: Bytes,
+    /// A large head keeps its permit until it is in its endpoint's queue.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+}
+
+/// Returns whether a head needs a header permit to bound its memory.
+pub(super) fn is_large(head: &FrameHead) -> bool {
+    head.header.len() > SMALL_HEAD_BYTES
+}
+
 /// Returns how long a frame head may take to arrive.
 ///
 /// If a stream is stopped before its head was read, no progress report is sent for it, although its
 /// sender may already have the transport receipt. A queue, or a peer that listed the same
 /// capability code, would wait for that report forever, so only the idle timeout applies to it.
 fn head_timeout(connection: &ServedConnection) -> Duration {
-    if connection.keeps_stream_order() {
+    if connection.waits_for_heads() {
         Duration::from_secs(u32::MAX.into())
     } else {
         connection.limits().header_timeout()

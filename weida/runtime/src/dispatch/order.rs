@@ -1,96 +1,123 @@
-//! Keeps inbound streams in accept order while some of them cannot be dispatched yet.
+//! Dispatches the messages of a connection in the order in which the peer opened their streams.
 //!
-//! Each stream that arrives before HELLO waits in its own task, and tasks resume in any order. With
-//! sequence numbers the order matters, because the first number received for a path or topic
-//! becomes its starting point. These streams therefore form a queue, and later streams join it
-//! until it is empty.
+//! A lost packet delays the head (preamble and header) of one stream behind those of later streams.
+//! Its path and topic are unknown until it arrives, so the later messages wait for it. Their heads
+//! are read meanwhile, each with its own timeout, and their payloads stay under flow control. The
+//! stream limit bounds their number.
 //!
-//! If both peers listed the same `RuntimeConfig::private_capability` code, or a queue consumer uses
-//! the connection, a later stream with an incomplete header also joins the queue, so that streams
-//! are dispatched in the order in which they were opened.
+//! Exchanges, segments and control frames do not wait.
 
-use parking_lot::Mutex;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-/// A FIFO queue of waiting streams. Each stream waits for its predecessor's token, so only the
-/// token of the last stream is stored. A stream cancels its token when it leaves.
-#[derive(Debug, Default)]
-pub(super) struct DispatchOrder(Mutex<Option<CancellationToken>>);
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesOrdered;
+
+use super::ServedConnection;
+use super::backlog::QueuedDelivery;
+use super::inbound_stream::{ArrivedHead, InboundStream};
+use crate::connection::HeadReader;
+use crate::exec::TaskScope;
+
+/// The streams that could not be dispatched when they were accepted.
+#[derive(Default)]
+pub(super) struct DispatchOrder(FuturesOrdered<BoxFuture<'static, Turn>>);
+
+/// The work that remains for a stream once all earlier ones have had their turn.
+pub(super) enum Turn {
+    /// Dispatch this message.
+    Dispatch(Box<ArrivedHead>),
+    /// The stream is out of order: it needs none, or its head is overdue.
+    Unordered(BoxFuture<'static, ()>),
+    /// The stream has ended or has reached its endpoint.
+    Done,
+}
 
 impl DispatchOrder {
-    /// Returns a token that is cancelled when the queue is empty, or `None` if it is empty now.
-    pub(super) fn empty_token(&self) -> Option<CancellationToken> {
-        let last = self.0.lock();
-        last.clone().filter(|last| !last.is_cancelled())
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    /// Lets later streams overtake those that are queued now.
-    pub(super) fn reset(&self) {
-        *self.0.lock() = None;
+    /// Adds a stream behind the others. `reader` has what was read from it so far.
+    pub(super) fn push(
+        &mut self,
+        connection: &ServedConnection,
+        stream: InboundStream,
+        reader: HeadReader,
+    ) {
+        let read = read_head(connection.clone(), stream, reader);
+        self.0.push_back(Box::pin(read));
     }
 
-    /// Joins the queue. Returns `None` if the queue is empty and `force` is false.
-    pub(super) fn join(&self, force: bool) -> Option<DispatchTicket> {
-        let mut last = self.0.lock();
-        let previous = last.take().filter(|last| !last.is_cancelled());
-        if previous.is_none() && !force {
-            return None;
+    /// Reads the heads, and returns the turn of the oldest stream once it has one.
+    pub(super) fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<Turn> {
+        if self.is_empty() {
+            return Poll::Pending;
         }
-        let token = CancellationToken::new();
-        *last = Some(token.clone());
-        Some(DispatchTicket {
-            previous,
-            _guard: token.drop_guard(),
-        })
+        let turn = self.0.poll_next_unpin(cx);
+        turn.map(|turn| turn.unwrap_or(Turn::Done))
     }
-}
 
-/// A position in a [`DispatchOrder`].
-#[derive(Debug)]
-pub(super) struct DispatchTicket {
-    previous: Option<CancellationToken>,
-    _guard: DropGuard,
-}
-
-impl DispatchTicket {
-    /// Waits until all earlier streams have left the queue.
-    pub(super) async fn wait(&self) {
-        if let Some(previous) = &self.previous {
-            previous.cancelled().await;
+    /// Dispatches the remaining streams of a lost connection.
+    pub(super) async fn finish(mut self, connection: ServedConnection) {
+        let mut scope = connection.exec().scope();
+        while let Some(turn) = self.0.next().await {
+            if let Some(delivery) = turn.take(&connection, &mut scope) {
+                scope.spawn(delivery.deliver());
+            }
         }
-    }
-
-    /// Leaves the queue after all earlier streams have. The wait is needed because HELLO and failed
-    /// streams can finish before the streams ahead of them.
-    pub(super) async fn leave(self) {
-        self.wait().await;
+        scope.wait().await;
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::exec::poll_once;
+impl Turn {
+    /// Does the work. Returns the delivery if the endpoint's queue is full.
+    pub(super) fn take(
+        self,
+        connection: &ServedConnection,
+        scope: &mut TaskScope,
+    ) -> Option<QueuedDelivery> {
+        match self {
+            Self::Dispatch(head) => return head.dispatch(connection),
+            Self::Unordered(task) => scope.spawn(task),
+            Self::Done => {}
+        }
+        None
+    }
+}
 
-    #[test]
-    fn tickets_complete_in_fifo_order() {
-        let order = DispatchOrder::default();
-        assert!(order.join(false).is_none(), "the queue is empty");
-        let first = order.join(true).unwrap();
-        let second = order.join(true).unwrap();
-        let third = order.join(false).unwrap();
-        assert!(poll_once(first.wait()).is_ready());
-        assert!(poll_once(second.wait()).is_pending());
-        let mut second = Box::pin(second.leave());
-        assert!(
-            poll_once(second.as_mut()).is_pending(),
-            "a stream cannot leave before its predecessor"
-        );
-        assert!(poll_once(third.wait()).is_pending());
-        assert!(poll_once(first.leave()).is_ready());
-        assert!(poll_once(second.as_mut()).is_ready());
-        assert!(poll_once(third.wait()).is_ready());
-        assert!(poll_once(third.leave()).is_ready());
-        assert!(order.join(false).is_none());
+async fn read_head(
+    connection: ServedConnection,
+    stream: InboundStream,
+    reader: HeadReader,
+) -> Turn {
+    let permits = Arc::clone(connection.read_limits().header_permits());
+    let Ok(permit) = permits.acquire_owned().await else {
+        return Turn::Done;
+    };
+    let mut read = Box::pin(stream.read_head(connection.clone(), reader, permit));
+    // The later streams may be using up the flow-control window that this head needs, so they
+    // overtake it before it times out.
+    let patience = connection.limits().header_timeout();
+    let patience = if connection.waits_for_heads() {
+        patience
+    } else {
+        patience / 2
+    };
+    let Some(read) = connection.unless_stalled(patience, &mut read).await else {
+        return Turn::Unordered(Box::pin(async move {
+            if let Some(delivery) = read.await.and_then(|head| head.dispatch(&connection)) {
+                delivery.deliver().await;
+            }
+        }));
+    };
+    match read {
+        Some(head) if head.is_ordered(&connection) => Turn::Dispatch(Box::new(head)),
+        Some(head) => match head.dispatch(&connection) {
+            Some(delivery) => Turn::Unordered(Box::pin(delivery.deliver())),
+            None => Turn::Done,
+        },
+        None => Turn::Done,
     }
 }

@@ -4,17 +4,15 @@
 //! on each connection, so no state outlives it. See `docs/wire-protocol.md#sequence-numbers`.
 //!
 //! `inbound.rs` processes incoming messages. It uses `dedup.rs` to discard duplicates,
-//! `deferred.rs` and `reorder.rs` to restore the order, and `release.rs` to deliver.
+//! `reorder.rs` to restore the order, and `release.rs` to deliver.
 //!
 //! Without an ordering guarantee, none of this state is allocated.
 
 mod dedup;
-mod deferred;
 mod inbound;
 mod release;
 mod reorder;
 
-pub(super) use deferred::LAST_POSITION;
 use inbound::InboundSequence;
 pub(super) use inbound::SequenceScope;
 

@@ -88,13 +88,13 @@ impl BusMember {
         let hook = Arc::clone(&members) as Arc<dyn ConnectionHook>;
         let dialer = Dialer::new(&runtime.pool, tls, Some(hook));
         Ok(Self {
-            state: BusState {
+            state: Arc::new(BusState {
                 registration,
                 receiver,
                 dialer,
                 members,
                 _runtime: runtime,
-            },
+            }),
         })
     }
 

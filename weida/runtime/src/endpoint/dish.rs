@@ -35,11 +35,11 @@ impl Dish {
         let target = EndpointHandler::Dish(Arc::clone(&inbox));
         let client = FilterClient::new(&runtime, tls, target);
         Self {
-            state: DishState {
+            state: Arc::new(DishState {
                 client,
                 inbox,
                 _runtime: runtime,
-            },
+            }),
         }
     }
 

@@ -58,7 +58,7 @@ impl Paired {
         };
         let dialer = Dialer::new(&runtime.pool, tls, Some(Arc::new(inbox)));
         Self {
-            state: PairState {
+            state: Arc::new(PairState {
                 end: PairSide::Dialing {
                     outbox: Outbox::new(dialer),
                     dialed: AtomicBool::new(false),
@@ -66,7 +66,7 @@ impl Paired {
                 },
                 receiver,
                 runtime,
-            },
+            }),
         }
     }
 
@@ -80,7 +80,7 @@ impl Paired {
         let registration = table.register(path, EndpointHandler::Pair(Arc::clone(&slot)))?;
         let plain_head = TransferMeta::default().frame(path, &RequestedReport::None)?;
         Ok(Self {
-            state: PairState {
+            state: Arc::new(PairState {
                 receiver,
                 end: PairSide::Bound {
                     registration,
@@ -88,7 +88,7 @@ impl Paired {
                     plain_head,
                 },
                 runtime,
-            },
+            }),
         })
     }
 
@@ -131,6 +131,26 @@ impl Paired {
     ///
     /// Dropping the future aborts the connection attempt.
     pub async fn connect(&self, url: &str) -> Result<()> {
+        let (dialer, attempt) = self.start_attempt()?;
+        dialer.connect(url).await?;
+        attempt.succeed(url);
+        Ok(())
+    }
+
+    /// Like [`connect`](Self::connect), but connects in the background. See
+    /// [`Peer::connect_lazy`](crate::Peer::connect_lazy).
+    ///
+    /// # Errors
+    ///
+    /// Fails if `url` is invalid, or if this end is bound or already connected.
+    pub fn connect_lazy(&self, url: &str) -> Result<()> {
+        let (dialer, attempt) = self.start_attempt()?;
+        dialer.connect_lazy(url)?;
+        attempt.succeed(url);
+        Ok(())
+    }
+
+    fn start_attempt(&self) -> Result<(&Dialer, ConnectGuard<'_>)> {
         let PairSide::Dialing {
             outbox,
             dialed,
@@ -142,16 +162,12 @@ impl Paired {
         if dialed.swap(true, Ordering::AcqRel) {
             return Err(Error::LimitExceeded(None));
         }
-        let mut attempt = ConnectGuard {
+        let attempt = ConnectGuard {
             dialed,
+            path,
             failed: true,
         };
-        outbox.dialer().connect(url).await?;
-        attempt.failed = false;
-        if let Ok(addr) = Address::parse(url) {
-            path.get_or_init(|| addr.path().into());
-        }
-        Ok(())
+        Ok((outbox.dialer(), attempt))
     }
 
     /// Returns the number of connected peers: 0 or 1.
@@ -345,7 +361,17 @@ async fn start_transfer(
 /// Guard that allows another `connect` unless this attempt succeeds.
 struct ConnectGuard<'a> {
     dialed: &'a AtomicBool,
+    path: &'a OnceLock<Box<str>>,
     failed: bool,
+}
+
+impl ConnectGuard<'_> {
+    fn succeed(mut self, url: &str) {
+        self.failed = false;
+        if let Ok(addr) = Address::parse(url) {
+            self.path.get_or_init(|| addr.path().into());
+        }
+    }
 }
 
 impl Drop for ConnectGuard<'_> {

@@ -34,12 +34,12 @@ impl Publisher {
         let registration = table.register(path, EndpointHandler::Publisher)?;
         let config = &runtime.shared.config;
         Ok(Self {
-            state: PubState {
+            state: Arc::new(PubState {
                 attachment: registry.attach(path, config),
                 registration,
                 drops: Arc::new(DropTable::new(config.limits.max_sequence_scopes)),
                 runtime,
-            },
+            }),
         })
     }
 
@@ -187,7 +187,7 @@ impl Publisher {
             drops,
             runtime,
             ..
-        } = &self.state;
+        } = &*self.state;
         FanOut::open(attachment.path(), topic, trace, drops, &runtime.shared.exec)
     }
 

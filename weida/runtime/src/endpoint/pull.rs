@@ -1,27 +1,20 @@
 //! Receiving side of PUSH/PULL.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use weida_core::{Error, Result};
+use weida_core::Result;
 
 use super::Puller;
 use crate::dispatch::{EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration};
 use crate::guard::RuntimeGuard;
-use crate::transfer::{Acker, IncomingTransfer, Message};
-
-/// Maximum number of payloads that `recv_message` reads at once, and how long each may take.
-const MAX_READING: usize = 64;
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::reader::MessageReader;
+use crate::transfer::{IncomingTransfer, Message};
 
 /// Internal state of a [`Puller`].
 pub struct PullState {
     receiver: EndpointReceiver<IncomingTransfer>,
     registration: PathRegistration,
-    reading: tokio::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Message>>>>,
+    reader: MessageReader,
     _runtime: Arc<RuntimeGuard>,
 }
 
@@ -35,12 +28,12 @@ impl Puller {
         let registration =
             table.register(path, EndpointHandler::Puller(Arc::clone(&receiver.queue)))?;
         Ok(Self {
-            state: PullState {
+            state: Arc::new(PullState {
                 registration,
                 receiver,
-                reading: tokio::sync::Mutex::default(),
+                reader: MessageReader::new(),
                 _runtime: runtime,
-            },
+            }),
         })
     }
 
@@ -49,7 +42,8 @@ impl Puller {
         self.state.registration.path()
     }
 
-    /// Receives the next transfer.
+    /// Receives the next transfer as soon as its header has arrived. The transfers of one
+    /// connection are returned in the order in which they were opened.
     ///
     /// # Errors
     ///
@@ -66,9 +60,11 @@ impl Puller {
     /// Receives the next complete message. [Acknowledge](Message::ack) it when it is processed:
     /// only then does a gateway acknowledge it to its own source.
     ///
-    /// A payload of more than `max_bytes` is rejected and logged. One that is interrupted, or takes
-    /// more than 60 s to arrive, is returned to its sender. Up to 64 payloads are read at once, so
-    /// a short message can overtake a longer one.
+    /// The messages of one topic and connection are returned in the order in which they were sent.
+    /// A large one holds up only its own topic.
+    ///
+    /// A payload of more than `max_bytes` is rejected and logged. One that is interrupted, or whose
+    /// connection stalls for 30 s, is returned to its sender.
     ///
     /// # Errors
     ///
@@ -78,38 +74,6 @@ impl Puller {
     ///
     /// This method is cancel safe.
     pub async fn recv_message(&self, max_bytes: usize) -> Result<Message> {
-        let mut reading = self.state.reading.lock().await;
-        loop {
-            tokio::select! {
-                biased;
-                Some(read) = reading.next() => if let Some(message) = read {
-                    return Ok(message);
-                },
-                transfer = self.recv(), if reading.len() < MAX_READING => {
-                    reading.push(Box::pin(read_message(transfer?, max_bytes)));
-                }
-            }
-        }
+        self.state.reader.next(max_bytes, || self.recv()).await
     }
-}
-
-async fn read_message(mut transfer: IncomingTransfer, max_bytes: usize) -> Option<Message> {
-    let acker = Acker::new(&transfer, None);
-    let connection = transfer.connection_handle().clone();
-    let read = transfer.read_capped(max_bytes);
-    match connection.exec().timeout(READ_TIMEOUT, read).await {
-        Some(Ok(payload)) => {
-            return Some(Message {
-                transfer,
-                payload,
-                acker,
-            });
-        }
-        Some(Err(Error::LimitExceeded(None))) => {
-            tracing::warn!(max_bytes, "rejected a message that is too large");
-            drop(acker.reject());
-        }
-        Some(Err(_)) | None => acker.release(),
-    }
-    None
 }

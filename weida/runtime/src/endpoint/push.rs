@@ -22,10 +22,10 @@ impl Pusher {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
-            state: PushState {
+            state: Arc::new(PushState {
                 outbox: Outbox::new(dialer),
                 _runtime: runtime,
-            },
+            }),
         }
     }
 
@@ -78,7 +78,7 @@ impl Pusher {
     /// Sends `body` as one message without waiting for its receipt.
     ///
     /// Delivery is at most once. Only local failures are reported, so this may return `Ok` for a
-    /// message that the peer rejects.
+    /// message that the peer rejects; see [`send_confirmed`](Self::send_confirmed).
     ///
     /// # Errors
     ///
@@ -102,5 +102,38 @@ impl Pusher {
     /// Same as [`Peer::send`](crate::Peer::send).
     pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
         self.state.outbox.send(meta, body).await
+    }
+
+    /// Sends `body` as one message, and waits until the receiver has
+    /// [acknowledged](crate::Message::ack) it. A gateway does that when the route's destination has
+    /// accepted the message. The example of [`Pusher`] shows both sides.
+    ///
+    /// There is no retry and no timeout, and a receiver that sends no reports never confirms. Use
+    /// `tokio::time::timeout`. To have several messages in flight, call this concurrently.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the receiver rejects the message or is shutting down.
+    /// - [`Error::UnknownEndpoint`] if the path does not exist, or is hidden from this peer.
+    /// - [`Error::LimitExceeded`] if the message is too large or the receiver is full.
+    /// - [`Error::Canceled`] if the receiver returned the message without processing it.
+    /// - [`Error::Expired`] if the message expired at a gateway.
+    /// - [`Error::NoReply`] if the receiver requeued the message, and [`Error::Indeterminate`] if
+    ///   the connection was lost. The message may have had an effect.
+    /// - Otherwise the same as [`Peer::open`](crate::Peer::open).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the message may still be delivered.
+    ///
+    /// [`Error::Canceled`]: crate::Error::Canceled
+    /// [`Error::Expired`]: crate::Error::Expired
+    /// [`Error::Indeterminate`]: crate::Error::Indeterminate
+    /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
+    /// [`Error::NoReply`]: crate::Error::NoReply
+    /// [`Error::Rejected`]: crate::Error::Rejected
+    /// [`Error::UnknownEndpoint`]: crate::Error::UnknownEndpoint
+    pub async fn send_confirmed(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+        stream::send_confirmed(&self.state.outbox, meta, body).await
     }
 }

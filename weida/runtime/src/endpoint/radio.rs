@@ -35,12 +35,12 @@ impl Radio {
         let attachment = registry.attach(path, config);
         let max_topics = config.limits.max_sequence_scopes;
         Ok(Self {
-            state: RadioState {
+            state: Arc::new(RadioState {
                 transmitter: Transmitter::new(attachment.path(), max_topics),
                 attachment,
                 registration,
                 _runtime: runtime,
-            },
+            }),
         })
     }
 

@@ -26,11 +26,11 @@ impl Replier {
         let registration =
             table.register(path, EndpointHandler::Replier(Arc::clone(&receiver.queue)))?;
         Ok(Self {
-            state: RepState {
+            state: Arc::new(RepState {
                 registration,
                 receiver,
                 _runtime: runtime,
-            },
+            }),
         })
     }
 

@@ -21,10 +21,10 @@ impl Requester {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
-            state: ReqState {
+            state: Arc::new(ReqState {
                 dialer,
                 _runtime: runtime,
-            },
+            }),
         }
     }
 

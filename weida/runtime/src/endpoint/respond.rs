@@ -22,7 +22,7 @@ impl Respondent {
         path: &str,
     ) -> Result<Self> {
         Ok(Self {
-            state: RespondState(Replier::register(runtime, table, path)?),
+            state: Arc::new(RespondState(Replier::register(runtime, table, path)?)),
         })
     }
 

@@ -9,15 +9,16 @@ use super::filters::FilterClient;
 use crate::dispatch::{EndpointHandler, EndpointReceiver};
 use crate::guard::RuntimeGuard;
 use crate::pubsub::FilterOptions;
+use crate::reader::MessageReader;
 use crate::slot::{Dialer, impl_client_methods};
 use crate::tls::ClientTls;
-use crate::transfer::IncomingTransfer;
+use crate::transfer::{IncomingTransfer, Message};
 
 /// Internal state of a [`Subscriber`].
 pub struct SubState {
     receiver: EndpointReceiver<IncomingTransfer>,
     client: FilterClient,
-
+    reader: MessageReader,
     _runtime: Arc<RuntimeGuard>,
 }
 
@@ -27,11 +28,12 @@ impl Subscriber {
         let target = EndpointHandler::Puller(Arc::clone(&receiver.queue));
         let client = FilterClient::new(&runtime, tls, target);
         Self {
-            state: SubState {
+            state: Arc::new(SubState {
                 client,
                 receiver,
+                reader: MessageReader::new(),
                 _runtime: runtime,
-            },
+            }),
         }
     }
 
@@ -125,8 +127,8 @@ impl Subscriber {
     /// Receives the next message. Its topic is in
     /// [`IncomingMeta::topic`](crate::IncomingMeta::topic).
     ///
-    /// Messages may arrive in any order, even from the same publisher. Keeps waiting across
-    /// reconnects.
+    /// The messages of one connection are returned in the order in which they were sent. Keeps
+    /// waiting across reconnects.
     ///
     /// # Errors
     ///
@@ -146,6 +148,20 @@ impl Subscriber {
             .client
             .recv(|| queue.try_pop(), || queue.pop())
             .await
+    }
+
+    /// Receives the next complete message, like
+    /// [`Puller::recv_message`](crate::Puller::recv_message). It needs no acknowledgement.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Subscriber::recv`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn recv_message(&self, max_bytes: usize) -> Result<Message> {
+        self.state.reader.next(max_bytes, || self.recv()).await
     }
 
     /// Grants credit on all open connections: the peer may send a total of `limit` messages for

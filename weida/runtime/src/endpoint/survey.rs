@@ -28,10 +28,10 @@ impl Surveyor {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
-            state: SurveyState {
+            state: Arc::new(SurveyState {
                 dialer,
                 _runtime: runtime,
-            },
+            }),
         }
     }
 

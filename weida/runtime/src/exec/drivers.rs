@@ -16,7 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use tokio::time::Sleep;
+
 use super::Exec;
+use super::exit::MovableTask;
 
 /// A `quinn::Runtime` that spawns drivers on our Tokio handle, even when called from another
 /// executor.
@@ -25,25 +28,55 @@ pub(super) struct QuinnExec(pub(super) Exec);
 
 impl quinn::Runtime for QuinnExec {
     fn new_timer(&self, deadline: std::time::Instant) -> Pin<Box<dyn quinn::AsyncTimer>> {
-        let _context = self.0.handle.enter();
-        quinn::TokioRuntime.new_timer(deadline)
+        Box::pin(MovableTimer {
+            had_moved: self.0.has_moved(),
+            sleep: Box::pin(self.0.sleep_until(deadline.into())),
+            exec: self.0.clone(),
+        })
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         // quinn's drivers end with their endpoint or connection.
-        drop(self.0.handle.spawn(BatchingDriver::new(future)));
+        let driver = BatchingDriver::new(future);
+        let handle = self.0.handle();
+        drop(match &self.0.exit {
+            Some(exit) => handle.spawn(MovableTask::new(Box::pin(driver), None, exit)),
+            None => handle.spawn(driver),
+        });
     }
 
     fn wrap_udp_socket(
         &self,
         socket: std::net::UdpSocket,
     ) -> std::io::Result<Arc<dyn quinn::AsyncUdpSocket>> {
-        let _context = self.0.handle.enter();
+        let _context = self.0.handle().enter();
         quinn::TokioRuntime.wrap_udp_socket(socket)
     }
 
     fn now(&self) -> std::time::Instant {
         self.0.now().into_std()
+    }
+}
+
+/// A timer that registers again after its task has moved to another Tokio runtime.
+#[derive(Debug)]
+struct MovableTimer {
+    exec: Exec,
+    sleep: Pin<Box<Sleep>>,
+    had_moved: bool,
+}
+
+impl quinn::AsyncTimer for MovableTimer {
+    fn reset(mut self: Pin<&mut Self>, deadline: std::time::Instant) {
+        self.sleep.as_mut().reset(deadline.into());
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.had_moved && self.exec.has_moved() {
+            self.had_moved = true;
+            self.sleep = Box::pin(self.exec.sleep_until(self.sleep.deadline()));
+        }
+        Future::poll(self.sleep.as_mut(), cx)
     }
 }
 

@@ -1,8 +1,8 @@
 //! A macro for the methods that all dialing endpoints share.
 
-/// Generates `connect`, `disconnect`, `connection_stats`, `events` and optionally `peer_count` for
-/// an endpoint with a private `fn dialer(&self) -> &Dialer`. The caller supplies the docs of the
-/// first two.
+/// Generates `connect`, `connect_lazy`, `disconnect`, `connection_stats`, `events` and optionally
+/// `peer_count` for an endpoint with a private `fn dialer(&self) -> &Dialer`. The caller supplies
+/// the docs of `connect` and `disconnect`.
 macro_rules! impl_client_methods {
     (
         $(#[$connect:meta])* connect;
@@ -15,6 +15,34 @@ macro_rules! impl_client_methods {
         /// Dropping the future aborts the connection attempt and does not store the address.
         pub async fn connect(&self, url: &str) -> ::weida_core::Result<()> {
             self.dialer().connect(url).await
+        }
+
+        /// Like [`connect`](Self::connect), but returns at once and connects in the background, so
+        /// the peer need not be running yet. Until then, the endpoint behaves as it does while it
+        /// reconnects. [`events`](Self::events) reports the attempts.
+        ///
+        /// ```
+        /// # #[tokio::main(flavor = "current_thread")]
+        /// # async fn main() -> weida::Result<()> {
+        /// # let runtime = weida::Runtime::new(weida::RuntimeConfig::default())?;
+        /// let pusher = runtime.pusher(weida::Trust::by_address());
+        /// pusher.connect_lazy("weida+inproc://late/jobs")?;
+        /// pusher.send(b"early").await?;
+        ///
+        /// let listener = runtime.listener();
+        /// let puller = listener.puller("/jobs")?;
+        /// let _binding = listener.bind_inproc("late")?;
+        /// assert_eq!(puller.recv_message(64).await?.payload(), b"early");
+        /// # Ok(())
+        /// # }
+        /// ```
+        ///
+        /// # Errors
+        ///
+        /// Fails if `url` is invalid or the runtime has shut down. An error that a retry would
+        /// repeat, such as an untrusted key, ends the attempts and fails later operations.
+        pub fn connect_lazy(&self, url: &str) -> ::weida_core::Result<()> {
+            self.dialer().connect_lazy(url)
         }
 
         $(#[$disconnect])*

@@ -6,9 +6,29 @@ use std::time::Duration;
 
 use weida_core::{Error, Fingerprint, LossCause, codes};
 
-use super::{AddressSlot, SlotFailure, SlotSet, SlotState, peer_key};
+use super::{AddressSlot, SlotFailure, SlotSet, SlotState, UNANSWERED, peer_key};
 use crate::dial::DialFailure;
 use crate::reconnect::{GiveUp, PeerEvent, ReconnectPolicy};
+
+/// The reason for connecting a slot.
+#[derive(Clone, Copy)]
+enum Occasion<'a> {
+    /// The slot has never been connected, so any trusted key is accepted.
+    First,
+    /// The connection to the peer with this key was lost.
+    Lost(Option<Fingerprint>, &'a LossCause),
+}
+
+/// Makes the first connection of a slot, and then continues like [`run`].
+pub(super) async fn connect_and_run(set: Arc<SlotSet>, slot: Arc<AddressSlot>) {
+    if reconnect(&set, &slot, Occasion::First, &mut 0).await
+        && let Some(connection) = slot.live()
+    {
+        let pinned_key = connection.peer().and_then(|peer| peer.key());
+        drop(connection);
+        run(set, slot, pinned_key).await;
+    }
+}
 
 /// Waits for the slot's connection to close and reconnects, until the slot gives up or is removed.
 pub(super) async fn run(
@@ -54,7 +74,14 @@ pub(super) async fn run(
             set.give_up(&slot, failure.0, failure.1);
             return;
         }
-        if !reconnect(&set, &slot, pinned_key, &cause, &mut attempt).await {
+        if !reconnect(
+            &set,
+            &slot,
+            Occasion::Lost(pinned_key, &cause),
+            &mut attempt,
+        )
+        .await
+        {
             return;
         }
     }
@@ -96,17 +123,32 @@ impl SlotSet {
 async fn reconnect(
     set: &Arc<SlotSet>,
     slot: &AddressSlot,
-    pinned_key: Option<Fingerprint>,
-    cause: &LossCause,
+    occasion: Occasion<'_>,
     attempt: &mut u32,
 ) -> bool {
+    let is_first = matches!(occasion, Occasion::First);
+    let (pinned_key, cause) = match occasion {
+        Occasion::First => (None, UNANSWERED),
+        Occasion::Lost(key, cause) => (key, cause.clone()),
+    };
+    let permanent = |error: Error| {
+        let failure = if is_first {
+            SlotFailure::NeverConnected(error.to_string())
+        } else {
+            SlotFailure::Lost(cause.clone())
+        };
+        (failure, GiveUp::Failed(error.to_string()))
+    };
     let policy = set.shared.config.reconnect.clone();
     let mut tried = 0;
     // After a RESTARTING close, the successor is ready, so skip the first delay. Repeated restarts
     // back off as usual.
-    let mut immediate = *cause == LossCause::PeerRestarting && *attempt == 0;
+    let mut immediate = is_first || cause == LossCause::PeerRestarting && *attempt == 0;
+    // The policy limits only the attempts after the first one.
+    let max_attempts = policy.max_attempts;
+    let max_attempts = max_attempts.map(|max| max.saturating_add(is_first.into()));
     loop {
-        if policy.max_attempts.is_some_and(|max| *attempt >= max) {
+        if max_attempts.is_some_and(|max| *attempt >= max) {
             let reason = GiveUp::Policy { attempts: tried };
             set.give_up(slot, SlotFailure::Lost(cause.clone()), reason);
             return false;
@@ -130,7 +172,7 @@ async fn reconnect(
             set.shared.exec.sleep(delay).await;
             slot.target.wait_for_listener().await;
             let lease = set.pool.lease(&slot.target, pinned_key).await?;
-            if peer_key(&lease) != pinned_key {
+            if !is_first && peer_key(&lease) != pinned_key {
                 return Err(ReconnectError::PeerChanged(peer_key(&lease)));
             }
             set.install(&lease).await.map_err(ReconnectError::Install)?;
@@ -144,21 +186,27 @@ async fn reconnect(
                 set.give_up(slot, SlotFailure::Lost(LossCause::LocallyClosed), reason);
                 return false;
             }
+            () = set.shared.exec.moved() => {
+                // The Tokio runtime has shut down, and parts of the attempt with it. Start again
+                // from the shortest delay, because only `linger` remains.
+                *attempt = 0;
+                immediate = true;
+                continue;
+            }
             result = dial => result,
         };
         let (failure, reason) = match result {
             Ok(lease) => {
-                slot.redials.fetch_add(1, Ordering::Relaxed);
+                if !is_first {
+                    slot.redials.fetch_add(1, Ordering::Relaxed);
+                }
                 return set.set_live(slot, lease);
             }
             Err(ReconnectError::PeerChanged(presented)) => (
                 SlotFailure::PeerChanged(presented),
                 GiveUp::PeerChanged { presented },
             ),
-            Err(ReconnectError::Permanent(error)) => (
-                SlotFailure::Lost(cause.clone()),
-                GiveUp::Failed(error.to_string()),
-            ),
+            Err(ReconnectError::Permanent(error)) => permanent(error),
             Err(ReconnectError::Install(error)) => match error {
                 // The connection was lost during setup, so retry.
                 Error::ConnectionLost(_) | Error::Indeterminate | Error::Transport(_) => continue,
@@ -166,10 +214,7 @@ async fn reconnect(
                     let text = reason.to_string();
                     (SlotFailure::Limit(reason), GiveUp::Failed(text))
                 }
-                error => (
-                    SlotFailure::Lost(cause.clone()),
-                    GiveUp::Failed(error.to_string()),
-                ),
+                error => permanent(error),
             },
             Err(ReconnectError::Transient(error)) => {
                 tracing::debug!(url = %slot.url, %error, "reconnect failed");

@@ -12,6 +12,8 @@ use crate::dispatch::{
 use crate::guard::RuntimeGuard;
 
 /// Receives streams, flows and subscription events at one path, without imposing a pattern.
+///
+#[doc = include_str!("../endpoint/examples/raw.md")]
 pub struct Acceptor {
     receiver: EndpointReceiver<Incoming>,
     registration: PathRegistration,

@@ -20,10 +20,14 @@ use crate::transfer::{OutgoingTransfer, ReplyStream, TransferMeta};
 ///
 /// It distributes streams round-robin among its dialed addresses. Lost connections are
 /// reestablished according to [`RuntimeConfig::reconnect`](crate::RuntimeConfig::reconnect).
+/// Clones share the connections.
+///
+#[doc = include_str!("../endpoint/examples/raw.md")]
+#[derive(Clone)]
 pub struct Peer {
-    outbox: Outbox,
+    outbox: Arc<Outbox>,
     /// Allocated for the first segment.
-    segments: OnceLock<Box<PeerSegments>>,
+    segments: Arc<OnceLock<Box<PeerSegments>>>,
     runtime: Arc<RuntimeGuard>,
 }
 
@@ -31,8 +35,8 @@ impl Peer {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
-            outbox: Outbox::new(dialer),
-            segments: OnceLock::new(),
+            outbox: Arc::new(Outbox::new(dialer)),
+            segments: Arc::default(),
             runtime,
         }
     }
@@ -176,8 +180,9 @@ impl Peer {
     /// [`RuntimeConfig::outbox_full`](crate::RuntimeConfig::outbox_full) determines what happens if
     /// the outbox is full. A message is never resent once it has been written to a connection.
     ///
-    /// After this endpoint is dropped or the runtime starts draining, queued messages are still
-    /// written while a peer is connected. The rest are discarded and counted in
+    /// After this endpoint is dropped, queued messages wait up to
+    /// [`RuntimeConfig::linger`](crate::RuntimeConfig::linger) for a peer. The rest are discarded,
+    /// logged and counted in
     /// [`Runtime::abandoned_bodies`](crate::Runtime::abandoned_bodies).
     ///
     /// # Errors

@@ -107,7 +107,7 @@ fn detach(connection: &Connection, mut stream: SendHalf, deadline: Option<Instan
     };
     let connection = InUseGuard::new(connection.clone());
     let shared = connection.shared().clone();
-    shared.tasks.spawn(async move {
+    shared.spawn_sender(async move {
         drop(receipt_before(connection.shared(), &mut stream, deadline).await);
     });
 }

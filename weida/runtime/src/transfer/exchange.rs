@@ -140,6 +140,34 @@ impl IncomingRequest {
         Ok(reply)
     }
 
+    /// Replies with `body`. The example of [`Replier`](crate::Replier) shows both sides.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`IncomingRequest::reply`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`IncomingRequest::reply`].
+    pub async fn respond(self, body: &[u8]) -> Result<()> {
+        self.respond_with(TransferMeta::default(), body).await
+    }
+
+    /// Like [`IncomingRequest::respond`], with metadata.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`IncomingRequest::reply`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`IncomingRequest::reply`].
+    pub async fn respond_with(self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+        let mut reply = self.reply(meta).await?;
+        reply.write_all(body).await?;
+        reply.finish().map(drop)
+    }
+
     /// Rejects the request with an error code and stops its payload.
     ///
     /// Use [`ErrorCode::Rejected`] to decline the request, [`ErrorCode::UnknownEndpoint`] to hide

@@ -2,8 +2,18 @@
 //! [`IncomingMeta`](crate::IncomingMeta) reads. You need them only to write a relay or a queue.
 //! `docs/decisions/0046-between-gateways.md` lists all keys.
 
+/// The number of gateways that the message has passed.
+pub const HOPS: u64 = 64;
+/// The IDs of those gateways' routes, by which they detect a loop.
+pub const VIA: u64 = 65;
 /// The message's headers, as a list of texts: name, value, name, value.
 pub const HEADERS: u64 = 66;
+/// The protocol and the name of the listener at which the message has entered.
+pub const LABEL: u64 = 67;
+/// The time after which the message expires, in milliseconds.
+pub const LIFETIME: u64 = 68;
+/// The types of the headers, as one byte each.
+pub const HEADER_TYPES: u64 = 69;
 /// 1 if the queue may have delivered the message before.
 pub const REDELIVERED: u64 = 74;
 /// The number of messages that a durable subscription has missed before this one.
@@ -16,5 +26,7 @@ pub const EARLIER_HOPS: u64 = 77;
 pub const FORWARDED_PRINCIPAL: u64 = 78;
 /// A producer's name and the message's sequence number, as a list of a text and an integer.
 pub const PRODUCER_SEQUENCE: u64 = 79;
+/// The time at which the first gateway received the message.
+pub const ARRIVAL: u64 = 82;
 /// The tag of the SUBSCRIBE that a delivery is for. [`Consumer::open`](crate::Consumer::open) sets it.
 pub const SUBSCRIPTION_TAG: u64 = 83;

@@ -52,9 +52,8 @@ impl Message {
         self.acker.ack(self.payload.len() as u64)
     }
 
-    /// Reports the message as processed without waiting. Before the program exits, call
-    /// [`QueueConsumer::close`](crate::QueueConsumer::close) or
-    /// [`Runtime::drain`](crate::Runtime::drain), or the latest messages are delivered again.
+    /// Reports the message as processed without waiting. A program that then ends still
+    /// [delivers](crate::Runtime#ending) the report.
     pub fn ack_pipelined(self) {
         self.acker.ack_pipelined(self.payload.len() as u64);
     }
@@ -132,8 +131,8 @@ impl Acker {
         self.finish(Outcome::Processed(bytes), None);
     }
 
-    /// Returns the message to its sender. For a queue this counts as a failed attempt, and a
-    /// gateway dead-letters the message after `dead_letter.max_attempts` of them.
+    /// Returns the message to its sender. A queue counts this as a failed attempt if another
+    /// message has succeeded since the last one, and dead-letters the message after `max_attempts`.
     pub fn requeue(self) {
         drop(self);
     }
@@ -212,7 +211,7 @@ impl Acker {
             }
         });
         if poll_once(report.as_mut()).is_pending() {
-            self.shared.tasks.spawn(report);
+            self.shared.spawn_sender(report);
         }
     }
 }

@@ -213,7 +213,7 @@ pub struct IncomingMeta {
     /// Segment layer; `Some` exactly when `segment` is.
     pub layer: Option<u8>,
     pub(super) producer: Option<[u8; 32]>,
-    extensions: ExtensionsBuf,
+    pub(super) extensions: ExtensionsBuf,
 }
 
 impl IncomingMeta {

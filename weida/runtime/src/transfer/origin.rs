@@ -3,15 +3,18 @@
 use std::fmt;
 
 use weida_core::{Error, Fingerprint, Result};
-use weida_protocol::{ExtensionItem, ExtensionValue};
+use weida_protocol::{ExtensionItem, ExtensionValue, ExtensionsBuf};
 
 use super::extension_keys as keys;
 use super::meta::{IncomingMeta, TransferMeta};
+use super::mqtt_topic;
 
 /// The header in which a gateway names a client that it has authenticated itself.
 const PRINCIPAL_HEADER: &str = "gateway.principal";
 const CLIENT_ID_HEADERS: [&str; 3] = ["mqtt.client-id", "amqp.container-id", "zmq.routing-id"];
 const MAX_PRODUCER_NAME_BYTES: usize = 128;
+/// Maximum number of earlier hops with which a claim is forwarded.
+const MAX_HOPS: usize = 16;
 
 /// A statement about a message's sender.
 ///
@@ -183,6 +186,88 @@ impl IncomingMeta {
         }
     }
 
+    /// Returns the metadata with which a relay or a queue passes this message on: its topic, content
+    /// type, trace context, headers and extensions, without those that concern only one hop. The
+    /// relay must state the remaining [lifetime](super::extension_keys::LIFETIME) itself.
+    ///
+    /// The connected peer becomes the [`producer`](Self::producer), or the last of its relays, so
+    /// whatever it states about the sender arrives as its claim. The statements of an anonymous
+    /// peer are removed.
+    pub fn forwarded(&self) -> TransferMeta {
+        let sender = self.peer.and_then(|peer| peer.key());
+        let mut extensions = ExtensionsBuf::new();
+        for (key, value) in self.extensions.as_extensions().iter() {
+            let is_kept = match key {
+                keys::REDELIVERED | keys::MISSED | keys::SUBSCRIPTION_TAG => false,
+                keys::PRODUCER_SEQUENCE | keys::LIFETIME => false,
+                // These are written below.
+                keys::HEADERS | keys::HEADER_TYPES => false,
+                keys::EARLIER_HOPS | keys::FORWARDED_PRINCIPAL => false,
+                keys::HOPS | keys::VIA | keys::LABEL | keys::ARRIVAL | keys::ORIGINAL_TOPIC => {
+                    sender.is_some()
+                }
+                _ => true,
+            };
+            if is_kept {
+                copy(&mut extensions, key, &value);
+            }
+        }
+        self.forward_headers(&mut extensions);
+        let hops = self.hops();
+        if sender.is_some() && hops.len() <= MAX_HOPS {
+            if !hops.is_empty() {
+                let items = hops
+                    .iter()
+                    .map(|hop| ExtensionItem::Bytes(hop.0.as_bytes()));
+                copy(
+                    &mut extensions,
+                    keys::EARLIER_HOPS,
+                    &Vec::from_iter(items).into(),
+                );
+            }
+            if let Some(claim) = self.principal() {
+                copy(
+                    &mut extensions,
+                    keys::FORWARDED_PRINCIPAL,
+                    &claim.value.0.into(),
+                );
+            }
+        }
+        TransferMeta {
+            content_type: self.content_type.clone(),
+            trace: self.trace,
+            tracestate: self.tracestate.clone(),
+            topic: self.topic.clone(),
+            producer: sender,
+            extensions,
+            ..TransferMeta::default()
+        }
+    }
+
+    /// Copies the headers but the principal, which the receiver would take as checked by the relay.
+    fn forward_headers(&self, extensions: &mut ExtensionsBuf) {
+        let types = self.extension(keys::HEADER_TYPES);
+        let types = types.and_then(|value| value.as_bytes()).unwrap_or_default();
+        let mut items = Vec::new();
+        let mut kept_types = Vec::<u8>::new();
+        for (index, (name, value)) in self.headers().enumerate() {
+            if !name.eq_ignore_ascii_case(PRINCIPAL_HEADER) {
+                items.extend([name, value].map(ExtensionItem::Text));
+                kept_types.extend(types.get(index));
+            }
+        }
+        if !items.is_empty() {
+            copy(extensions, keys::HEADERS, &items.into());
+        }
+        if !kept_types.is_empty() {
+            copy(
+                extensions,
+                keys::HEADER_TYPES,
+                &kept_types.as_slice().into(),
+            );
+        }
+    }
+
     /// Returns the weida peers that the message has passed before the connected one, oldest first.
     fn hops(&self) -> Vec<ForwardedKey> {
         let Some(last) = self.producer else {
@@ -209,7 +294,32 @@ impl IncomingMeta {
     }
 }
 
+fn copy(extensions: &mut ExtensionsBuf, key: u64, value: &ExtensionValue<'_>) {
+    // A value that was decoded is within the limits.
+    let _: Result<(), _> = extensions.insert(key, value);
+}
+
 impl TransferMeta {
+    /// Sets the topic in MQTT syntax, with `/` between its levels. A gateway publishes the message
+    /// on exactly this topic, and a program reads it with [`IncomingMeta::original_topic`].
+    ///
+    /// This also sets the field `topic`, to the same topic in weida syntax.
+    ///
+    /// ```
+    /// let meta = weida::TransferMeta::default().with_original_topic("pump/v1.2/speed")?;
+    /// assert_eq!(meta.topic.as_deref(), Some("pump.v1%2E2.speed"));
+    /// # Ok::<(), weida::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LimitExceeded`] if an original topic is already set. Sending fails with
+    /// that error if the topic exceeds 256 bytes.
+    pub fn with_original_topic(self, topic: &str) -> Result<Self> {
+        self.with_topic(mqtt_topic::to_weida(topic))
+            .with_extension(keys::ORIGINAL_TOPIC, &topic.into())
+    }
+
     /// Sets the message's headers, which a gateway maps to those of other protocols.
     ///
     /// # Errors

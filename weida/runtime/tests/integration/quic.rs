@@ -3,6 +3,8 @@
 mod access;
 mod connections;
 mod cursors;
+mod daily_calls;
+mod ending;
 mod examples;
 mod flows;
 mod frames;

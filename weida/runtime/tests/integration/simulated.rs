@@ -5,6 +5,7 @@ mod capability;
 mod faults;
 mod fixture;
 mod network;
+mod order;
 mod outcomes;
 mod reports;
 mod restart;

@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::{Fuse, FusedFuture as _};
@@ -15,7 +17,9 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida::{Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode, TransferMeta};
+use weida::{
+    Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode, TransferMeta, codes,
+};
 use weida_engine::{
     AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
 };
@@ -50,7 +54,8 @@ impl PushSink<'_> {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let config = self.route.spec();
         let mut encoder = MetadataEncoder::new(config);
-        let mut state = PushState::new(&self, config.sink_route().ack_on);
+        let has_requeued = AtomicBool::new(false);
+        let mut state = PushState::new(&self, config.sink_route().ack_on, &has_requeued);
         let mut link_states = self.link.subscribe();
         let mut stopped = pin!(stop.cancelled());
         let mut report_timer = pin!(sleep(REPORT_WARNING_DELAY));
@@ -76,7 +81,7 @@ impl PushSink<'_> {
                 writing.set(push.write(pusher, link).fuse());
                 if let Some(written) = writing.as_mut().now_or_never() {
                     state.record_written(&written);
-                    unconfirmed.push(written.confirm());
+                    unconfirmed.push(written.confirm(&has_requeued));
                 }
             }
             let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
@@ -101,9 +106,13 @@ impl PushSink<'_> {
                 }
                 written = &mut writing => {
                     state.record_written(&written);
-                    unconfirmed.push(written.confirm());
+                    unconfirmed.push(written.confirm(&has_requeued));
                 }
                 () = &mut report_timer, if awaits_first_report => {
+                    if !state.expects_first_report() {
+                        // The peer has requeued a message during the wait.
+                        continue;
+                    }
                     if state.is_closed {
                         // The sink was closed by a reload. Its replacement resends the messages,
                         // possibly with an `ack_on` that this peer supports.
@@ -125,7 +134,7 @@ impl PushSink<'_> {
 }
 
 /// The state of a [`PushSink`] apart from its futures.
-struct PushState {
+struct PushState<'a> {
     sink: Completer,
     url: Arc<str>,
     link: LinkState,
@@ -140,13 +149,16 @@ struct PushState {
     is_path_checked: bool,
     /// Whether the peer has sent a delivery report on this connection.
     has_reported: bool,
+    /// Whether the peer has ever ended a report without accepting the message. Such a peer does
+    /// send reports, and `ack_on = "receipt"` would lose the messages that it requeues.
+    has_requeued: &'a AtomicBool,
     /// Whether the route is marked as failed because the peer sends no reports.
     is_missing_reports: bool,
     is_closed: bool,
 }
 
-impl PushState {
-    fn new(sink: &PushSink<'_>, ack_on: AckOn) -> Self {
+impl<'a> PushState<'a> {
+    fn new(sink: &PushSink<'_>, ack_on: AckOn, has_requeued: &'a AtomicBool) -> Self {
         Self {
             sink: sink.sink.completer(),
             url: Arc::clone(&sink.url),
@@ -159,6 +171,7 @@ impl PushState {
 
             is_path_checked: false,
             has_reported: false,
+            has_requeued,
             is_missing_reports: false,
             is_closed: false,
         }
@@ -168,8 +181,9 @@ impl PushState {
         if self.is_connected { BATCH } else { 0 }
     }
 
-    const fn expects_first_report(&self) -> bool {
-        report_level(self.ack_on).is_some() && self.is_connected && !self.has_reported
+    fn expects_first_report(&self) -> bool {
+        let has_reported = self.has_reported || self.has_requeued.load(Relaxed);
+        report_level(self.ack_on).is_some() && self.is_connected && !has_reported
     }
 
     const fn record_written(&mut self, written: &WrittenTransfer) {
@@ -236,6 +250,9 @@ impl PushState {
     }
 
     fn complete(&mut self, results: impl Iterator<Item = Confirmation>) {
+        if self.has_requeued.load(Relaxed) && std::mem::take(&mut self.is_missing_reports) {
+            self.sink.set_state(ConnectionState::Connected);
+        }
         for Confirmation { id, key, result } in results {
             match result {
                 Ok(outcome) => self.delivered.push((id, outcome)),
@@ -375,7 +392,7 @@ struct Confirmation {
 
 impl WrittenTransfer {
     /// Waits until the peer has confirmed the message, or can no longer do so on this connection.
-    async fn confirm(self) -> Confirmation {
+    async fn confirm(self, has_requeued: &AtomicBool) -> Confirmation {
         let receipt = async {
             let receipt = self.receipt?;
             if self.ack_on == AckOn::Sent {
@@ -394,6 +411,7 @@ impl WrittenTransfer {
                     bytes: self.bytes,
 
                     is_resend: self.is_resend,
+                    has_requeued,
                 };
                 report.wait_for_result(receipt).await
             }
@@ -407,15 +425,16 @@ impl WrittenTransfer {
 }
 
 /// The delivery report that a transfer requested.
-struct PendingReport {
+struct PendingReport<'a> {
     cursors: Cursors,
     level: Acknowledgement,
     bytes: u64,
 
     is_resend: bool,
+    has_requeued: &'a AtomicBool,
 }
 
-impl PendingReport {
+impl PendingReport<'_> {
     async fn wait_for_result(
         mut self,
         receipt: impl Future<Output = Result<Outcome, SendFailure>>,
@@ -447,7 +466,12 @@ impl PendingReport {
     ) -> Result<Outcome, SendFailure> {
         let is_accepted = self.has_reached(Acknowledgement::Accepted);
 
-        if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
+        let is_connected = self.cursors.connection_lost().now_or_never().is_none();
+        let refusal = self.cursors.offset(REFUSED_LEVEL);
+        if is_connected && !is_accepted && matches!(refusal, None | Some(codes::CANCELED)) {
+            self.has_requeued.store(true, Relaxed);
+        }
+        if let Some(code) = refusal {
             return Err(SendFailure::from_code(code));
         }
         let delay = match (is_accepted, self.is_resend) {
@@ -468,8 +492,8 @@ impl PendingReport {
             return Err(failure);
         }
         let reason = format!(
-            "the peer ended its delivery report without `{:?}`; make it report that level, or set \
-             ack_on = \"receipt\"",
+            "the peer requeued the message: its delivery report ended without `{:?}`; see the \
+             peer's log",
             self.level
         );
         Err(if self.is_resend {

@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{IncomingTransfer, Puller, Reporter, codes};
 use weida_broker::ReadError;
 use weida_broker::transfer::{
-    DeliveryReport, FairQueue, ReadPermit, ReportLoss, ReportQueue, SenderKey,
+    DeliveryReport, FairQueue, ReadOrder, ReportLoss, ReportQueue, SenderKey,
 };
 use weida_engine::metrics::{RefusedCause, ReportLossCause};
 use weida_engine::{Ack, AckTag, Envelope, SourceHandle};
@@ -43,8 +42,7 @@ pub(crate) struct PullEndpoint {
 
 struct PullQueue {
     unread: FairQueue<SenderKey, (IncomingTransfer, Instant)>,
-    reader: PayloadReader<ReadPermit>,
-    hasher: RandomState,
+    reader: PayloadReader<()>,
 }
 
 impl PullEndpoint {
@@ -52,7 +50,6 @@ impl PullEndpoint {
         let queue = PullQueue {
             unread: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
-            hasher: RandomState::new(),
         };
         Self {
             puller,
@@ -195,6 +192,7 @@ impl PullReader<'_, '_> {
                 return;
             }
             let may_accept = !is_stopped && self.may_accept(queue);
+            let may_read = has_capacity(&self.handle);
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => {
@@ -208,7 +206,7 @@ impl PullReader<'_, '_> {
                     send_reports(&mut acks, &mut self.reporters, &mut self.reports);
                 }
                 Some(()) = self.reports.next() => {}
-                Some(received) = queue.reader.next(), if !is_superseded => {
+                Some(received) = queue.reader.next(may_read), if !is_superseded => {
                     self.push(queue, received);
                 }
                 transfer = self.puller.recv(), if may_accept => match transfer {
@@ -259,22 +257,26 @@ impl PullReader<'_, '_> {
 
     fn start_reads(&mut self, queue: &mut PullQueue) {
         while has_capacity(&self.handle)
-            && let Some((permit, (transfer, received_at))) = queue.unread.pop_for(&queue.reader)
+            && let Some((permit, (transfer, received_at))) =
+                queue.unread.pop_for(queue.reader.is_full())
         {
-            let key = transfer
-                .meta()
-                .topic
-                .as_ref()
-                .map(|topic| queue.hasher.hash_one(topic));
             let reader = &mut queue.reader;
-            if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)
-            {
+            let order = ReadOrder::Topic;
+            let read = reader.start(
+                transfer,
+                order,
+                Some(permit),
+                self.max_bytes,
+                received_at,
+                (),
+            );
+            if let Some(received) = read {
                 self.push(queue, received);
             }
         }
     }
 
-    fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<ReadPermit>) {
+    fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<()>) {
         let ReceivedTransfer {
             transfer,
             message: mut envelope,

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{Acker, ClientTls, ConsumerOptions, QueueConsumer, Runtime};
 use weida_broker::ReadError;
+use weida_broker::transfer::ReadOrder;
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
 
 use super::{BATCH, has_capacity};
@@ -131,6 +132,7 @@ impl QueueSource {
                 has_capacity(source) && !reader.is_full()
             };
             let accepts = !has_failed && may_read(&self.source, &reader);
+            let may_continue = has_capacity(&self.source);
             tokio::select! {
                 biased;
                 () = self.acknowledge() => {}
@@ -143,7 +145,7 @@ impl QueueSource {
                     self.source.set_state(state);
                     has_failed = false;
                 }
-                Some(received) = reader.next() => self.push(received),
+                Some(received) = reader.next(may_continue) => self.push(received),
                 first = consumer.recv_transfer(), if accepts => {
                     has_failed = first.is_err();
                     let queued = || consumer.recv_transfer().now_or_never()?.ok();
@@ -151,9 +153,10 @@ impl QueueSource {
                     let messages = first.into_iter().chain(std::iter::from_fn(queued));
                     for (transfer, acker) in messages.take(BATCH) {
                         // All messages of a queue keep their order.
-                        let key = Some(0);
+                        let order = ReadOrder::Connection;
                         let acker = Unread(Some(acker));
-                        if let Some(received) = reader.start(transfer, key, max_bytes, now, acker) {
+                        let read = reader.start(transfer, order, None, max_bytes, now, acker);
+                        if let Some(received) = read {
                             self.push(received);
                         }
                         if !may_read(&self.source, &reader) {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida::{ErrorCode, IncomingRequest, Replier, TransferMeta};
-use weida_broker::transfer::{FairQueue, ReadPermit, SenderKey};
+use weida_broker::transfer::{FairQueue, ReadOrder, SenderKey};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{AckTag, Outcome, Refusal, RequestFailure, SourceHandle};
 
@@ -52,12 +52,19 @@ impl ReplySource {
         loop {
             while pending.requests.len() + replies.len() < max_pending
                 && has_capacity(&self.source)
-                && let Some((permit, mut request)) = unread.pop_for(&reader)
+                && let Some((permit, mut request)) = unread.pop_for(reader.is_full())
             {
                 let body = request.take_body();
                 let now = Instant::now();
 
-                let read = reader.start(body, None, self.max_bytes, now, (permit, request));
+                let read = reader.start(
+                    body,
+                    ReadOrder::Any,
+                    Some(permit),
+                    self.max_bytes,
+                    now,
+                    request,
+                );
                 if let Some(received) = read {
                     self.push(received, &mut pending).await;
                 }
@@ -77,7 +84,7 @@ impl ReplySource {
                         replies.extend(reply);
                     }
                 }
-                Some(received) = reader.next() => self.push(received, &mut pending).await,
+                Some(received) = reader.next(true) => self.push(received, &mut pending).await,
                 request = self.replier.accept(), if !is_stopped && !unread.is_full() => {
                     match request {
                         Ok(request) => self.accept(request, &mut unread).await,
@@ -111,10 +118,10 @@ impl ReplySource {
 
     async fn push(
         &mut self,
-        received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
+        received: ReceivedTransfer<IncomingRequest>,
         pending: &mut PendingRequests,
     ) {
-        let (_permit, request) = received.context;
+        let request = received.context;
         let mut envelope = received.message;
         if let Some(error) = received.error {
             error.record(&self.route, &self.acl, &received.transfer);
@@ -170,7 +177,9 @@ fn reply(outcome: Outcome) -> Result<(TransferMeta, Bytes), ErrorCode> {
     }
     Err(match RequestFailure::of(&outcome) {
         _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
-        RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
+        // The path is right, but the responder behind it is offline. A peer that the ACL denies
+        // does not get this far.
+        RequestFailure::UnknownEndpoint => ErrorCode::NoReply,
         RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
         RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
     })
@@ -187,7 +196,7 @@ mod tests {
         for (outcome, code) in [
             (
                 Outcome::Dropped(DropCause::NoSubscriber),
-                ErrorCode::UnknownEndpoint,
+                ErrorCode::NoReply,
             ),
             (
                 Outcome::Refused(Refusal::Unsupported),

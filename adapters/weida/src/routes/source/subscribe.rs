@@ -2,7 +2,6 @@
 //! message, as this subscriber receives it.
 
 use std::future::poll_fn;
-use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -12,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::{IncomingTransfer, Subscriber};
+use weida_broker::transfer::ReadOrder;
 use weida_core::Filter;
 use weida_engine::{Backoff, SourceHandle};
 
@@ -81,18 +81,19 @@ impl SubscribeSource {
             .iter()
             .map(|subscribed| subscribed.route.max_message_bytes());
         let max_bytes = limits.max().unwrap_or(0);
-        let hasher = RandomState::new();
         let mut reader = PayloadReader::default();
         let mut link_states = self.link.subscribe();
         let mut backoff = Backoff::default();
         let mut stopped = pin!(stop.cancelled());
         let mut is_stopped = false;
         let is_shared = sources.len() > 1;
+        let has_room = |sources: &[SourceHandle]| is_shared || sources.iter().all(has_capacity);
         let may_read = |reader: &PayloadReader<()>, sources: &[SourceHandle]| {
-            !reader.is_full() && (is_shared || sources.iter().all(has_capacity))
+            !reader.is_full() && has_room(sources)
         };
         while !is_stopped || !reader.is_empty() {
             let accepts = !is_stopped && may_read(&reader, &sources);
+            let may_continue = has_room(&sources);
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => is_stopped = true,
@@ -101,15 +102,15 @@ impl SubscribeSource {
                     let state = link_states.borrow_and_update().clone();
                     sources.iter().for_each(|source| source.set_state(state.clone()));
                 }
-                Some(received) = reader.next() => self.push(&mut sources, &received),
+                Some(received) = reader.next(may_continue) => self.push(&mut sources, &received),
                 first = next_copy(&self.subscriber, &mut backoff), if accepts => {
                     let Some(first) = first else { continue };
                     let queued = || self.subscriber.recv().now_or_never()?.ok();
                     let now = Instant::now();
                     let copies = std::iter::once(first).chain(std::iter::from_fn(queued));
                     for copy in copies.take(BATCH) {
-                        let key = hasher.hash_one(&copy.meta().topic);
-                        if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
+                        let read = reader.start(copy, ReadOrder::Topic, None, max_bytes, now, ());
+                        if let Some(received) = read {
                             self.push(&mut sources, &received);
                         }
                         if !may_read(&reader, &sources) {

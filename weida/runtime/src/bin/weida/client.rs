@@ -1,9 +1,6 @@
 //! Helpers shared by the client commands: TLS configuration, identity files, connecting and
 //! shutdown.
 
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -127,71 +124,14 @@ pub(crate) fn tls_config(dial: &DialArgs) -> Result<ClientTls, CliError> {
 
 /// Loads a key and its certificate, or creates them in a file that only the owner can read.
 pub(crate) fn load_or_create(path: &Path) -> Result<Identity, CliError> {
-    match path.symlink_metadata() {
-        Ok(_) => load(path),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => create(path),
-        Err(error) => Err(CliError::file("read", path, error)),
-    }
-}
-
-fn load(path: &Path) -> Result<Identity, CliError> {
-    check_permissions(path)?;
-    let identity = Identity::from_pem_file(path);
-    identity.fingerprint().map_err(|error| {
-        CliError::usage(format!(
-            "{} is not a valid identity file: {error}",
-            path.display()
-        ))
+    let is_new = path.symlink_metadata().is_err();
+    let identity = Identity::load_or_create(path).map_err(|error| match error {
+        weida::Error::Io(error) => CliError::local(error),
+        weida::Error::Tls(reason) => CliError::usage(reason),
+        other => CliError::usage(other.to_string()),
     })?;
-    Ok(identity)
-}
-
-/// Fails if the key file is accessible to other users.
-fn check_permissions(path: &Path) -> Result<(), CliError> {
-    let metadata = std::fs::metadata(path).map_err(|error| CliError::file("read", path, error))?;
-    let mode = metadata.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        let path = path.display();
-        return Err(CliError::usage(format!(
-            "private key {path} is accessible to other users (mode {mode:04o}); run chmod 600 \
-             {path}"
-        )));
-    }
-    Ok(())
-}
-
-/// Generates an identity and writes it atomically, since a partial file would break every later
-/// start.
-fn create(path: &Path) -> Result<Identity, CliError> {
-    let generated = Identity::generate_for(["localhost", "127.0.0.1", "::1"])
-        .and_then(|identity| identity.to_pem().map(|pem| (identity, pem)));
-    let (identity, pem) = generated
-        .map_err(|error| CliError::usage(format!("cannot create an identity: {error}")))?;
-    let temp_path = path.with_added_extension(format!("{:016x}", rand::random::<u64>()));
-    // Unlike a rename, a hard link never replaces an existing file.
-    let linked =
-        write_new(&temp_path, pem.as_bytes()).and_then(|()| std::fs::hard_link(&temp_path, path));
-    // The file does not exist if creating it failed.
-    let _: std::io::Result<()> = std::fs::remove_file(&temp_path);
-    match linked {
-        Ok(()) => {}
-        // Another process created the file first.
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return load(path),
-        Err(error) => return Err(CliError::file("create", path, error)),
-    }
-    if let Ok(fingerprint) = identity.fingerprint() {
+    if is_new && let Ok(fingerprint) = identity.fingerprint() {
         status!("created the identity {} ({fingerprint})", path.display());
     }
     Ok(identity)
-}
-
-fn write_new(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut options = OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }

@@ -35,6 +35,14 @@ impl CliError {
         }
     }
 
+    /// Creates an error for failed local I/O that describes itself.
+    pub(crate) fn local(error: std::io::Error) -> Self {
+        Self {
+            code: 1,
+            message: error.to_string(),
+        }
+    }
+
     /// Creates an error for a failed write to stdout.
     pub(crate) fn stdout(error: std::io::Error) -> Self {
         Self::io("write to stdout", error)

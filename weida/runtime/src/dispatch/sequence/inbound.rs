@@ -9,7 +9,6 @@ use weida_core::{Limits, OrderingMode, PeerIdentity};
 
 use super::Sequencer;
 use super::dedup::DedupCache;
-use super::deferred::{DeferredMessage, DeferredMessages, LAST_POSITION};
 use super::release::{Releaser, ScopeQueues};
 use super::reorder::ReorderBuffer;
 use crate::dispatch::ServedConnection;
@@ -21,9 +20,6 @@ use crate::transfer::{Gap, IncomingTransfer};
 /// Receive-side sequence state of one connection.
 pub(super) struct InboundSequence {
     ordering: OrderingState,
-    /// In reassemble mode: the first messages of new scopes, held back while an earlier stream's
-    /// head is incomplete.
-    deferred: DeferredMessages<IncomingTransfer>,
     /// Set if bounded deduplication was negotiated.
     dedup: Option<DedupCache>,
     /// Messages that are in order but wait for queue capacity.
@@ -59,11 +55,10 @@ impl ScopeStart {
         }
     }
 
-    /// Returns whether the existing scopes should stop waiting for number 0: a number was missed,
-    /// and no stream with an incomplete head remains that could carry it. Returns `true` at most
-    /// once.
-    fn should_skip_zero(&mut self, deferred: &DeferredMessages<IncomingTransfer>) -> bool {
-        let skip = *self == Self::Missed && !deferred.has_incomplete_before(LAST_POSITION);
+    /// Returns whether the existing scopes should stop waiting for number 0, because a number was
+    /// missed. Returns `true` at most once.
+    fn should_skip_zero(&mut self) -> bool {
+        let skip = *self == Self::Missed;
         if skip {
             *self = Self::FirstSeen;
         }
@@ -89,7 +84,6 @@ impl InboundSequence {
                 }
                 _ => OrderingState::Detect(ScopeTable::new(max_scopes)),
             },
-            deferred: DeferredMessages::new(),
             dedup: window.map(|window| DedupCache::new(window, limits.max_dedup_entries)),
             queues: ScopeQueues::new(),
             scope_key: Vec::new(),
@@ -155,8 +149,7 @@ impl Sequencer {
     ///
     /// `has_endpoint` is whether an endpoint receives on its path. A transfer that will be rejected
     /// still advances an existing scope, so that later ones do not wait for it. It never creates a
-    /// scope, so unknown paths cannot fill the table. `position` is the stream's position among
-    /// those with an incomplete head.
+    /// scope, so unknown paths cannot fill the table.
     pub(crate) fn receive(
         &self,
         connection: &ServedConnection,
@@ -164,12 +157,10 @@ impl Sequencer {
         number: u64,
         mut transfer: IncomingTransfer,
         has_endpoint: bool,
-        position: u64,
     ) {
         let mut inbound = self.inbound.lock();
         let InboundSequence {
             ordering,
-            deferred,
             dedup,
             queues,
             scope_key,
@@ -203,20 +194,10 @@ impl Sequencer {
                 let from_zero = is_from_peer && scope.topic.is_none() && *start == ScopeStart::Zero;
                 if from_zero {
                     releaser.reorder(buffer, scope_key, 0, number, transfer);
-                } else if deferred.has_incomplete_before(position)
-                    && !buffer.contains_scope(scope_key)
-                {
-                    transfer.detach_from_packet();
-                    let message = DeferredMessage {
-                        scope: scope_key.as_slice().into(),
-                        number,
-                        item: transfer,
-                    };
-                    deferred.defer(position, message);
                 } else {
                     releaser.reorder(buffer, scope_key, number, number, transfer);
                 }
-                if start.should_skip_zero(deferred) {
+                if start.should_skip_zero() {
                     releaser.skip_zero(buffer);
                 }
             }
@@ -234,33 +215,6 @@ impl Sequencer {
         let tasks = releaser.into_tasks();
         drop(inbound);
         tasks.spawn(connection);
-    }
-
-    /// Registers a one-way stream with an incomplete head. Returns its position for
-    /// [`Sequencer::on_head_resolved`], or `None` if the mode does not need it.
-    pub(crate) fn register_incomplete_head(&self) -> Option<u64> {
-        let mut inbound = self.inbound.lock();
-        match inbound.ordering {
-            OrderingState::Detect(_) => None,
-            OrderingState::Reassemble(_) => Some(inbound.deferred.register()),
-        }
-    }
-
-    /// Records that the stream at `position` was dispatched or abandoned, and releases the messages
-    /// that waited for it.
-    pub(crate) fn on_head_resolved(&self, connection: &ServedConnection, position: u64) {
-        self.update(connection, |state, releaser| {
-            let OrderingState::Reassemble(buffer) = &mut state.ordering else {
-                return;
-            };
-            for message in state.deferred.resolve(position) {
-                let number = message.number;
-                releaser.reorder(buffer, &message.scope, number, number, message.item);
-            }
-            if state.start.should_skip_zero(&state.deferred) {
-                releaser.skip_zero(buffer);
-            }
-        });
     }
 
     /// Skips the number of a message that was rejected before sequencing, so that later ones do not
@@ -286,9 +240,14 @@ impl Sequencer {
 
     /// Records that a stream ended before its head was complete, possibly losing a number.
     pub(crate) fn on_head_lost(&self, connection: &ServedConnection) {
-        self.inbound.lock().start.mark_missed();
-        // The stream may have had no position, but can still unblock waiting messages.
-        self.on_head_resolved(connection, LAST_POSITION);
+        self.update(connection, |state, releaser| {
+            state.start.mark_missed();
+            if let OrderingState::Reassemble(buffer) = &mut state.ordering
+                && state.start.should_skip_zero()
+            {
+                releaser.skip_zero(buffer);
+            }
+        });
     }
 
     /// Delivers all buffered messages, with their gaps, after the connection has closed.
@@ -320,13 +279,12 @@ impl Sequencer {
     /// connection.
     pub(crate) fn abandon(&self) {
         let mut inbound = self.inbound.lock();
-        let deferred = inbound.deferred.abandon();
         let mut buffered = Vec::new();
         if let OrderingState::Reassemble(buffer) = &mut inbound.ordering {
             buffer.release_all(|_, released| buffered.push(released.item));
         }
         drop(inbound);
-        drop((deferred, buffered));
+        drop(buffered);
     }
 }
 

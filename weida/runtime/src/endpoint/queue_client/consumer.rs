@@ -18,6 +18,20 @@ use crate::transfer::{Acker, IncomingTransfer, Message};
 /// Create one with [`Runtime::queue_consumer`](crate::Runtime::queue_consumer). Delivery is
 /// at-least-once: the queue delivers a message again until a consumer acknowledges it. Messages
 /// are received in the order in which the queue sent them, even if packets are lost.
+///
+/// ```no_run
+/// # async fn example(runtime: weida::Runtime, tls: weida::ClientTls, url: &str) -> weida::Result<()> {
+/// let jobs = runtime.queue_consumer(tls, weida::ConsumerOptions::default());
+/// jobs.connect(url).await?;
+/// loop {
+///     let job = jobs.recv().await?;
+///     match std::fs::write("latest", job.payload()) {
+///         Ok(()) => job.ack_pipelined(),
+///         Err(_) => job.requeue(),
+///     }
+/// }
+/// # }
+/// ```
 pub struct QueueConsumer {
     dialer: Dialer,
     sessions: Arc<Sessions>,
@@ -169,7 +183,6 @@ impl QueueConsumer {
     pub async fn close(self) {
         let tasks = self.sessions.tasks.clone();
         drop(self);
-        tasks.close();
         tasks.wait().await;
     }
 
@@ -194,6 +207,13 @@ impl QueueConsumer {
 impl Drop for QueueConsumer {
     fn drop(&mut self) {
         self.sessions.dropped.cancel();
+        // A program that ends now still returns its prefetched messages.
+        let tasks = self.sessions.tasks.clone();
+        tasks.close();
+        if !tasks.is_empty() {
+            let closed = async move { tasks.wait().await };
+            self.dialer.shared().spawn_sender(closed);
+        }
     }
 }
 

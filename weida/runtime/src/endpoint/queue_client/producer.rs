@@ -14,16 +14,26 @@ use crate::transfer::TransferMeta;
 /// Sends messages to a queue, which confirms each of them.
 ///
 /// Create one with [`Runtime::queue_producer`](crate::Runtime::queue_producer). To have several
-/// messages in flight, call [`send`](Self::send) concurrently.
+/// messages in flight, call [`send`](Self::send) concurrently. Clones share the connections.
+///
+/// ```no_run
+/// # async fn example(runtime: weida::Runtime, tls: weida::ClientTls, url: &str) -> weida::Result<()> {
+/// let jobs = runtime.queue_producer(tls);
+/// jobs.connect(url).await?;
+/// jobs.send(b"resize 7.png").await?; // The queue has the job.
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
 pub struct QueueProducer {
-    dialer: Dialer,
+    dialer: Arc<Dialer>,
     _runtime: Arc<RuntimeGuard>,
 }
 
 impl QueueProducer {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         Self {
-            dialer: Dialer::new(&runtime.pool, tls, None),
+            dialer: Arc::new(Dialer::new(&runtime.pool, tls, None)),
             _runtime: runtime,
         }
     }

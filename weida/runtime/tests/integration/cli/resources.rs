@@ -142,7 +142,7 @@ async fn descriptor_exhaustion_loses_no_confirmed_messages() {
         with_timeout(delivered).await.unwrap();
     }
     drop(pusher);
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     // Give the server time to notice the disconnect, which is not observable from outside.
     tokio::time::sleep(Duration::from_millis(500)).await;
     drop(idle);

@@ -482,7 +482,7 @@ async fn same_key_yields_the_same_peer_identity() {
         let meta = incoming.meta();
         assert_eq!(meta.peer.as_ref().and_then(|peer| peer.key()), Some(key));
         assert_eq!(meta.peer_chain.as_ref().unwrap().certs().len(), 1);
-        with_timeout(runtime.shutdown()).await;
+        with_timeout(runtime.close_now()).await;
     }
 }
 

@@ -225,7 +225,7 @@ async fn missing_or_abandoned_report_is_not_an_error() {
     let mut reporter = incoming.reporter().unwrap();
     assert_eq!(with_timeout(incoming.collect(9)).await.unwrap(), b"three");
     assert!(stays_pending(cursors.changed()).await);
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     assert_eq!(with_timeout(cursors.changed()).await, None);
     // Reporting on a closed connection is not an error.
     reporter.report(ACCEPTED, 5).await.unwrap();

@@ -46,7 +46,7 @@ fn only_the_exec_module_spawns_and_sleeps() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                if !path.ends_with("bin") {
+                if !path.ends_with("bin") && path != root.join("exec") {
                     dirs.push(path);
                 }
                 continue;
@@ -56,7 +56,8 @@ fn only_the_exec_module_spawns_and_sleeps() {
             }
             files_scanned += 1;
             let text = std::fs::read_to_string(&path).unwrap();
-            let code = text.split("#[cfg(test)]").next().unwrap();
+            let lines = text.split("#[cfg(test)]").next().unwrap().lines();
+            let code = String::from_iter(lines.filter(|line| !line.trim().starts_with("//")));
             for banned in [
                 "tokio::spawn",
                 "task::spawn",
@@ -88,7 +89,7 @@ async fn shutdown_is_bounded_with_an_unresponsive_peer() {
     with_timeout(pusher.connect(&url)).await.unwrap();
     relay.partition();
     let started = tokio::time::Instant::now();
-    runtime.clone().shutdown().await;
+    runtime.clone().close_now().await;
     assert!(started.elapsed() < Duration::from_secs(2));
     let error = pusher
         .open(TransferMeta::default())
@@ -235,7 +236,7 @@ async fn closed_binding_frees_its_port() {
         .await
         .unwrap();
     assert_eq!(rebound.local_addr(), addr);
-    with_timeout(server.runtime.clone().shutdown()).await;
+    with_timeout(server.runtime.clone().close_now()).await;
     std::net::UdpSocket::bind(addr).unwrap();
     drop(incoming);
 }
@@ -274,7 +275,7 @@ async fn shutdown_wakes_pending_receivers() {
     let puller = server.listener.puller("/x").unwrap();
     let mut waiting = Box::pin(puller.recv());
     assert!(stays_pending(&mut waiting).await);
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     let error = with_timeout(waiting).await.map(drop).unwrap_err();
     assert!(
         matches!(error, Error::ConnectionLost(LossCause::LocallyClosed)),
@@ -292,6 +293,7 @@ fn config_defaults_match_the_documented_values() {
     assert_eq!(config.retry_above_handshakes, 64);
     assert_eq!(config.endpoint_queue, 256);
     assert_eq!(config.worker_threads, 1);
+    assert_eq!(config.linger, Duration::from_secs(5));
     assert_eq!(config.shutdown_timeout, Duration::from_secs(1));
     assert!(config.guarantees.is_core());
     assert_eq!(config.connect_attempt_timeout, Duration::from_millis(250));
@@ -328,7 +330,7 @@ async fn unanswered_connect_does_not_delay_shutdown() {
             if drains {
                 runtime.drain(Duration::from_secs(5)).await;
             } else {
-                runtime.shutdown().await;
+                runtime.close_now().await;
             }
         };
         // Shutdown should take about 100 ms, not QUIC's draining period of about 3 s.

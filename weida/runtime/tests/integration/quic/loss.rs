@@ -87,7 +87,7 @@ async fn each_loss_cause_is_reported() {
         server.accept_with_hello()
     );
     connected.unwrap();
-    with_timeout(closing.shutdown()).await;
+    with_timeout(closing.close_now()).await;
     let error = with_timeout(peer.open(TransferMeta::default()))
         .await
         .unwrap_err();

@@ -25,7 +25,7 @@ fn config() -> RuntimeConfig {
 async fn stop(server: Server) -> impl AsyncFn() -> Server {
     let identity = server.identity.clone();
     let addr = server.binding.local_addr();
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     async move || Server::bind(RuntimeConfig::default(), identity.clone(), addr).await
 }
 
@@ -77,7 +77,7 @@ async fn outbox_is_not_persisted() {
     wait_until(|| pusher.peer_count() == 0).await;
     with_timeout(pusher.send(b"queued")).await.unwrap();
     drop(pusher);
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
 
     let server = restart().await;
     let puller = server.listener.puller("/x").unwrap();
@@ -102,7 +102,7 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
     with_timeout(pusher.connect(&server.url("/x")))
         .await
         .unwrap();
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
     for n in 0..MESSAGE_COUNT {
         with_timeout(pusher.send(&[n])).await.unwrap();
@@ -151,7 +151,7 @@ async fn drain_counts_messages_for_a_disconnected_peer() {
     with_timeout(pusher.connect(&server.url("/x")))
         .await
         .unwrap();
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
     for _ in 0..3 {
         with_timeout(pusher.send(b"too late")).await.unwrap();

@@ -63,7 +63,7 @@ impl RestartableServer {
 
     async fn stop(&mut self) {
         let server = self.server.take().unwrap();
-        with_timeout(server.runtime.shutdown()).await;
+        with_timeout(server.runtime.close_now()).await;
     }
 
     async fn restart(&mut self) {
@@ -282,7 +282,7 @@ async fn locally_closed_connection_is_not_reconnected() {
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let mut events = peer.events();
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     while let Some(event) = with_timeout(events.recv()).await {
         assert!(!matches!(
             event,
@@ -361,7 +361,7 @@ async fn never_policy_gives_up_immediately() {
     let peer = runtime.peer(Trust::by_address());
     with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
     let mut events = peer.events();
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     assert!(matches!(
         next_event(&mut events).await,
         PeerEvent::Lost { .. }
@@ -560,7 +560,7 @@ async fn send_fails_after_reconnecting_is_abandoned() {
     with_timeout(pusher.connect(&server.url("/x")))
         .await
         .unwrap();
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
     let failed = async {
         loop {

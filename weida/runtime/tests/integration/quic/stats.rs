@@ -44,7 +44,7 @@ async fn totals_include_closed_connections() {
     assert!(!binding_stats.handshakes.sum.is_zero());
 
     let before = out.dialed.tx.bytes;
-    with_timeout(dialer.clone().shutdown()).await;
+    with_timeout(dialer.clone().close_now()).await;
     wait_until(|| dialer.transport_totals().dialed.connections == 0).await;
     assert!(dialer.transport_totals().dialed.tx.bytes >= before);
     wait_until(|| server.binding.stats().closed_by_peer == 1).await;
@@ -94,7 +94,7 @@ async fn outbox_reports_its_depth() {
         .await
         .unwrap();
     assert_eq!((pusher.outbox_messages(), pusher.outbox_bytes()), (0, 0));
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
     // The flush task holds the first message, which is not counted.
     for _ in 0..10 {

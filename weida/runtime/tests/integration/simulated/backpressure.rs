@@ -86,7 +86,7 @@ async fn transfers_of_disconnected_senders_wait_for_their_reader() {
             with_timeout(pusher.send(b"job")).await.unwrap();
         }
         sleep(Duration::from_secs(1)).await;
-        with_timeout(runtime.shutdown()).await;
+        with_timeout(runtime.close_now()).await;
     }
     sleep(Duration::from_secs(3600)).await;
     assert_eq!(fixture.runtime().given_up_arrivals(), 0);

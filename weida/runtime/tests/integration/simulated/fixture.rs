@@ -67,7 +67,7 @@ impl Fixture {
     /// Shuts the server down gracefully.
     pub(crate) async fn stop(&mut self) {
         let (runtime, ..) = self.server.take().unwrap();
-        with_timeout(runtime.shutdown()).await;
+        with_timeout(runtime.close_now()).await;
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {

@@ -140,7 +140,7 @@ async fn report_stream_does_not_hold_a_closed_connections_slot() {
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&url)).await.unwrap();
     run_until(|| remote_stats(&pusher).is_some()).await;
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     let ended = Instant::now();
     let (runtime, _) = fixture.client();
     let peer = runtime.peer(Trust::by_address());

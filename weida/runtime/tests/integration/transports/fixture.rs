@@ -132,7 +132,7 @@ impl Fixture {
 
     /// Shuts the server down and returns its address.
     pub(crate) async fn stop(self) -> BindAddress {
-        self.runtime.shutdown().await;
+        self.runtime.close_now().await;
         self.address
     }
 }

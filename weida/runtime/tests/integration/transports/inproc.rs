@@ -23,7 +23,7 @@ async fn bus_name_is_exclusive_until_unbound() {
     drop(binding);
     let binding = two.listener().bind_inproc(&bus).unwrap();
     // Shutdown frees the name even though the binding handle is alive.
-    with_timeout(two.shutdown()).await;
+    with_timeout(two.close_now()).await;
     drop(one.listener().bind_inproc(&bus).unwrap());
     drop(binding);
 }
@@ -77,7 +77,7 @@ async fn reconnect_happens_as_soon_as_the_name_is_bound() {
     with_timeout(pusher.connect(&url)).await.unwrap();
     let mut events = pusher.events();
     drop(binding);
-    with_timeout(server.shutdown()).await;
+    with_timeout(server.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
     assert!(stays_pending(pusher.open(weida::TransferMeta::default())).await);
     let server = client();
@@ -117,7 +117,7 @@ async fn bus_enforces_max_connections() {
     with_timeout(pusher.connect(&url("/a"))).await.unwrap();
     let error = with_timeout(pusher.connect(&url("/b"))).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(Some(_))), "{error}");
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     let runtime = client();
     let pusher = runtime.pusher(trust());
     let deadline = tokio::time::Instant::now() + crate::common::TEST_TIMEOUT;
@@ -186,7 +186,7 @@ async fn unread_messages_hold_their_connections_slot() {
     for _ in 0..3 {
         with_timeout(pusher.send(b"job")).await.unwrap();
     }
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     assert!(server.is_full().await, "two messages are still waiting");
     for _ in 0..3 {
         let job = with_timeout(puller.recv()).await.unwrap();
@@ -213,7 +213,7 @@ async fn subscriber_churn_is_bounded_by_max_connections() {
             }
         };
         with_timeout(connected).await;
-        with_timeout(runtime.shutdown()).await;
+        with_timeout(runtime.close_now()).await;
         admitted += 1;
     }
     // At most five subscribers get in: one whose event is in the acceptor's queue, two whose

@@ -156,7 +156,7 @@ async fn pair_has_exactly_one_peer(transport: Transport) {
     assert_eq!(receive_body(&bound).await, b"still");
     // When the first peer disconnects, the second can take over.
     drop(first);
-    with_timeout(first_runtime.shutdown()).await;
+    with_timeout(first_runtime.close_now()).await;
     wait_until(|| bound.peer_count() == 0).await;
     with_timeout(second.send(b"mine")).await.unwrap();
     assert_eq!(receive_body(&bound).await, b"mine");

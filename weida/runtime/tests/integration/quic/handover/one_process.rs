@@ -103,7 +103,7 @@ async fn clients_reconnect_to_the_successor_immediately() {
     assert_eq!(binding.stats().refused_at_limit, 0);
     assert_eq!(binding.stats().handshakes_failed, 0);
     // Shutting down the predecessor does not affect the socket.
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     let (body, ()) = tokio::join!(request_once(&one), reply_once(&new, b"still"));
     assert_eq!(body, b"still");
 }

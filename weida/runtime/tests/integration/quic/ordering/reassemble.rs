@@ -348,7 +348,7 @@ async fn shutdown_with_buffered_messages_closes_the_connection() {
         raw,
     } = fixture;
     drop(puller);
-    with_timeout(server.runtime.clone().shutdown()).await;
+    with_timeout(server.runtime.clone().close_now()).await;
     drop(server);
     wait_until(|| raw.connection.close_reason().is_some()).await;
     let limit = Duration::from_secs(5);

@@ -159,7 +159,7 @@ async fn sequence_restarts_with_each_connection() {
             let meta = transfer.meta();
             assert_eq!((meta.sequence, meta.gap), (Some(number), None));
         }
-        with_timeout(client.shutdown()).await;
+        with_timeout(client.close_now()).await;
     }
 }
 

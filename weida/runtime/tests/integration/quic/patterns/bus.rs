@@ -139,7 +139,7 @@ async fn slow_member_loses_only_its_own_copies() {
         let accepted = messages - dropped;
         assert!((expected..=expected + 3).contains(&accepted), "{accepted}");
         // When the connection closes, the queued copies are counted as lost.
-        with_timeout(slow_server.runtime.clone().shutdown()).await;
+        with_timeout(slow_server.runtime.clone().close_now()).await;
         wait_until(|| member.drops().lost >= expected - 1).await;
         assert!(member.drops().lost <= accepted);
         assert_eq!(with_timeout(member.send(&body)).await.unwrap(), 1);

@@ -239,7 +239,7 @@ async fn shutdown_wakes_pending_operations() {
     let (sent, received, ()) = tokio::join!(
         with_timeout(bound.send(b"x")),
         with_timeout(bound.recv()),
-        with_timeout(server.runtime.clone().shutdown())
+        with_timeout(server.runtime.clone().close_now())
     );
     for error in [sent.unwrap_err(), received.unwrap_err()] {
         assert!(matches!(error, weida::Error::ConnectionLost(_)), "{error}");

@@ -165,7 +165,7 @@ async fn survey_continues_after_a_respondent_fails() {
         .unwrap();
     let (_unanswered, request) =
         tokio::join!(with_timeout(one.accept()), with_timeout(other.accept()));
-    with_timeout(failing.runtime.clone().shutdown()).await;
+    with_timeout(failing.runtime.clone().close_now()).await;
     let error = with_timeout(run.next(64)).await.unwrap().unwrap_err();
     assert!(matches!(error, weida::Error::Indeterminate), "{error}");
     let reply = with_timeout(request.unwrap().reply(TransferMeta::default())).await;

@@ -43,7 +43,7 @@ async fn new_connection_of_the_same_peer_has_no_subscriptions() {
         .unwrap();
     wait_until(|| publisher.filter_count() == 1).await;
     drop(first);
-    runtime.shutdown().await;
+    runtime.close_now().await;
     wait_until(|| publisher.subscriber_count() == 0).await;
     let runtime = fixture.client();
     let reconnected = runtime.subscriber(tls());
@@ -73,7 +73,7 @@ async fn reconnect_resubscribes_without_replaying_messages() {
     // Restart the server with the same port and key.
     let identity = fixture.identity.clone();
     drop(publisher);
-    fixture.runtime.clone().shutdown().await;
+    fixture.runtime.clone().close_now().await;
     assert!(matches!(
         with_timeout(events.recv()).await,
         Some(PeerEvent::Lost { .. })

@@ -137,7 +137,7 @@ async fn both_sides_report_the_cause_of_a_loss(transport: Transport) {
             .unwrap(),
         "part"
     );
-    with_timeout(fixture.runtime.clone().shutdown()).await;
+    with_timeout(fixture.runtime.clone().close_now()).await;
     // Pending operations fail on both sides.
     let error = with_timeout(incoming.read_chunk(64)).await.unwrap_err();
     assert!(

@@ -130,7 +130,7 @@ async fn disconnect_removes_the_subscriptions(transport: Transport) {
         .unwrap();
     wait_until(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.subscriber_count(), 1);
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     wait_until(|| publisher.filter_count() == 0).await;
     assert_eq!(publisher.subscriber_count(), 0);
     drop(subscriber);

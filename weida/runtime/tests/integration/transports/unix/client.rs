@@ -86,7 +86,7 @@ async fn unresponsive_server_is_retried() {
     with_timeout(pusher.connect(&(unix_base(&socket) + "/x")))
         .await
         .unwrap();
-    with_timeout(server.shutdown()).await;
+    with_timeout(server.close_now()).await;
     let unresponsive = tokio::net::UnixListener::bind(&socket).unwrap();
     let (mut attempt, _) = with_timeout(unresponsive.accept()).await.unwrap();
     assert_eq!(
@@ -115,7 +115,7 @@ async fn idle_client_notices_server_shutdown() {
         .await
         .unwrap();
     assert_eq!(pusher.peer_count(), 1);
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| pusher.peer_count() == 0).await;
 }
 
@@ -203,7 +203,7 @@ async fn max_subscriptions_is_enforced_locally() {
     wait_until(|| radio.dish_count() == 1).await;
 
     // The limit also applies while disconnected.
-    with_timeout(server.runtime.shutdown()).await;
+    with_timeout(server.runtime.close_now()).await;
     wait_until(|| subscriber.peer_count() == 0).await;
     let error = with_timeout(subscriber.subscribe("c")).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");

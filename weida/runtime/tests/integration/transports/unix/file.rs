@@ -29,7 +29,7 @@ async fn socket_file_is_private_and_removed_on_shutdown() {
         ..
     } = server;
     // Shutdown removes the file even though the binding handle is alive.
-    with_timeout(runtime.shutdown()).await;
+    with_timeout(runtime.close_now()).await;
     assert!(!binding.path().exists());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -7,11 +7,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use weida::ConnectionId;
 use weida_core::PeerIdentity;
 
-use super::reader::PayloadReader;
-use crate::codec::Codec;
+use crate::connection::ConnectionId;
 
 /// Maximum number of one peer's transfers that a receiver reads at once.
 const MAX_READS_PER_PEER: usize = 16;
@@ -147,13 +145,10 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         self.pop_below(self.max_reads)
     }
 
-    /// Like [`pop`](Self::pop), but if `reader` is full, only for a peer without a read. Slow peers
-    /// can thus fill the reader without stopping the others.
-    pub fn pop_for<C: Codec, U: Send + 'static>(
-        &mut self,
-        reader: &PayloadReader<C, U>,
-    ) -> Option<(ReadPermit, T)> {
-        if reader.is_full() {
+    /// Like [`pop`](Self::pop), but if the reader is full, only for a peer without a read. Slow
+    /// peers can thus fill the reader without stopping the others.
+    pub fn pop_for(&mut self, is_reader_full: bool) -> Option<(ReadPermit, T)> {
+        if is_reader_full {
             self.pop_below(1)
         } else {
             self.pop()

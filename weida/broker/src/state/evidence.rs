@@ -1,0 +1,148 @@
+//! Tells a job that fails from a worker that cannot work (`docs/delivery.md#uncertain-failures`).
+//!
+//! A requeue does not say whether the message or the consumer is at fault. It counts as an attempt
+//! only if another message has succeeded since the previous one. To get that evidence, a consumer
+//! that has returned all its messages is sent one other message, a *probe*, while it backs off.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::group::{Group, Requeues};
+use super::log::Log;
+use crate::codec::Codec;
+
+/// How long a message fails before later ones of its topic may overtake it as probes.
+pub(super) const SAME_TOPIC_AFTER: Duration = Duration::from_secs(30);
+/// Number of waiting messages among which a probe is chosen.
+const MAX_CANDIDATES: usize = 1024;
+
+/// The probing of one consumer since its last success.
+#[derive(Debug, Default)]
+pub(super) struct Probing {
+    /// Set by a requeue, until a probe is sent or the consumer is no longer paused.
+    due: Option<DueProbe>,
+    /// The probe that the consumer holds.
+    sent: Option<u64>,
+    /// The probes so far, so that the next one is another message.
+    tried: BTreeSet<u64>,
+    /// When the message that has failed for the longest time may be overtaken in its topic.
+    same_topic_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DueProbe {
+    /// The highest sequence number that the consumer has returned.
+    after: u64,
+    /// Whether the probe may overtake a message of its topic.
+    may_overtake: bool,
+}
+
+impl Group {
+    /// Records a requeue. Returns the number of attempts if the message has used them up.
+    pub(super) fn record_requeue(
+        &mut self,
+        seq: u64,
+        probing: &mut Probing,
+        max_attempts: u32,
+        now: Instant,
+    ) -> Option<u32> {
+        let successes = self.successes;
+        let failures = self.failures.entry(seq).or_default();
+        let requeues = failures.requeues.get_or_insert(Requeues {
+            attempts: 1,
+            successes,
+            first_at: now,
+        });
+        if std::mem::replace(&mut requeues.successes, successes) != successes {
+            requeues.attempts += 1;
+            if requeues.attempts >= max_attempts {
+                return Some(requeues.attempts);
+            }
+        }
+        probing.on_requeue(seq, requeues.first_at + SAME_TOPIC_AFTER, now);
+        None
+    }
+}
+
+impl Probing {
+    fn on_requeue(&mut self, seq: u64, same_topic_at: Instant, now: Instant) {
+        // A probe that fails is followed by the backoff, not by another probe.
+        if self.sent.take() == Some(seq) {
+            return;
+        }
+        let earliest = self
+            .same_topic_at
+            .unwrap_or(same_topic_at)
+            .min(same_topic_at);
+        self.same_topic_at = Some(earliest);
+        self.due = Some(DueProbe {
+            after: self.due.map_or(seq, |due| due.after.max(seq)),
+            may_overtake: now >= earliest,
+        });
+    }
+
+    /// Ends the wait for a probe, because the consumer gets messages in their order again.
+    pub(super) fn on_resume(&mut self) {
+        self.due = None;
+        self.sent = None;
+    }
+
+    pub(super) const fn is_due(&self) -> bool {
+        self.due.is_some()
+    }
+
+    /// Returns the time at which the consumer's next failure allows another kind of probe.
+    pub(super) const fn same_topic_at(&self) -> Option<Instant> {
+        self.same_topic_at
+    }
+
+    /// Chooses the probe that is due, and leaves it in the group's `ready`.
+    pub(super) fn choose(
+        &mut self,
+        group: &mut Group,
+        log: &Log<impl Codec>,
+        filter: &str,
+        mut from: u64,
+    ) -> Option<u64> {
+        let due = self.due.as_mut()?;
+        let mut topics = HashSet::<Arc<str>>::new();
+        let mut firsts = Vec::new();
+        let mut followers = Vec::new();
+        let mut scanned = 0;
+        while scanned < MAX_CANDIDATES
+            && let Some(seq) = group.peek(log, filter, &mut from)
+        {
+            scanned += 1;
+            from = seq + 1;
+            let row = log.row(seq);
+            let is_first = row.is_some_and(|row| topics.insert(Arc::clone(&row.topic)));
+            if seq > due.after && is_first {
+                firsts.push(seq);
+            } else if seq > due.after && due.may_overtake {
+                followers.push(seq);
+            }
+        }
+        let mut candidates = firsts.into_iter().chain(followers).peekable();
+        let Some(&first) = candidates.peek() else {
+            // A message that arrives later would not directly follow a failure. If the outage has
+            // ended by then, it must not overtake its topic.
+            due.may_overtake = false;
+            if scanned == MAX_CANDIDATES {
+                self.due = None;
+            }
+            return None;
+        };
+        let untried = candidates.find(|seq| !self.tried.contains(seq));
+        if untried.is_none() || self.tried.len() >= MAX_CANDIDATES {
+            self.tried.clear();
+        }
+        let seq = untried.unwrap_or(first);
+        self.tried.insert(seq);
+        self.due = None;
+        self.sent = Some(seq);
+        Some(seq)
+    }
+}

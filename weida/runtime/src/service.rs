@@ -1,0 +1,190 @@
+//! Requests and replies as [`tower_service::Service`]s. This needs the Cargo feature `tower`.
+//!
+//! A [`Requester`] is a service, and a [`Replier`] [serves](Replier::serve) one, so tower's
+//! timeouts, limits and retries apply to both.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use tower::{BoxError, ServiceBuilder, ServiceExt};
+//! use weida::service::IncomingMessage;
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), BoxError> {
+//! # let runtime = weida::Runtime::new(weida::RuntimeConfig::default())?;
+//! # let listener = runtime.listener();
+//! # let _binding = listener.bind_inproc("service")?;
+//! # let replier = listener.replier("/upper")?;
+//! # let requester = runtime.requester(weida::Trust::by_address());
+//! # requester.connect("weida+inproc://service/upper").await?;
+//! let upper = ServiceBuilder::new()
+//!     .timeout(Duration::from_secs(5))
+//!     .service_fn(async |request: IncomingMessage| {
+//!         Ok::<_, BoxError>(request.payload.to_ascii_uppercase())
+//!     });
+//! tokio::spawn(async move { replier.serve(1 << 20, upper).await });
+//!
+//! let reply = requester.oneshot("hello").await?;
+//! assert_eq!(reply.payload, "HELLO");
+//! # Ok(())
+//! # }
+//! ```
+
+use std::fmt::Display;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tower_service::Service;
+use weida_core::{Error, ErrorCode, Result};
+
+use crate::connection::Connection;
+use crate::endpoint::{Replier, Requester};
+use crate::reader::{EndpointReader, ReadOrder};
+use crate::transfer::{IncomingMeta, IncomingRequest, TransferMeta};
+
+/// Maximum size of a reply that a [`Requester`] reads as a service, in bytes.
+pub const MAX_REPLY_BYTES: usize = 64 << 20;
+/// Maximum number of requests that [`Replier::serve`] works on at once.
+const MAX_CALLS: usize = 256;
+/// How long the connection of a requester may stall while its reply is written.
+const REPLY_STALL_TIME: Duration = Duration::from_secs(30);
+
+/// A request or a reply that has been read completely.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct IncomingMessage {
+    /// The topic, headers, sender and other metadata.
+    pub meta: IncomingMeta,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+/// A request or a reply to send. Bytes and strings convert to one without metadata.
+#[derive(Clone, Debug, Default)]
+pub struct OutgoingMessage {
+    /// The topic, headers and other metadata.
+    pub meta: TransferMeta,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+impl<T: Into<Bytes>> From<T> for OutgoingMessage {
+    fn from(payload: T) -> Self {
+        Self {
+            meta: TransferMeta::default(),
+            payload: payload.into(),
+        }
+    }
+}
+
+/// Sends a request like [`Requester::request_with`], and reads a reply of at most
+/// [`MAX_REPLY_BYTES`]. The service is always ready. Dropping a call cancels its request.
+impl<R: Into<OutgoingMessage>> Service<R> for Requester {
+    type Response = IncomingMessage;
+    type Error = Error;
+    type Future = BoxFuture<'static, Result<IncomingMessage>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: R) -> Self::Future {
+        let requester = self.clone();
+        let request = request.into();
+        Box::pin(async move {
+            let mut reply = requester
+                .request_with(request.meta, &request.payload)
+                .await?;
+            Ok(IncomingMessage {
+                payload: reply.read_capped(MAX_REPLY_BYTES).await?.into(),
+                meta: reply.meta().clone(),
+            })
+        })
+    }
+}
+
+impl Replier {
+    /// Answers requests with `service` until the runtime shuts down. The
+    /// [module](crate::service) has an example.
+    ///
+    /// Up to 256 calls run concurrently, in the task that awaits this method. A call is dropped if
+    /// its requester cancels. If it fails, the error is logged and the requester gets
+    /// [`Error::NoReply`]. A request of more than `max_bytes` gets [`Error::Rejected`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Runtime`] if `poll_ready` of the service fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the running calls, whose requesters get [`Error::NoReply`].
+    pub async fn serve<S>(&self, max_bytes: usize, mut service: S) -> Result<()>
+    where
+        S: Service<IncomingMessage>,
+        S::Response: Into<OutgoingMessage>,
+        S::Error: Display,
+    {
+        let mut reader = EndpointReader::new(ReadOrder::Any);
+        let mut calls = FuturesUnordered::new();
+        let accept = || async {
+            let mut request = self.accept().await?;
+            Ok((request.take_body(), request))
+        };
+        loop {
+            let next = async {
+                let ready = poll_fn(|cx| service.poll_ready(cx).map_err(service_failure));
+                ready.await?;
+                // Receiving fails only when the runtime has shut down.
+                Ok::<_, Error>(reader.next(max_bytes, &accept).await.ok())
+            };
+            let has_capacity = calls.len() < MAX_CALLS;
+            let read = tokio::select! {
+                biased;
+                Some(()) = calls.next() => continue,
+                read = next, if has_capacity => read?,
+            };
+            let Some(read) = read else {
+                return Ok(());
+            };
+            let Ok(payload) = read.payload else {
+                read.context.refuse(ErrorCode::Rejected).await;
+                continue;
+            };
+            let connection = read.transfer.connection_handle().clone();
+            let meta = read.transfer.meta().clone();
+            let call = service.call(IncomingMessage { meta, payload });
+            calls.push(answer(read.context, connection, call));
+        }
+    }
+}
+
+fn service_failure(error: impl Display) -> Error {
+    Error::Runtime(format!("the service has failed: {error}"))
+}
+
+async fn answer<R: Into<OutgoingMessage>, E: Display>(
+    request: IncomingRequest,
+    connection: Connection,
+    call: impl Future<Output = Result<R, E>>,
+) {
+    let call = async {
+        let failed = |error: E| tracing::warn!(%error, "failed to answer a request");
+        call.await.map(R::into).map_err(failed)
+    };
+    let reply: Result<OutgoingMessage, ()> = tokio::select! {
+        biased;
+        reply = call => reply,
+        () = request.canceled() => return,
+    };
+    // Dropping the request sends NO_REPLY.
+    let Ok(reply) = reply else { return };
+    let written = request.respond_with(reply.meta, &reply.payload);
+    if let Some(Err(error)) = connection.unless_stalled(REPLY_STALL_TIME, written).await {
+        tracing::debug!(%error, "failed to send a reply");
+    }
+}

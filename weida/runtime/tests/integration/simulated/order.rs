@@ -1,0 +1,126 @@
+//! Tests of the order in which the messages of a plain peer are received.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use weida::{Incoming, Limits, Pusher, RuntimeConfig, TransferMeta, Trust};
+
+use super::fixture::{Fixture, unreliable_link, with_timeout};
+
+async fn connect(fixture: &Fixture, limits: Limits) -> Pusher {
+    let (runtime, _) = fixture.client_with(RuntimeConfig {
+        limits,
+        ..RuntimeConfig::default()
+    });
+    let pusher = runtime.pusher(Trust::by_address());
+    let url = fixture.url("/push");
+    with_timeout(pusher.connect(&url)).await.unwrap();
+    pusher
+}
+
+fn topic(name: &str) -> TransferMeta {
+    TransferMeta::default().with_topic(name)
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_topic_keeps_its_order_despite_loss_and_mixed_sizes() {
+    for seed in 0..3 {
+        let fixture = Fixture::start(seed).await;
+        let puller = fixture.listener().puller("/push").unwrap();
+        let pusher = connect(&fixture, Limits::default()).await;
+        fixture.net.set_link(unreliable_link());
+        let send = async {
+            for number in 0..200_u8 {
+                let metas = [TransferMeta::default(), topic("a"), topic("b")];
+                let meta = metas[usize::from(number % 3)].clone();
+                let body = vec![number; if number % 2 == 0 { 5000 } else { 1 }];
+                pusher.send_with(meta, &body).await.unwrap();
+            }
+        };
+        let receive = async {
+            let mut latest = HashMap::new();
+            for _ in 0..200 {
+                let message = with_timeout(puller.recv_message(5000)).await.unwrap();
+                let number = message.payload()[0];
+                let previous = latest.insert(message.meta().topic.clone(), number);
+                assert!(previous < Some(number), "{number} after {previous:?}");
+            }
+        };
+        tokio::join!(send, receive);
+    }
+}
+
+/// A queue receives through an acceptor.
+#[tokio::test(start_paused = true)]
+async fn full_acceptor_keeps_the_order() {
+    let fixture = Fixture::start(1).await;
+    let acceptor = fixture.listener().acceptor("/push").unwrap();
+    let pusher = connect(&fixture, Limits::default()).await;
+    fixture.net.set_link(unreliable_link());
+    for number in 0..600_u16 {
+        pusher.send(&number.to_be_bytes()).await.unwrap();
+    }
+    sleep(Duration::from_secs(3)).await;
+    for number in 0..600_u16 {
+        let Incoming::Stream(transfer) = with_timeout(acceptor.accept()).await.unwrap() else {
+            panic!("expected a stream");
+        };
+        assert_eq!(transfer.collect(2).await.unwrap(), number.to_be_bytes());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_message_holds_up_only_its_topic_until_it_ends_or_stalls() {
+    for is_finished in [true, false] {
+        let fixture = Fixture::start(2).await;
+        let puller = fixture.listener().puller("/push").unwrap();
+        let pusher = connect(&fixture, Limits::default()).await;
+        let next = async || {
+            let message = with_timeout(puller.recv_message(64)).await.unwrap();
+            message.payload().to_vec()
+        };
+        let mut large = pusher.open(topic("slow")).await.unwrap();
+        large.write_all(b"large").await.unwrap();
+        // These are more than a peer may have in the reader.
+        for number in 0..200 {
+            pusher.send_with(topic("slow"), &[number]).await.unwrap();
+        }
+        pusher.send_with(topic("alarm"), b"alarm").await.unwrap();
+        assert_eq!(next().await, b"alarm");
+        let start = Instant::now();
+        if is_finished {
+            large.finish().unwrap();
+            assert_eq!(next().await, b"large");
+        }
+        for number in 0..200 {
+            assert_eq!(next().await, [number]);
+        }
+        assert_eq!(start.elapsed() < Duration::from_secs(29), is_finished);
+    }
+}
+
+/// The later messages wait unread, and could use up the window that the first one needs.
+#[tokio::test(start_paused = true)]
+async fn concurrent_sends_beyond_the_flow_control_window_all_arrive() {
+    let limits = Limits {
+        stream_receive_window: 16 << 10,
+        connection_receive_window: 64 << 10,
+        ..Limits::default()
+    };
+    for bytes in [10_000, 40_000] {
+        let fixture = Fixture::with_limits(3, limits.clone()).await;
+        let puller = fixture.listener().puller("/push").unwrap();
+        let pusher = connect(&fixture, limits.clone()).await;
+        let body = vec![7; bytes];
+        let send = join_all((0..30).map(|_| pusher.send(&body)));
+        let receive = async {
+            for _ in 0..30 {
+                with_timeout(puller.recv_message(100_000)).await.unwrap();
+            }
+        };
+        let (sent, ()) = tokio::join!(send, receive);
+        assert!(sent.iter().all(Result::is_ok), "{sent:?}");
+    }
+}
