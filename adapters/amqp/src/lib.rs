@@ -1,5 +1,8 @@
 //! The AMQP adapters of the weida gateway.
 //!
+//! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
+//! change in any release.
+//!
 //! | Module | Table | Provides |
 //! | --- | --- | --- |
 //! | [`amqp091`] | `[[broker]]` | an AMQP 0-9-1 client for RabbitMQ |

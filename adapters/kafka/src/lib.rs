@@ -1,5 +1,8 @@
 //! The Kafka adapter of the weida gateway.
 //!
+//! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
+//! change in any release.
+//!
 //! A route's destination is an idempotent producer, and its source is a member of a consumer group.
 //! The `krafka` crate implements the protocol. `docs/protocols/kafka.md` in the repository describes
 //! the behaviour, and `docs/decisions/0065-kafka-client.md` explains how the library is used.

@@ -1,5 +1,8 @@
 //! The MQTT 3.1.1 and 5.0 adapter of the weida gateway.
 //!
+//! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
+//! change in any release.
+//!
 //! [`adapters`] returns the two adapters that the gateway registers. [`MqttListener`] runs an
 //! [`MqttServer`] with persistent sessions, whose clients exchange messages with each other and
 //! with routes. [`MqttBroker`] runs a [`client::MqttClient`] for each existing broker. The README

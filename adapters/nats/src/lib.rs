@@ -1,6 +1,9 @@
 //! The NATS adapter of the weida gateway. It connects to NATS servers as a client and supports core
 //! subjects, request-reply, JetStream streams and key-value buckets.
 //!
+//! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
+//! change in any release.
+//!
 //! - [`adapters`] returns the adapter for the gateway's registry.
 //! - [`config`] defines the configuration keys of NATS brokers, sources and sinks.
 //! - [`metrics`] lists its metrics.

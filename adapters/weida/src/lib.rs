@@ -1,5 +1,8 @@
 //! The gateway's adapter for weida peers. It runs the weida runtime under the gateway's identity.
 //!
+//! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
+//! change in any release.
+//!
 //! A route's source (`from`) or destination (`to`) is either a path that the gateway serves, or the
 //! URL of a remote peer:
 //!
