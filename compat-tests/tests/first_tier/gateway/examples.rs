@@ -1,6 +1,9 @@
 //! Runs the example programs. `cargo test --workspace` builds them; before a run with
 //! `--test first_tier` alone, use `cargo build --workspace --examples`.
 
+use rumqttc::v5::mqttbytes::QoS;
+use rumqttc::v5::mqttbytes::v5::{Packet, Publish, PublishProperties};
+use rumqttc::v5::{AsyncClient, Event, EventLoop, MqttOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weida_testkit::gateway::base_config;
@@ -58,4 +61,123 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
     let example = include_str!("../../../../weida/runtime/examples/receiver.rs");
     let code = &example[example.find("use ").unwrap()..example.find("#[expect").unwrap()];
     assert!(include_str!("../../../../docs/rust-receiver.md").contains(code));
+}
+
+/// Starts an example that prints its URL, in the gateway's folder.
+async fn start_server(name: &str, args: &[&str], gateway: &Gateway) -> (Process, String) {
+    let server = Process::builder(bin(name).unwrap()).args(args);
+    let server = server.current_dir(gateway.path("")).spawn().await.unwrap();
+    let url = server.wait_for_line("weida://", TIMEOUT).await.unwrap();
+    (server, url)
+}
+
+async fn connect_device(gateway: &Gateway, filter: &str) -> (AsyncClient, EventLoop) {
+    let address = gateway.mqtt_address();
+    let options = MqttOptions::new("device", address.ip().to_string(), address.port());
+    let (device, mut events) = AsyncClient::new(options, 8);
+    device.subscribe(filter, QoS::AtLeastOnce).await.unwrap();
+    while !matches!(
+        next_event(&mut events).await,
+        Event::Incoming(Packet::SubAck(_))
+    ) {}
+    (device, events)
+}
+
+async fn next_event(events: &mut EventLoop) -> Event {
+    let event = tokio::time::timeout(TIMEOUT, events.poll()).await;
+    event.unwrap().unwrap()
+}
+
+async fn next_publish(events: &mut EventLoop) -> Publish {
+    loop {
+        if let Event::Incoming(Packet::Publish(publish)) = next_event(events).await {
+            return publish;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_example_ends_when_its_device_has_the_command() {
+    let route = "[[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+        [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\npublish = ['/commands']
+        [[route]]\nname = 'commands'\nfrom.weida = '/commands'\nto.listener = 'mqtt'";
+    let gateway = Gateway::run(&base_config(route)).await;
+    let (_device, mut events) = connect_device(&gateway, "#").await;
+    let url = format!("{}/commands", gateway.weida);
+    let command = Process::builder(bin("examples/command").unwrap())
+        .args([&url, "v1.0/open", "now"])
+        .current_dir(gateway.path(""));
+    let mut command = command.spawn().await.unwrap();
+    let publish = next_publish(&mut events).await;
+    assert_eq!([publish.topic, publish.payload], ["v1.0/open", "now"]);
+    let ended = command.wait(TIMEOUT).await.unwrap();
+    assert!(ended.is_some_and(|status| status.success()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recipe_answers_mqtt_requests_from_rust() {
+    let cookbook = include_str!("../../../../docs/cookbook.md");
+    let (_, recipe) = cookbook
+        .split_once(". Answer MQTT 5 requests from Rust\n")
+        .unwrap();
+    let example = include_str!("../../../../weida/runtime/examples/answer.rs");
+    assert!(recipe.contains(&example[example.find("use std").unwrap()..]));
+
+    let gateway = Gateway::run(&base_config("")).await;
+    let args = ["127.0.0.1:0", &gateway.fingerprint];
+    let (_answer, url) = start_server("examples/answer", &args, &gateway).await;
+    let route = &recipe[recipe.find("[[route]]").unwrap()..];
+    let route = route.split_once("```").unwrap().0;
+    let placeholder = route.split('"').find(|text| text.starts_with("weida://"));
+    let route = route
+        .replace(placeholder.unwrap(), &url)
+        .replace("devices", "mqtt");
+    gateway
+        .reload_with("[identity]", &format!("{route}\n[identity]"))
+        .await;
+
+    let (device, mut events) = connect_device(&gateway, "replies/7").await;
+    let properties = PublishProperties {
+        response_topic: Some("replies/7".to_owned()),
+        ..PublishProperties::default()
+    };
+    let asked = device.publish_with_properties("ask/7", QoS::AtLeastOnce, false, "0", properties);
+    asked.await.unwrap();
+    assert_eq!(next_publish(&mut events).await.payload, "ask/7 took 0 s");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_example_gets_the_job_that_a_killed_queue_has_stored() {
+    let gateway = Gateway::run(&base_config("")).await;
+    let args = ["127.0.0.1:0"];
+    let (mut queue, url) = start_server("examples/durable_queue", &args, &gateway).await;
+    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
+    let tls = weida::ClientTls::new(weida::Trust::by_address());
+    let producer = runtime.queue_producer(tls.with_identity(weida::Identity::generate().unwrap()));
+    producer.connect(&url).await.unwrap();
+    assert_eq!(
+        producer.send(b"12").await.unwrap(),
+        weida::Acknowledgement::Stored
+    );
+    queue.kill().unwrap();
+
+    let (_queue, url) = start_server("examples/durable_queue", &args, &gateway).await;
+    let worker = Process::builder(bin("examples/worker").unwrap()).arg(&url);
+    let worker = worker.current_dir(gateway.path("")).spawn().await.unwrap();
+    assert!(worker.wait_for_line("144", TIMEOUT).await.is_some());
+    runtime.close_now().await;
+}
+
+#[test]
+fn programs_of_the_daily_tasks_have_at_most_20_lines_in_main() {
+    for example in [
+        include_str!("../../../../weida/runtime/examples/command.rs"),
+        include_str!("../../../../weida/runtime/examples/answer.rs"),
+        include_str!("../../../../weida/runtime/examples/worker.rs"),
+        include_str!("../../../../weida/broker/examples/durable_queue.rs"),
+    ] {
+        let (_, main) = example.split_once("async fn main").unwrap();
+        let lines = main.lines().skip(1).take_while(|line| *line != "}");
+        assert!(lines.count() <= 20, "{example}");
+    }
 }

@@ -323,6 +323,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("weida-gateway routes test"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))
+        // `compat-tests/tests/first_tier/gateway/examples.rs` runs this one.
+        .filter(|text| !text.contains("#[tokio::main]"))
         // `compat-tests/tests/second_tier/http.rs` runs these.
         .filter(|text| {
             let hosts = ["influxdb.example", "elasticsearch.example", "proxy.example"];
