@@ -49,6 +49,7 @@ pub async fn dial_link(host: &str, port: u16, link: &LinkSettings) -> Result<Soc
         tls: false,
         path: "".into(),
         websocket: None,
+        configured_host: None,
     };
     let socket = match Proxy::from_keys(link.proxy.as_deref(), link.proxy_password.as_ref())? {
         Some(proxy) => proxy.tunnel(&url).await?,
@@ -84,7 +85,7 @@ async fn handshake(
     let alpn = if url.websocket.is_some() { HTTP } else { alpn };
     let socket = Socket::from(socket);
     let stream = if url.tls {
-        Stream::Tls(start_tls(socket, &url.host, config, alpn).await?)
+        Stream::Tls(start_tls(socket, url.certificate_name(), config, alpn).await?)
     } else {
         Stream::Tcp(socket)
     };

@@ -100,6 +100,9 @@ pub struct BrokerUrl {
     pub path: Box<str>,
     /// The upgrade request, if the scheme is `ws` or `wss`.
     pub websocket: Option<WebSocketTarget>,
+    /// For an address that was learned outside TLS, the configured host that its certificate must
+    /// be valid for. An attacker can name a host of its own, and has a certificate for that one.
+    pub configured_host: Option<Box<str>>,
 }
 
 /// The reason why a URL is invalid. It does not repeat the URL, which may contain a password.
@@ -186,6 +189,7 @@ impl UrlSyntax {
             tls,
             path: Box::default(),
             websocket: None,
+            configured_host: None,
         })
     }
 }
@@ -231,6 +235,12 @@ impl BrokerUrl {
         } else {
             format!("{}:{}", self.host, self.port)
         }
+    }
+
+    /// Returns the name that the server's certificate must have, unless `tls.server_name` is set.
+    #[must_use]
+    pub fn certificate_name(&self) -> &str {
+        self.configured_host.as_deref().unwrap_or(&self.host)
     }
 
     /// Returns whether the host is `localhost` or a loopback address.

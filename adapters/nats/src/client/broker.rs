@@ -61,10 +61,20 @@ impl Broker {
         // A WebSocket URL usually leads to a proxy, which hides the announced addresses.
         if self.nats.discover && url.websocket.is_none() {
             let announced = connection.server_info().cluster_urls.iter();
-            let parse = |server: &String| URLS.parse_authority(server, url.tls).ok();
+            let parse = |server: &String| self.announced_url(server, url);
             self.pool.discover(announced.filter_map(parse));
         }
         Ok(connection)
+    }
+
+    /// Parses the address of a `server` that the one at `announcer` has named in its `INFO`.
+    fn announced_url(&self, server: &str, announcer: &BrokerUrl) -> Option<BrokerUrl> {
+        let mut url = URLS.parse_authority(server, announcer.tls).ok()?;
+        // Without `tls_first`, `INFO` precedes the TLS handshake, so anyone on the path can edit it.
+        if announcer.tls && !self.nats.tls_first {
+            url.configured_host = Some(announcer.certificate_name().into());
+        }
+        Some(url)
     }
 }
 
@@ -80,3 +90,6 @@ pub(crate) trait Connect: Send + Sized {
     /// Returns the information from the server's `INFO`.
     fn server_info(&self) -> &ServerDetails;
 }
+
+#[cfg(test)]
+mod tests;

@@ -205,7 +205,12 @@ fn options(
         } else {
             b"nats"
         };
-        let config = broker_config(broker.tls.as_ref(), &[alpn]);
+        let mut tls = broker.tls.clone().unwrap_or_default();
+        if tls.server_name.is_none() {
+            // The library would verify the host that it dials.
+            tls.server_name = addr.configured_host.as_deref().map(String::from);
+        }
+        let config = broker_config(Some(&tls), &[alpn]);
         let config = config.map_err(|error| reason::BAD_FILE.with_detail(error))?;
         options = options.tls_client_config(config);
     }

@@ -138,6 +138,7 @@ impl UrlArgument {
                 tls: scheme.tls,
                 path: Box::default(),
                 websocket: None,
+                configured_host: None,
             },
             path: String::new(),
         })

@@ -29,13 +29,14 @@ impl Connect for Connection {
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, Disconnect> {
         let tls = broker.tls.as_ref();
+        let name = url.certificate_name();
         let (mut stream, info) = if url.websocket.is_some() {
             let mut stream = dial(url, tls, &[]).await?;
             let info = read_info(&mut stream).await?;
             (stream, info)
         } else if broker.nats.tls_first {
             let socket = Socket::from(connect_tcp(&url.host, url.port).await?);
-            let mut stream = start_tls(socket, &url.host, tls, &[b"nats"]).await?;
+            let mut stream = start_tls(socket, name, tls, &[b"nats"]).await?;
             let info = read_info(&mut stream).await?;
             (Stream::Tls(stream), info)
         } else {
@@ -43,7 +44,7 @@ impl Connect for Connection {
             let info = read_info(&mut socket).await?;
             if url.tls || info.tls_required {
                 (
-                    Stream::Tls(start_tls(socket, &url.host, tls, &[b"nats"]).await?),
+                    Stream::Tls(start_tls(socket, name, tls, &[b"nats"]).await?),
                     info,
                 )
             } else {
