@@ -96,6 +96,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
         supports_fan_out: true,
         // Used only for routes to the gateway's subscribers. A durable queue would fill up while
         // there are none.
+        topic_keys: &[],
         source_keys: &["declare = { exclusive = true }"],
         sink_keys: Some(|exchange| {
             let exchange = format!("exchange = {}", toml_string(exchange));
@@ -132,6 +133,7 @@ pub(crate) const AMQP10: BrokerSetup = BrokerSetup {
         field: Field::Queue,
         default: None,
         supports_fan_out: false,
+        topic_keys: &[],
         source_keys: &[],
         sink_keys: None,
         peer_keys: &[],

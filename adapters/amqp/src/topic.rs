@@ -30,6 +30,36 @@ pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
     }
 }
 
+/// Returns whether a binding key or a wildcard address matches `topic`. `*` matches one word, and
+/// each of `multi_word` any number, also in the middle.
+pub(crate) fn pattern_matches(pattern: &str, multi_word: &[&str], topic: &str) -> bool {
+    let mut expected = pattern.split('.');
+    let mut words = topic.split('.');
+    // The rest of both after the last multi-word wildcard, which can still take more words.
+    let mut fallback = None;
+    loop {
+        match expected.next() {
+            Some(wildcard) if multi_word.contains(&wildcard) => {
+                fallback = Some((expected.clone(), words.clone()));
+                continue;
+            }
+            next => match (next, words.next()) {
+                (None, None) => return true,
+                (Some(next), Some(word)) if next == "*" || next == word => continue,
+                _ => {}
+            },
+        }
+        let Some((after_wildcard, remaining)) = &mut fallback else {
+            return false;
+        };
+        if remaining.next().is_none() {
+            return false;
+        }
+        expected = after_wildcard.clone();
+        words = remaining.clone();
+    }
+}
+
 /// The loop marks of the routes that a message has passed. It is accepted from brokers, and ignored
 /// from the clients of a listener.
 pub(crate) const VIA: &str = "x-weida-via";

@@ -29,6 +29,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         field: Field::Topic,
         default: None,
         supports_fan_out: false,
+        topic_keys: &[],
         source_keys: &[],
         sink_keys: None,
         peer_keys: &[],

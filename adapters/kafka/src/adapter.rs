@@ -129,7 +129,10 @@ impl Adapter for KafkaAdapter {
             for (index, source) in spec.sources.iter().enumerate() {
                 let mut earlier = spec.sources[..index].iter();
                 if let Some(group) = &source.config.group
-                    && let Some(other) = earlier.find(|other| other.config == source.config)
+                    && let Some(other) = earlier.find(|other| {
+                        other.config.topic == source.config.topic
+                            && other.config.group == source.config.group
+                    })
                 {
                     report!(out, warning "W015" at source.section.value("group"),
                         "route `{}` reads this topic in group `{group}` too, so each of the two \

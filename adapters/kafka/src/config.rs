@@ -124,6 +124,10 @@ pub struct SourceConfig {
     /// The consumer group. Gateways that name the same one share the partitions. The
     /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub group: Option<String>,
+    /// Gives a message the topic that it had before a gateway wrote it to Kafka, from a header such
+    /// as `weida-mqtt-topic`. Every producer of the Kafka topic can then choose a message's topic.
+    #[serde(default)]
+    pub restore_topic: bool,
 }
 
 impl SourceConfig {

@@ -47,6 +47,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         field: Field::Topic,
         default: None,
         supports_fan_out: true,
+        topic_keys: &["restore_topic = true"],
         source_keys: &[],
         sink_keys: Some(|topic| vec![format!("topic = {}", toml_string(topic))]),
         peer_keys: &[],

@@ -70,6 +70,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         field: Field::Topic,
         default: Some("#"),
         supports_fan_out: true,
+        topic_keys: &[],
         source_keys: &[],
         sink_keys: Some(|_| Vec::new()),
         peer_keys: &[],

@@ -57,6 +57,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         // `>` would include the replies to all requests.
         default: Some("weida.>"),
         supports_fan_out: true,
+        topic_keys: &[],
         source_keys: &[],
         sink_keys: Some(|_| Vec::new()),
         peer_keys: &[],

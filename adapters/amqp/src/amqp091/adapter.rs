@@ -18,6 +18,7 @@ use weida_engine::config::{
 use weida_engine::engine::Unroutable;
 use weida_engine::{Adapter, ComponentContext, LossDescription, report};
 
+use super::client::binding::binding_keys;
 use super::config::{
     Broker, BrokerOptions, Mechanism, QueueKind, ReplyMode, SinkConfig, SourceConfig,
 };
@@ -245,11 +246,6 @@ impl Adapter for Amqp091Broker {
         }
         Box::pin(config.probe()).await
     }
-}
-
-fn binding_keys(bindings: Vec<super::Binding>) -> Vec<String> {
-    let keys = bindings.into_iter().map(|binding| binding.routing_key);
-    keys.map(String::from).collect()
 }
 
 /// Without `cx`, the names of default queues have a placeholder for the gateway's ID.

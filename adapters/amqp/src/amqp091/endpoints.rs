@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weida_engine::config::{Diagnostics, Section, list_help};
 use weida_engine::{Route, report};
 
-use super::client::binding::Binding;
+use super::client::binding::{Binding, binding_keys};
 use super::client::topology::{Declarations, Topology};
 use super::config::{
     Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
@@ -28,6 +28,8 @@ pub struct QueueSource {
     pub queue: Box<str>,
     /// The queues, exchanges and bindings that must exist at the broker.
     pub topology: Topology,
+    /// The binding keys, of which each message's topic must match one. Empty without `exchange`.
+    pub binding_keys: Vec<String>,
     /// Whether `queue` has the default name and outlives the connection.
     pub owns_queue: bool,
     /// See [`SourceConfig::prefetch`].
@@ -61,6 +63,7 @@ impl QueueSource {
         Self {
             route,
             queue: config.queue_name().into(),
+            binding_keys: binding_keys(config.bindings()),
             owns_queue: false,
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),

@@ -174,6 +174,8 @@ pub struct JoinSetup {
     pub default: Option<&'static str>,
     /// Whether several routes can each read a copy of the same messages.
     pub supports_fan_out: bool,
+    /// The extra keys of `from` with which a message has the topic that it was written with.
+    pub topic_keys: &'static [&'static str],
     /// The extra keys of `from` in routes to the gateway's own subscribers.
     pub source_keys: &'static [&'static str],
     /// Returns the extra keys of `to`, given `VALUE`. `None` if no route writes to the broker.

@@ -12,7 +12,7 @@ use weida_engine::message::header_value;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
-use weida_engine::{Envelope, HeaderType, HeadersError, Topic, Trace, Via, WEIDA};
+use weida_engine::{Envelope, HeaderType, HeadersError, Topic, TopicSyntax, Trace, Via, WEIDA};
 
 use crate::client::{ConsumerRecord, Record};
 use crate::topic::KAFKA;
@@ -27,7 +27,7 @@ const ORIGINAL_TIME: &str = "kafka-original-timestamp";
 const NATIVE_FIELDS: [&str; 3] = [DELETION, "kafka-tombstone", TIME];
 
 /// The Kafka topic from which a message was read.
-pub(super) const SOURCE_TOPIC: &str = "kafka.topic";
+const SOURCE_TOPIC: &str = "kafka.topic";
 const TIMESTAMP: &str = "kafka.timestamp";
 const PARTITION: &str = "kafka.partition";
 /// The number of partitions of [`SOURCE_TOPIC`].
@@ -67,8 +67,11 @@ fn read_headers(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), 
         if is_reserved(name, HeaderDirection::Weida) {
             match (name.as_str(), text) {
                 (VIA, Some(text)) => envelope.via = Via::parse(text).unwrap_or_default(),
-                (_, Some(text)) => restore_topic(name, text, envelope),
-                (_, None) => {}
+                // The name is reserved, so that no other source can set it.
+                (_, Some(text)) if topic_syntax(name).is_some() => {
+                    envelope.headers.push(name, text)?;
+                }
+                _ => {}
             }
             continue;
         }
@@ -96,13 +99,23 @@ fn read_headers(record: &ConsumerRecord, envelope: &mut Envelope) -> Result<(), 
     Ok(())
 }
 
-/// Applies a header such as `weida-mqtt-topic`.
-fn restore_topic(name: &str, text: &str, envelope: &mut Envelope) {
-    let protocol = name.strip_prefix("weida-");
-    let protocol = protocol.and_then(|rest| rest.strip_suffix("-topic"));
-    if let Some((_, syntax)) = STORED.iter().find(|(known, _)| Some(*known) == protocol) {
-        envelope.topic = Topic::new(syntax, text);
-    }
+/// Returns the syntax of the topic in a header such as `weida-mqtt-topic`.
+fn topic_syntax(name: &str) -> Option<&'static TopicSyntax> {
+    let protocol = name.strip_prefix("weida-")?.strip_suffix("-topic")?;
+    let (_, syntax) = STORED.iter().find(|(known, _)| *known == protocol)?;
+    Some(syntax)
+}
+
+/// Gives a message the topic in its last header such as `weida-mqtt-topic`, and removes them all.
+pub(super) fn restore_topic(envelope: &mut Envelope) {
+    let topic = &mut envelope.topic;
+    envelope.headers.retain(|name, text| {
+        let Some(syntax) = topic_syntax(name) else {
+            return true;
+        };
+        *topic = Topic::new(syntax, text);
+        false
+    });
 }
 
 /// Stores a header in its own field of the envelope, and returns whether it has one. Repeated and
@@ -231,6 +244,7 @@ impl RecordEncoder {
                 }
                 KEYLESS if value.as_bytes() == &*key => record.key = None,
                 SOURCE_TOPIC => source_topic = Some(value),
+                _ if topic_syntax(name).is_some() => headers.push((name.to_owned(), text(value))),
                 _ if is_reserved(name, HeaderDirection::Weida) => {
                     if let Some(detail) = name.strip_prefix("gateway.") {
                         headers.push((format!("weida-{detail}"), text(value)));
@@ -270,7 +284,7 @@ fn header_bytes(header: Header<'_>) -> Option<Bytes> {
     (header.value_type != HeaderType::NULL).then(|| header.bytes().into_owned().into())
 }
 
-/// Returns the header from which a Kafka source restores the topic.
+/// Returns the header from which a source with `restore_topic` takes the topic.
 fn topic_header(topic: &Topic) -> Option<(String, Option<Bytes>)> {
     let known = STORED.iter().find(|(_, syntax)| *syntax == topic.syntax());
     let (protocol, name) = match known {
@@ -346,8 +360,21 @@ mod tests {
         assert_eq!(written.key.as_deref(), Some(&b"plant//v1.0/100%"[..]));
         let mut record = ConsumerRecord::new("readings", 0, 0, written.key, written.value);
         record.headers = written.headers;
-        let back = read(&record);
-        assert_eq!((back.topic, back.via), (sent.topic, sent.via));
+        let mut back = read(&record);
+        restore_topic(&mut back);
+        assert_eq!((&back.topic, &back.via), (&sent.topic, &sent.via));
+        let copy = RecordEncoder::default().encode("archive", &back);
+        assert_eq!(copy.headers, record.headers);
+    }
+
+    #[test]
+    fn topic_header_is_passed_on_but_not_obeyed() {
+        let mut record = ConsumerRecord::new("weather", 0, 0, None, Some("x".into()));
+        record.headers = vec![header("weida-mqtt-topic", Some(b"cmd/door/open"))];
+        let envelope = read(&record);
+        assert_eq!(envelope.topic.as_str(), "weather");
+        let copy = RecordEncoder::default().encode("archive", &envelope);
+        assert_eq!(copy.headers, record.headers);
     }
 
     #[test]

@@ -24,7 +24,6 @@ use weida_net::{Disconnect, OpenConnection};
 use self::linger::Linger;
 use self::outbox::{BatchResult, Outbox, Partitioning};
 use super::ReportedState;
-use super::headers::SOURCE_TOPIC;
 use crate::client::inspect::{Inspection, inspect};
 use crate::client::producer::Producer;
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
@@ -270,12 +269,7 @@ impl Sink {
             return outbox.push(topic, delivery);
         }
         let envelope = &delivery.envelope;
-        let name = match envelope.headers.get(SOURCE_TOPIC) {
-            Some(topic) if self.route.topic.is_identity() && !topic.starts_with('_') => {
-                Ok(topic.to_owned())
-            }
-            Some(_) | None => self.route.destination_name(envelope, &INTERNAL_TOPICS),
-        };
+        let name = self.route.destination_name(envelope, &INTERNAL_TOPICS);
         let (cause, reason) = match name {
             Ok(name) if is_topic_name(&name) => return outbox.push(&name, delivery),
             Ok(name) => (

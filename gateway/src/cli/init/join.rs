@@ -62,7 +62,10 @@ impl JoinedBroker {
     fn source(&self) -> RouteEndpoint {
         let field = self.broker.setup().join.field;
         let selector = (!self.selector.is_empty()).then(|| (field, self.selector.clone()));
-        self.broker.source(Selection(Vec::from_iter(selector)))
+        let mut end = self.broker.source(Selection(Vec::from_iter(selector)));
+        let keys = self.broker.setup().join.topic_keys.iter();
+        end.entries.extend(keys.map(ToString::to_string));
+        end
     }
 
     /// Returns the source for a route to the gateway's own subscribers. The broker keeps no backlog

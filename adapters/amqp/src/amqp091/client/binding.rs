@@ -29,3 +29,8 @@ impl Binding {
         }
     }
 }
+
+pub(crate) fn binding_keys(bindings: Vec<Binding>) -> Vec<String> {
+    let keys = bindings.into_iter().map(|binding| binding.routing_key);
+    keys.map(String::from).collect()
+}

@@ -21,11 +21,11 @@ use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
-    SessionRef, SourceHandle, Topic,
+    SessionRef, SourceHandle, Topic, Untrusted,
 };
 
 use self::session::{ConsumeSession, SessionEnd};
-use super::headers::PropertyMapper;
+use super::headers::{PropertyMapper, cc_keys};
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
 use crate::amqp091::client::topology::argument_table;
@@ -36,7 +36,7 @@ use crate::amqp091::{
 };
 use crate::metrics::{BrokerMetrics, DroppedHeaders};
 use crate::stream::{PositionStore, STREAM_OFFSET, Start, StreamPosition};
-use crate::topic::AMQP;
+use crate::topic::{AMQP, pattern_matches};
 
 /// How long an operator who deletes a queue has to create it again with other arguments, before the
 /// source declares it.
@@ -357,9 +357,12 @@ impl QueueConsumer {
         body: Option<Body>,
         now: Instant,
     ) {
-        if self.last_topic.as_str() != &*message.routing_key {
-            self.last_topic = Topic::new(&AMQP, &*message.routing_key);
+        let bound = bound_key(&self.config, message);
+        let topic = bound.as_deref().unwrap_or(&message.routing_key);
+        if self.last_topic.as_str() != topic {
+            self.last_topic = Topic::new(&AMQP, topic);
         }
+        let is_bound = bound.map(drop);
         let mut envelope = Envelope::new(self.last_topic.clone(), message.payload.clone(), now);
         envelope.at_most_once = self.is_at_most_once();
         envelope.redeliverable = !envelope.at_most_once;
@@ -369,7 +372,7 @@ impl QueueConsumer {
             let reason = format!("the message has {bytes} bytes, and its payload was not kept");
             filled = Err((DropCause::TooLarge, reason));
         }
-        match self.check_reply_to(message).and(filled) {
+        match self.check_reply_to(message).and(filled).and(is_bound) {
             Ok(()) => self.handle.push(tag, envelope),
             Err((cause, reason)) => {
                 envelope.expires_at = None;
@@ -444,8 +447,76 @@ fn ends_with_consumer(config: &QueueSource) -> bool {
         .is_some_and(is_temporary)
 }
 
+/// Returns the routing key by which a message has reached the queue.
+///
+/// # Errors
+///
+/// Fails if no key is within `from.topic`. With `CC` or `BCC`, a publisher reaches the queue with
+/// any routing key, and the broker removes `BCC` on the way.
+fn bound_key<'a>(
+    config: &QueueSource,
+    message: &'a ReceivedMessage,
+) -> Result<&'a str, (DropCause, String)> {
+    let routing_key = &*message.routing_key;
+    // A retry queue returns a message through the default exchange.
+    if config.binding_keys.is_empty() || routing_key == &*config.queue {
+        return Ok(routing_key);
+    }
+    let is_bound = |key: &&str| {
+        let mut patterns = config.binding_keys.iter();
+        patterns.any(|pattern| pattern_matches(pattern, &["#"], key))
+    };
+    let mut keys = std::iter::once(routing_key).chain(cc_keys(&message.properties));
+    keys.find(is_bound).ok_or_else(|| {
+        let reason = format!(
+            "the routing key {:?} does not match `from.topic`; add it there, or delete the \
+             queue's other bindings at the broker",
+            Untrusted(routing_key)
+        );
+        (DropCause::BadName, reason)
+    })
+}
+
 /// Returns whether the broker rejected the offset argument. A message that was moved from a stream
 /// to another queue can still have its offset as a header.
 fn rejects_offset(error: &ClientError) -> bool {
     matches!(error, ClientError::Exception { code: 406, text } if text.contains(STREAM_OFFSET))
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::{Route, Template};
+
+    use super::*;
+    use crate::amqp091::Properties;
+
+    #[test]
+    fn routing_key_stays_within_the_binding_keys() {
+        let route = Route::new("r".into(), Template::identity(&AMQP));
+        let queue = QueueSource::new(route, "work");
+        let bound = QueueSource {
+            binding_keys: vec!["plant.#".to_owned()],
+            ..queue.clone()
+        };
+        for (config, routing_key, cc, expected) in [
+            (&bound, "plant.7", "plant.8", Some("plant.7")),
+            (&bound, "cmd.open", "plant.8", Some("plant.8")),
+            (&bound, "cmd.open", "work", None),
+            (&bound, "work", "", Some("work")),
+            (&queue, "cmd.open", "", Some("cmd.open")),
+        ] {
+            let message = ReceivedMessage {
+                exchange: "amq.topic".into(),
+                routing_key: routing_key.into(),
+                redelivered: false,
+                properties: Properties {
+                    headers: vec![("CC".into(), Value::Array(vec![cc.into()]))],
+                    ..Properties::default()
+                },
+                payload: "".into(),
+            };
+            let key = bound_key(config, &message).ok();
+            assert_eq!(key, expected, "{routing_key} {cc}");
+        }
+    }
 }

@@ -102,11 +102,13 @@ impl Intake<'_> {
         let subject = message.properties.subject.as_deref();
         let topic = if is_client {
             subject
-        } else {
+        } else if let Some(wildcard) = Wildcard::of(self.address) {
             // The subject of a JMS message is its `JMSType`, and its topic is in `to`.
             let to = message.properties.to.as_deref();
-            let matched = to.and_then(|to| Wildcard::of(self.address)?.topic(to));
-            matched.or(subject).or_else(|| routing_key(message))
+            let mut names = [to, subject, routing_key(message)].into_iter().flatten();
+            names.find_map(|name| wildcard.topic(name))
+        } else {
+            subject.or_else(|| routing_key(message))
         };
         if let Some(topic) = topic {
             envelope.topic = Topic::new(&AMQP, topic);

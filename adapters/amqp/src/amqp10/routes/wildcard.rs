@@ -1,6 +1,8 @@
 //! Source addresses with wildcards, such as `plant.#` at Artemis or `topic://plant.>` at ActiveMQ
 //! Classic.
 
+use crate::topic::pattern_matches;
+
 /// The segments that match the rest of a name.
 const REST: [&str; 2] = ["#", ">"];
 
@@ -37,20 +39,11 @@ impl<'a> Wildcard<'a> {
         (!start.contains(['#', '>'])).then_some(self.pattern)
     }
 
-    /// Returns the topic of a message with the property `to`. A sender can write anything there, so
-    /// a name outside the pattern is ignored.
-    pub(crate) fn topic(self, to: &str) -> Option<&str> {
-        let topic = to.strip_prefix(self.scope).unwrap_or(to);
-        let mut segments = topic.split('.');
-        for expected in self.pattern.split('.') {
-            if REST.contains(&expected) {
-                return Some(topic);
-            }
-            segments
-                .next()
-                .filter(|segment| expected == "*" || *segment == expected)?;
-        }
-        segments.next().is_none().then_some(topic)
+    /// Returns the topic in a property such as `to`. A sender can write anything there, so a name
+    /// outside the pattern is ignored.
+    pub(crate) fn topic(self, name: &str) -> Option<&str> {
+        let topic = name.strip_prefix(self.scope).unwrap_or(name);
+        pattern_matches(self.pattern, &REST, topic).then_some(topic)
     }
 }
 
@@ -68,6 +61,10 @@ mod tests {
             ("amq.topic/plant.*", "amq.topic/plant.7", Some("plant.7")),
             ("plant.#", "office.7", None),
             ("plant.*", "plant.7.temp", None),
+            ("plant.#.temp", "plant.temp", Some("plant.temp")),
+            ("#.a.b", "a.a.b.a.b", Some("a.a.b.a.b")),
+            ("plant.#.temp", "plant.7.temp.set", None),
+            ("plant.#.*", "plant", None),
             ("plant", "plant", None),
             ("plant#1", "plant#1", None),
         ] {

@@ -345,3 +345,26 @@ async fn lost_connection_relies_on_redelivery() {
     assert_eq!(probe.seen(), 2);
     assert_eq!(harness.route_table.counters("in").dropped.total(), 0);
 }
+
+#[tokio::test]
+async fn no_property_takes_the_topic_outside_a_wildcard_address() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let mut config = source(Pattern::Push);
+    config.address = "plant.#".into();
+    config.default_topic = "plant".into();
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
+    for (to, subject, expected) in [
+        ("plant.7", "plant.8", "plant.7"),
+        ("cmd.open", "plant.8", "plant.8"),
+        ("cmd.open", "cmd.open", "plant"),
+    ] {
+        let mut sent = message(subject, "1");
+        sent.properties.to = Some(to.into());
+        peer.send(link, &sent).await;
+        let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
+        assert_eq!(arrived.topic.as_str(), expected);
+    }
+    drop(peer);
+    harness.stop().await;
+}

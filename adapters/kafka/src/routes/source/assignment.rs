@@ -65,7 +65,7 @@ impl<'a, 's> Assignment<'a, 's> {
         let mut offsets = Offsets::new(positions.map_err(|error| explain(&error))?);
         offsets.has_topic_id = topics.have_ids();
         Ok(Self {
-            partitions: Partitions::new(offsets),
+            partitions: Partitions::new(offsets, source.config.restore_topic),
             source,
             session,
             member,

@@ -12,7 +12,7 @@ use crate::client::fetcher::{Fetched, Wanted};
 use crate::client::records::{FetchedRecord, FetchedRecords};
 use crate::client::topics::Topics;
 use crate::client::{ClientError, explain};
-use crate::routes::headers::to_envelope;
+use crate::routes::headers::{restore_topic, to_envelope};
 use crate::state::offsets::{Advance, Offsets, Position};
 
 /// The most that is passed to the route at once.
@@ -82,10 +82,12 @@ pub(super) struct Partitions {
     in_route: Vec<(i32, usize)>,
     /// The partition that was fed last.
     last_fed: i32,
+    /// See [`SourceConfig::restore_topic`](crate::config::SourceConfig::restore_topic).
+    restores_topics: bool,
 }
 
 impl Partitions {
-    pub(super) fn new(offsets: Offsets) -> Self {
+    pub(super) fn new(offsets: Offsets, restores_topics: bool) -> Self {
         Self {
             states: offsets
                 .partitions()
@@ -94,6 +96,7 @@ impl Partitions {
             offsets,
             in_route: Vec::new(),
             last_fed: -1,
+            restores_topics,
         }
     }
 
@@ -307,7 +310,10 @@ impl Partitions {
         let record = &fetched.record;
         let tag = self.offsets.hold(index, record.offset);
         let (topic, _) = topics.locate(index);
-        let (envelope, converted) = to_envelope(record, topic.partition_count(), now);
+        let (mut envelope, converted) = to_envelope(record, topic.partition_count(), now);
+        if self.restores_topics {
+            restore_topic(&mut envelope);
+        }
         let bytes = envelope.payload.len() + envelope.headers.bytes();
         if self.in_route.len() <= tag as usize {
             self.in_route.resize(tag as usize + 1, (0, 0));
