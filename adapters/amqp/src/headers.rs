@@ -7,10 +7,11 @@ use std::sync::LazyLock;
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 use weida_engine::message::fields::{self, AMQP_APP_ID, AMQP_TYPE, EXPIRY, TIME};
+use weida_engine::message::identity::{Spelling, USER_ID_HEADER, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{Envelope, HeaderType, Headers, HeadersError, Trace};
 
-use crate::topic::{PEER, TOPIC, VIA};
+use crate::topic::{TOPIC, VIA};
 
 // Both versions.
 pub(crate) const MESSAGE_ID: &str = "message-id";
@@ -20,7 +21,7 @@ pub(crate) const REPLY_TO: &str = fields::REPLY_TO;
 pub(crate) const PRIORITY: &str = "amqp.priority";
 /// The time to live that the sender set, in milliseconds.
 pub(crate) const EXPIRATION: &str = "amqp.expiration";
-pub(crate) const USER_ID: &str = "amqp.user-id";
+pub(crate) const USER_ID: &str = USER_ID_HEADER;
 /// The exchange to which the message was published. It is absent for the default exchange.
 pub(crate) const EXCHANGE: &str = "amqp.exchange";
 
@@ -155,8 +156,8 @@ pub(crate) fn add_gateway_headers(envelope: &Envelope, mut push: impl FnMut(&str
             push(TRACESTATE, state);
         }
     }
-    if let Some(peer) = envelope.peer_text() {
-        push(PEER, &peer);
+    for (name, value) in identity_headers(envelope, Spelling::Extension) {
+        push(name, &value);
     }
     if !envelope.via.is_empty() {
         push(VIA, &envelope.via.to_string());

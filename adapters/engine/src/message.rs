@@ -8,6 +8,7 @@ pub mod fields;
 pub mod header_value;
 pub mod headers;
 pub mod id;
+pub mod identity;
 pub mod limits;
 pub mod names;
 pub mod outcome;

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use weida::extension_keys::{EARLIER_HOPS, FORWARDED_PRINCIPAL, ORIGINAL_TOPIC};
 use weida::{ExtensionItem, ExtensionValue, Fingerprint, IncomingMeta, TransferMeta};
 use weida_broker::ProducerSequence;
+use weida_engine::message::identity::{PRINCIPAL_HEADER, is_verified_field};
 use weida_engine::message::reserved::{
     HeaderDirection, PEER_NAME_HEADER, SUBSCRIPTION_HEADER, is_reserved,
 };
@@ -22,11 +23,6 @@ const HOPS_HEADER: &str = "gateway.forwarded-by";
 const FORWARDED_PRINCIPAL_HEADER: &str = "gateway.forwarded-principal";
 /// The key, number and name of a [`ProducerSequence`].
 pub(crate) const SEQUENCE_HEADER: &str = "gateway.producer-sequence";
-/// The principal of a client of the gateway that has set this header.
-pub(crate) const PRINCIPAL_HEADER: &str = "gateway.principal";
-/// The headers that hold a client's own name for itself.
-pub(crate) const CLIENT_ID_HEADERS: [&str; 3] =
-    ["mqtt.client-id", "amqp.container-id", "zmq.routing-id"];
 
 const INTERNAL_HEADERS: [&str; 6] = [
     PEER_NAME_HEADER,
@@ -155,7 +151,7 @@ pub(crate) fn add_header(
     value: &str,
     kind: HeaderType,
 ) -> Result<(), HeadersError> {
-    if !is_reserved(name, HeaderDirection::External) {
+    if !is_reserved(name, HeaderDirection::External) && !is_verified_field(name) {
         return envelope.headers.push_typed(name, value, kind);
     }
     if name == PRINCIPAL_HEADER
@@ -186,11 +182,10 @@ fn push(headers: &mut Headers, name: &str, value: &str) {
 pub(crate) fn outgoing_headers(envelope: &Envelope) -> Cow<'_, Headers> {
     let headers = &envelope.headers;
     let mut others = Cow::Borrowed(headers);
-    if headers
-        .iter()
-        .any(|(name, _)| INTERNAL_HEADERS.contains(&name))
-    {
-        (others.to_mut()).retain(|name, _| !INTERNAL_HEADERS.contains(&name));
+    // A Kafka source keeps `weida-mqtt-topic` and its like for a Kafka sink.
+    let is_internal = |name: &str| INTERNAL_HEADERS.contains(&name) || name.starts_with("weida-");
+    if headers.iter().any(|(name, _)| is_internal(name)) {
+        (others.to_mut()).retain(|name, _| !is_internal(name));
     }
     if let Some(info) = &envelope.dead_letter {
         for (name, value) in info.headers("gateway.") {

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::RouteStats;
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{EXPIRY, REQUEST_FIELDS};
+use weida_engine::message::identity::remove_verified_names;
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
@@ -88,6 +89,7 @@ impl RouteRules {
         now: Instant,
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
+        remove_verified_names(&mut envelope.headers);
         if let Some(other) = self.taken_by(envelope) {
             let reason = format!("the route `{other}` takes the message");
             return Err((Outcome::Filtered, reason.into()));
@@ -101,6 +103,10 @@ impl RouteRules {
         envelope: &mut Envelope,
         now: Instant,
     ) -> Result<(), (Outcome, Reason)> {
+        // In its final form, a message has the headers that the route has set.
+        if envelope.original != Original::Unavailable {
+            remove_verified_names(&mut envelope.headers);
+        }
         self.check_and_change(envelope, now, None)?;
         exempt_from_report(envelope);
         Ok(())

@@ -300,6 +300,9 @@ pub struct SinkCaps {
     pub keeps_order: bool,
     /// Whether the sink reports its subscribers' topic filters to the route.
     pub reports_interest: bool,
+    /// Whether the destination receives the [identity headers](crate::message::identity) of each
+    /// message.
+    pub names_senders: Support,
     /// Whether messages sent to this sink keep the loop detection headers, so that the gateway
     /// recognises them if they come back.
     pub keeps_loop_headers: Support,
@@ -351,6 +354,7 @@ impl SinkCaps {
             times_out_request_attempts: false,
             keeps_order: true,
             reports_interest: false,
+            names_senders: Support::Yes,
             keeps_loop_headers: Support::Yes,
             rejects_cycles: false,
             namespace: None,

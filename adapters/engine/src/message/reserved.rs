@@ -1,10 +1,10 @@
 //! Header names that only a gateway may set. They are removed from incoming messages.
 //!
-//! Names are matched by prefix, ignoring case.
+//! Names are matched by prefix, ignoring case and treating `_` as `-`.
 //!
 //! | Prefix | Content | From other protocols | From a weida peer |
 //! | --- | --- | --- | --- |
-//! | `weida-`, `x-weida-`, `x_weida_` | peer identity, loop marker, errors | removed | removed |
+//! | `weida-`, `x-weida-` | [identity](super::identity), loop marker, errors | removed | removed |
 //! | `gateway.` | client details for weida peers | removed | removed |
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.`, `kafka.` | protocol-specific fields | removed | kept |
 //! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
@@ -35,7 +35,7 @@ pub const PEER_NAME_HEADER: &str = "gateway.peer-name";
 pub(crate) const RESENT_HEADER: &str = "weida.resent";
 
 /// Prefixes that are reserved in both directions.
-const GATEWAY_PREFIXES: [&str; 4] = ["weida-", "x-weida-", "x_weida_", "gateway."];
+const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
 /// Prefixes of protocol-specific fields.
 const PROTOCOL_PREFIXES: [&str; 5] = ["mqtt.", "amqp.", "nats.", "zmq.", "kafka."];
 
@@ -63,10 +63,22 @@ pub fn is_protocol_field(name: &str) -> bool {
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| {
-        name.get(..prefix.len())
-            .is_some_and(|head| head.eq_ignore_ascii_case(prefix))
-    })
+    prefixes
+        .iter()
+        .any(|prefix| starts_with(name, prefix, b"_"))
+}
+
+/// Returns whether `name` starts with `prefix`, ignoring case and treating `dashes` as `-`.
+pub(super) fn starts_with(name: &str, prefix: &str, dashes: &[u8]) -> bool {
+    let fold = |byte: u8| {
+        if dashes.contains(&byte) {
+            b'-'
+        } else {
+            byte.to_ascii_lowercase()
+        }
+    };
+    let mut pairs = name.bytes().zip(prefix.bytes());
+    name.len() >= prefix.len() && pairs.all(|(one, other)| fold(one) == fold(other))
 }
 
 #[cfg(test)]
@@ -80,6 +92,7 @@ mod tests {
             "Weida-Peer",
             "X-WEIDA-via",
             "x_weida_peer",
+            "WEIDA_PRINCIPAL",
             "weida-",
             "gateway.principal",
             "GATEWAY.x",

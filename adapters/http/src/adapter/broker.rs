@@ -15,7 +15,7 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Task,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Level, TaskScope, report};
@@ -86,6 +86,10 @@ impl Adapter for HttpBroker {
             outcome_expression: sink.outcome(&cx.instances[0].common),
             fixed_destination: !template.contains('{'),
             keeps_order: sink.ordered,
+            names_senders: match sink.batch {
+                Some(_) => Support::No("a batch has no headers of its messages"),
+                None => Support::Yes,
+            },
             confirms: Level::Accepted,
             max_ack: (
                 Level::Accepted,

@@ -96,8 +96,7 @@ fn name(text: &str) -> Option<HeaderName> {
 #[error("the message has more headers than HTTP can carry; remove some with `headers.remove`")]
 pub(crate) struct TooManyHeaders;
 
-/// Appends the headers of a message to `fields`. The gateway's own `gateway.NAME` becomes
-/// `Weida-NAME`.
+/// Appends the headers of a message to `fields`, except those that stay on their hop.
 pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), TooManyHeaders> {
     /// Leaves room in a [`HeaderMap`] for the fields that the caller adds.
     const MAX_FIELDS: usize = 4096;
@@ -105,12 +104,7 @@ pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), Too
         return Err(TooManyHeaders);
     }
     for header in headers.outgoing() {
-        let text = header.name;
-        let field = match text.strip_prefix("gateway.") {
-            Some(rest) => name(&format!("weida-{rest}")),
-            None => name(text).filter(|name| !is_local(name.as_str())),
-        };
-        if let Some(field) = field {
+        if let Some(field) = name(header.name).filter(|name| !is_local(name.as_str())) {
             let appended = fields.try_append(field, value(&header.to_text(fits_line)));
             appended.map_err(|_| TooManyHeaders)?;
         }

@@ -20,6 +20,8 @@ async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_se
         ("unit", "°C\r\nhost: x"),
         ("odd name", "1"),
         ("gateway.principal", "user:ann"),
+        ("gateway.forwarded-principal", "forged"),
+        ("gateway.original-topic", "forged"),
         ("x-site", "forged"),
         ("X_Site", "forged"),
         ("x.api.key", "forged"),
@@ -55,6 +57,8 @@ async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_se
         ("weida.peer", None),
         ("idempotency_key", None),
         ("weida-peer", None),
+        ("weida-forwarded-principal", None),
+        ("weida-original-topic", None),
         ("mqtt.retain", None),
     ] {
         assert_eq!(request.get(name), value, "{name}");

@@ -9,6 +9,7 @@ use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, TIME};
 use weida_engine::message::header_value;
+use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
@@ -245,11 +246,7 @@ impl RecordEncoder {
                 KEYLESS if value.as_bytes() == &*key => record.key = None,
                 SOURCE_TOPIC => source_topic = Some(value),
                 _ if topic_syntax(name).is_some() => headers.push((name.to_owned(), text(value))),
-                _ if is_reserved(name, HeaderDirection::Weida) => {
-                    if let Some(detail) = name.strip_prefix("gateway.") {
-                        headers.push((format!("weida-{detail}"), text(value)));
-                    }
-                }
+                _ if is_reserved(name, HeaderDirection::Weida) => {}
                 _ => headers.push((name.to_owned(), header_bytes(header))),
             }
         }
@@ -262,8 +259,8 @@ impl RecordEncoder {
         if source_topic != Some(envelope.topic.as_str()) {
             headers.extend(topic_header(&envelope.topic));
         }
-        if let Some(peer) = envelope.peer_text() {
-            headers.push(("weida-peer".to_owned(), text(&peer)));
+        for (name, value) in identity_headers(envelope, Spelling::Lower) {
+            headers.push((name.to_owned(), text(&value)));
         }
         if !envelope.via.is_empty() {
             if self.via.0 != envelope.via {

@@ -142,6 +142,9 @@ impl Adapter for MqttBroker {
             caps.max_ack.1 = "an MQTT broker only acknowledges the packet";
         }
         let mqtt = &cx.instance().options.mqtt;
+        if mqtt.version.name_before_5().is_some() {
+            caps.names_senders = Support::No("MQTT has no user properties before version 5");
+        }
         if mqtt.version != VersionChoice::V5 && mqtt.connections.get() > 1 {
             // MQTT 3.1.1 has no properties for loop markers. Each connection remembers the markers
             // of the messages that it published, so another connection cannot restore them.

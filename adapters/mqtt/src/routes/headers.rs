@@ -9,6 +9,7 @@ use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 use weida_engine::message::fields::{CORRELATION, DELETION, EXPIRY, Field, Header, REPLY_TO};
 use weida_engine::message::header_value;
+use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{
     Envelope, HeaderType, Headers, HeadersError, Reply, RequestFailure, Trace, Via,
@@ -242,8 +243,8 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedPrope
     builder.restore(&envelope.headers, &envelope.payload);
     builder.push_trace("traceparent");
     builder.push_trace("tracestate");
-    if let Some(peer) = envelope.peer_text() {
-        builder.push(PEER, peer);
+    for (name, value) in identity_headers(envelope, Spelling::Lower) {
+        builder.push(name, value);
     }
     if !envelope.via.is_empty() {
         builder.push(VIA, envelope.via.to_string());
@@ -587,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_and_other_protocols_headers_are_omitted() {
+    fn reserved_headers_are_omitted_or_become_identity_headers() {
         let mut mapped = envelope();
         for (name, value) in [
             ("gateway.principal", "user:root"),
@@ -599,7 +600,9 @@ mod tests {
         }
         let properties = from_envelope(&mapped, mapped.received_at).properties;
         let remaining: Vec<_> = properties.user_properties.iter().collect();
-        assert_eq!(remaining, [("site", "1")]);
+        let principal = ("weida-principal", "user:root");
+        let user_id = ("weida-user-id", "root");
+        assert_eq!(remaining, [("site", "1"), principal, user_id]);
     }
 
     #[test]

@@ -3,15 +3,16 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
+use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
-use weida_core::{PeerIdentity, TraceContext};
 use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, REPLY_TO, TIME};
 use weida_engine::message::header_value::{self, fits_line};
+use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Trace, Via};
 
 use super::kv::{self, KeyChange};
-use super::topic::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};
+use super::topic::{VIA, has_nats_prefix, is_gateway_only, is_server_command};
 use crate::codec::{HeaderError, HeaderList};
 use crate::state::AckSubject;
 
@@ -283,10 +284,8 @@ pub(super) struct HeaderEncoder {
     pub(super) headers: HeaderList,
     /// The previous envelope's headers, and how many leading entries of `headers` encode them.
     cached: Option<(Headers, usize)>,
-    /// The previous `Weida-Via` and `Weida-Peer` values with their encoded text. They are cached
-    /// because they rarely change within a route.
+    /// The previous `Weida-Via` value with its text, which rarely changes within a route.
     via: (Via, String),
-    peer: Option<(PeerIdentity, String)>,
 }
 
 impl HeaderEncoder {
@@ -297,7 +296,6 @@ impl HeaderEncoder {
             headers: HeaderList::new(),
             cached: None,
             via: Default::default(),
-            peer: None,
         }
     }
 
@@ -349,12 +347,9 @@ impl HeaderEncoder {
                 push(headers, TRACESTATE, state)?;
             }
         }
-        if let Some(peer) = envelope.peer {
-            self.peer.take_if(|(last, _)| *last != peer);
-            let (_, text) = self.peer.get_or_insert_with(|| (peer, peer.to_string()));
-            push(headers, PEER, text)?;
-        } else if let Some(text) = envelope.peer_text() {
-            push(headers, PEER, &text)?;
+        for (name, value) in identity_headers(envelope, Spelling::Title) {
+            let value = header_value::to_text(&value, HeaderType::TEXT, fits_line);
+            push(headers, name, &value)?;
         }
         if !envelope.via.is_empty() {
             if self.via.0 != envelope.via {

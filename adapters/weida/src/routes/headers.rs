@@ -19,6 +19,7 @@ use weida_core::topic::MAX_TOPIC_BYTES;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 use weida_engine::adapter::RouteSpec;
 use weida_engine::message::header_value;
+use weida_engine::message::identity::CLIENT_ID_HEADERS;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
 use weida_engine::{
@@ -178,7 +179,7 @@ fn encode(
     if !fits_frame(&headers) {
         // The client ID gives way. The principal does not, or a client could hide it.
         let mut own = Headers::clone(&headers);
-        own.retain(|name, _| !origin::CLIENT_ID_HEADERS.contains(&name));
+        own.retain(|name, _| !CLIENT_ID_HEADERS.contains(&name));
         if fits_frame(&own) {
             headers = Cow::Owned(own);
         }

@@ -258,6 +258,18 @@ impl<'a> RouteLoader<'a> {
             out,
         )
         .map(Arc::new);
+        let reads_headers = topic.uses_headers()
+            || ordering_key.as_ref().is_some_and(Template::uses_headers)
+            || pipeline.iter().any(|pipeline| pipeline.reads("headers"));
+        if options.add_client_headers == Some(true)
+            && !reads_headers
+            && let Some(reason) = sink.names_senders.reason()
+        {
+            report!(out, error "E031" at section.key("add_client_headers"),
+                "`add_client_headers` has no effect at this destination: {reason}";
+                help: "remove it, and put `{{user}}` into the topic or `principal` into a \
+                       `transform`");
+        }
         let name_evaluator = topic.expressions().next().and_then(|_| pipeline.clone());
 
         let dead_letter_to = draft.dead_letter_to();

@@ -84,8 +84,9 @@ pub struct RouteOptions {
     pub max_in_flight: Count<1, 65_536>,
     /// The handling of retained messages.
     pub retain: RetainPolicy,
-    /// Adds the sender's client ID and principal as headers. The default is `true` for a route
-    /// from a listener to weida, and otherwise `false`.
+    /// Adds the sender's client ID and principal as headers, such as `weida-principal`. The
+    /// destination must have headers. The default is `true` for a route from a listener to weida,
+    /// and otherwise `false`.
     pub add_client_headers: Option<bool>,
     /// How topics are converted when only one of the source and the destination separates levels
     /// with `/`.

@@ -19,7 +19,7 @@ use weida_engine::{
 };
 use weida_gateway::route::rules::RouteRules;
 
-use crate::config::load_with;
+use crate::config::{BASE, codes, load_with};
 
 /// Two brokers of each protocol, and a third for MQTT.
 const BROKERS: [(&str, &str); 9] = [
@@ -467,4 +467,38 @@ fn ordering_key_is_read_from_the_source_topic() {
     let mut envelope = gateway.receive("ab", "plant/7/temp", &Via::new());
     gateway.apply("ab", &mut envelope).unwrap();
     assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));
+}
+
+#[test]
+fn add_client_headers_needs_a_destination_with_headers() {
+    let v311 = "url = 'mqtt://localhost'\nmqtt.version = '3.1.1'";
+    let hook = "url = 'http://localhost'";
+    for (broker, keys, is_refused) in [
+        ("url = 'mqtt://localhost'", "", false),
+        (v311, "", true),
+        (v311, ", topic = '{meta.mqtt.client-id}'", false),
+        (hook, "", false),
+        (hook, ", batch = { format = 'lines' }", true),
+    ] {
+        let text = format!(
+            "{BASE}[[broker]]\nname = 'b'\n{broker}\n[[route]]\nname = 'out'\n\
+             from = {{ listener = 'mqtt-tls', topic = 'a' }}\nto = {{ broker = 'b'{keys} }}\n\
+             add_client_headers = true"
+        );
+        let result = load_with(&text, &[]);
+        assert_eq!(result.is_err(), is_refused, "{broker}{keys}");
+        assert_eq!(codes(result).contains(&"E031"), is_refused);
+    }
+}
+
+#[test]
+fn sender_cannot_supply_a_verified_name_but_the_route_can() {
+    let keys = "when = '!(\"JMSXUserID\" in headers)'\nheaders.set = { Remote-User = 'gateway' }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    for name in ["JMSXUserID", "Nats-Request-Info", "remote_user"] {
+        envelope.headers.push(name, "root").unwrap();
+    }
+    gateway.apply("ab", &mut envelope).unwrap();
+    assert!(envelope.headers.iter().eq([("Remote-User", "gateway")]));
 }

@@ -55,6 +55,11 @@ async fn pull_route_delivers_pushed_transfers() {
         ExtensionItem::Text("sha256:0000"),
         ExtensionItem::Text("gateway.principal"),
         ExtensionItem::Text("user:root"),
+        // A broker's clients would take these for a sender that the broker has verified.
+        ExtensionItem::Text("amqp.user-id"),
+        ExtensionItem::Text("root"),
+        ExtensionItem::Text("JMSXUserID"),
+        ExtensionItem::Text("root"),
     ];
     let meta = TransferMeta::default()
         .with_topic("cmd.7.open")

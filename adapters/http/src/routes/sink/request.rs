@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use weida_engine::message::fields::EXPIRY;
+use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
@@ -27,7 +28,6 @@ pub(crate) const PATHS: TopicSyntax = TopicSyntax::new('/')
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const MESSAGE_KEYS: HeaderName = HeaderName::from_static("weida-idempotency-keys");
 const TOPIC: HeaderName = HeaderName::from_static("weida-topic");
-const PEER: HeaderName = HeaderName::from_static("weida-peer");
 const VIA: HeaderName = HeaderName::from_static("weida-via");
 
 /// The reason why a message cannot be sent.
@@ -228,8 +228,8 @@ impl RequestEncoder {
                 fields.insert(TRACESTATE, headers::value(state));
             }
         }
-        if let Some(peer) = envelope.peer_text() {
-            fields.insert(PEER, headers::value(&peer));
+        for (name, value) in identity_headers(envelope, Spelling::Lower) {
+            fields.insert(name, headers::value(&value));
         }
         if !envelope.via.is_empty() {
             fields.insert(VIA, headers::value(&envelope.via.to_string()));

@@ -139,6 +139,12 @@ pub(super) fn sink_caps<R: SocketRole>(
             Unroutable::Retry
         },
         reports_interest: is_publisher,
+        names_senders: match &sink.layout {
+            FrameLayout::List(frames) if frames.names_client() => Support::Yes,
+            _ => {
+                Support::No("ZeroMQ has no headers, and `frames` has no `{meta.gateway.principal}`")
+            }
+        },
         node: graph_node(false, cx),
         initial_status: Some(NOT_OPEN),
         unbounded_peer_latency: true,

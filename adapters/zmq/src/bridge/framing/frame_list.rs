@@ -10,6 +10,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use weida_engine::message::fields::EXPIRY;
 use weida_engine::message::header_value;
+use weida_engine::message::identity::{CLIENT_ID_HEADERS, PRINCIPAL_HEADER, USER_ID_HEADER};
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Envelope, Trace};
 
@@ -131,6 +132,15 @@ impl FrameList {
 
     pub(crate) fn has_topic(&self) -> bool {
         self.placeholders().any(|found| found.field == Field::Topic)
+    }
+
+    /// Returns whether a frame holds the principal or the ID of the sending client.
+    pub(crate) fn names_client(&self) -> bool {
+        self.placeholders().any(|found| {
+            matches!(&found.field, Field::Header(name)
+                if matches!(&**name, PRINCIPAL_HEADER | USER_ID_HEADER)
+                    || CLIENT_ID_HEADERS.contains(&&**name))
+        })
     }
 
     /// Returns whether the first frame is exactly the topic.

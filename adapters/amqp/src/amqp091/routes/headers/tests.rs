@@ -261,7 +261,8 @@ fn reserved_headers_are_removed_and_counted() {
     let names = ["x-weida-peer", "gateway.principal", "mqtt.qos", "CC", "ok"];
     let from_peer = envelope(&names.map(|name| (name, "x")));
     let (restored, dropped) = BUILDER.for_envelope(&from_peer, from_peer.received_at);
-    assert_eq!(restored.headers, vec![("ok".into(), "x".into())]);
+    let expected = ["ok", "x-weida-principal"].map(|name| (name.into(), "x".into()));
+    assert_eq!(restored.headers, expected);
     assert_eq!(dropped, 1, "CC would add a routing key");
 }
 
