@@ -454,6 +454,29 @@ async fn reply_becomes_the_response() {
     assert_eq!(client.post("/ask", "").await, 504);
 }
 
+#[tokio::test]
+async fn responder_cannot_set_site_wide_headers() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let names = [
+        "Strict-Transport-Security",
+        "Alt-Svc",
+        "Clear-Site-Data",
+        "Set-Cookie",
+    ];
+    let mut reply = Reply::default();
+    for name in names.iter().chain(&names).chain(&["ETag"]) {
+        reply.headers.push(name, "1").unwrap();
+    }
+    listener.requests.then(Outcome::Reply(Box::new(reply)));
+    let mut client = listener.connect().await;
+    client.send("/ask", "").await;
+    let response = client.response().await.unwrap();
+    assert_eq!(response.get("etag"), Some("1"));
+    for name in names {
+        assert_eq!(response.get(&name.to_lowercase()), None, "{name}");
+    }
+}
+
 fn read_all(mut encoder: impl std::io::Read) -> Vec<u8> {
     let mut bytes = Vec::new();
     encoder.read_to_end(&mut bytes).unwrap();

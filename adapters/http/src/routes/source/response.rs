@@ -12,6 +12,31 @@ use crate::routes::headers;
 
 pub(crate) type Response = http::Response<Full<Bytes>>;
 
+/// The fields with which a response changes how clients treat the whole site, or commands a proxy in
+/// front of it. They belong to the listener's operator, and not to the responder of one path.
+const SITE_WIDE_FIELDS: [&str; 20] = [
+    "accept-ch",
+    "alt-svc",
+    "clear-site-data",
+    "critical-ch",
+    "expect-ct",
+    "nel",
+    "origin-agent-cluster",
+    "public-key-pins",
+    "public-key-pins-report-only",
+    "report-to",
+    "reporting-endpoints",
+    "secure-session-registration",
+    "service-worker-allowed",
+    "set-cookie2",
+    "set-login",
+    "strict-transport-security",
+    "use-as-dictionary",
+    "x-lighttpd-send-file",
+    "x-litespeed-location",
+    "x-sendfile",
+];
+
 fn new(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
@@ -137,6 +162,9 @@ fn from_reply(reply: Reply) -> Response {
         return text(StatusCode::BAD_GATEWAY, error);
     }
     fields.remove(headers::STATUS);
+    for name in SITE_WIDE_FIELDS {
+        fields.remove(name);
+    }
     fields.insert(CONTENT_TYPE, content_type);
     response
 }
