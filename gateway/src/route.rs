@@ -25,7 +25,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
 use weida_engine::access::acl::{AclRule, StoredPublish};
-use weida_engine::access::auth::Security;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
@@ -171,7 +170,6 @@ struct RuleFilter {
     rules: RouteRules,
     /// The source, and the ACL rules with a `deny_publish`, if both exist and the route maps names.
     deny_rules: Option<(AnyEnd, Vec<AclRule>)>,
-    security: Arc<Security>,
     /// The weida address to which the route sends, if any.
     weida_address: Option<String>,
     route_tracer: RouteTracer,
@@ -191,15 +189,14 @@ impl RuleFilter {
             source,
             StoredPublish {
                 rules,
-                security: &self.security,
                 route,
                 envelope,
             },
         ) {
             return Ok(());
         }
-        let reason = "`deny_publish` denies the destination name to the message's sender; if a rule \
-                      for other subjects or claims does, replay it once the sender has logged in";
+        let reason = "`deny_publish` denies the destination name to the message's sender; a rule \
+                      for a claim that was not stored with the message applies too";
         Err((Outcome::Refused(Refusal::NotAuthorized), reason.into()))
     }
 }
@@ -300,7 +297,7 @@ impl RouteHandle {
     pub(crate) fn update_dependent_state(
         &self,
         all: &[RouteConfig],
-        (acl, security): (&[AclRule], &Arc<Security>),
+        acl: &[AclRule],
         gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
@@ -317,7 +314,6 @@ impl RouteHandle {
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
-            security: Arc::clone(security),
             weida_address: config.to.section.text("weida").map(str::to_owned),
             route_tracer,
             route: Arc::new(config.route.clone()),

@@ -113,6 +113,7 @@ impl<O: Default> Broker<O> {
             adapter: "amqp",
             listener: (*self.name).into(),
             principal: None,
+            claims: None,
             client_id: (*self.name).into(),
             address: self.urls.first().map(ToString::to_string),
         })

@@ -305,7 +305,7 @@ impl RouteRegistry {
         };
         route.update_dependent_state(
             &config.routes,
-            (&config.acl, &self.process.security),
+            &config.acl,
             self.process.gateway_id,
             &self.tracer,
             dead_letter_route,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weida_engine::message::envelope::{SessionRow, Trace};
+use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
 
@@ -62,7 +62,7 @@ pub(crate) struct MessageRow<'a> {
     ordering_key: Option<Bytes>,
     pub(crate) headers: Headers,
     via: Vec<[u8; 8]>,
-    session: Option<SessionRow<'a>>,
+    session: SenderRow<'a>,
     peer: Option<Cow<'a, str>>,
     pub(crate) at_most_once: bool,
     id: (u64, u64),
@@ -70,6 +70,37 @@ pub(crate) struct MessageRow<'a> {
     name_values: Headers,
     is_part: bool,
     arrival: Option<NonZeroU64>,
+}
+
+/// The client that sent a stored message.
+///
+/// The first two variants are encoded like the `Option` that rows without claims were written with.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+enum SenderRow<'a> {
+    #[default]
+    None,
+    Session(SessionRow<'a>),
+    Login(SessionRow<'a>, ClaimsRow),
+}
+
+impl<'a> SenderRow<'a> {
+    fn new(session: Option<&'a SessionRef>) -> Self {
+        let Some(session) = session else {
+            return Self::None;
+        };
+        match &session.claims {
+            Some(claims) => Self::Login(SessionRow::new(session), claims.to_row()),
+            None => Self::Session(SessionRow::new(session)),
+        }
+    }
+
+    fn into_session(self) -> Option<SessionRef> {
+        match self {
+            Self::None => None,
+            Self::Session(row) => Some(row.into_session(None)),
+            Self::Login(row, claims) => Some(row.into_session(Some(claims))),
+        }
+    }
 }
 
 /// A stored dead letter.
@@ -103,7 +134,7 @@ impl<'a> MessageRow<'a> {
             ordering_key: envelope.ordering_key.clone(),
             headers: envelope.headers.clone(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
-            session: envelope.session.as_deref().map(SessionRow::new),
+            session: SenderRow::new(envelope.session.as_deref()),
             peer: envelope.peer_text(),
             at_most_once: envelope.at_most_once,
             id: envelope.id.into_parts(),
@@ -141,7 +172,7 @@ impl<'a> MessageRow<'a> {
             name_values: self.name_values,
             is_part: self.is_part,
             arrival: self.arrival,
-            session: self.session.map(|session| Arc::new(session.into_session())),
+            session: self.session.into_session().map(Arc::new),
             stored_peer_id: self.peer.map(Into::into),
             id: MessageId::from_parts(self.id.0, self.id.1),
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
@@ -163,8 +194,9 @@ mod tests {
     use std::time::Duration;
 
     use tokio::time::Instant;
+    use weida_engine::access::auth::Identity;
     use weida_engine::message::names::syntax::{STORED, STORED_ADAPTERS};
-    use weida_engine::{HeaderType, Principal, SessionRef};
+    use weida_engine::{HeaderType, Principal};
 
     use super::*;
 
@@ -182,6 +214,18 @@ mod tests {
         let value = encode_row(b"key", &row);
         let expected = b"\x03\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(&value[..value.len() - 4], expected);
+    }
+
+    #[test]
+    fn sender_that_was_stored_without_claims_is_read() {
+        let value = record::seal(
+            b"key",
+            [&[VERSION][..], b"\x01\x04http\x01l\x01\x06user:a"].concat(),
+        );
+        let sender: SenderRow<'_> = decode_row(b"key", &value).unwrap();
+        let session = sender.into_session().unwrap();
+        assert_eq!(session.principal, Some(Principal::user("a")));
+        assert_eq!(session.claims, None);
     }
 
     #[test]
@@ -218,6 +262,7 @@ mod tests {
             adapter: STORED_ADAPTERS[0],
             listener: "edge".into(),
             principal: Some(Principal::user("ann")),
+            claims: Some(Identity::user("ann").with_user_name("a").shared_claims()),
             client_id: "".into(),
             address: None,
         }));

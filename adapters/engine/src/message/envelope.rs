@@ -1,6 +1,7 @@
 //! The message that travels along a route.
 
 mod arrival;
+mod claims;
 mod original;
 mod sample;
 mod session_row;
@@ -15,6 +16,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
+pub use self::claims::{Claims, ClaimsRow};
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
@@ -161,8 +163,8 @@ pub struct Trace {
     pub state: Option<String>,
 }
 
-/// The client that sent a message. It is used for display and logs only, never for authorization.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+/// The client that sent a message. It never grants a permission, but deny rules apply to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRef {
     /// The name of the adapter that received the message.
     pub adapter: &'static str,
@@ -170,6 +172,8 @@ pub struct SessionRef {
     pub listener: Arc<str>,
     /// The authenticated principal.
     pub principal: Option<Principal>,
+    /// The claims of the client's login. `None` if they are unknown, or if there is no login.
+    pub claims: Option<Arc<Claims>>,
     /// The ID that the client sent. It is not authenticated, and is always printed quoted.
     pub client_id: Arc<str>,
     /// The client's network address.
@@ -463,6 +467,7 @@ mod tests {
             adapter: "x",
             listener: "edge".into(),
             principal: None,
+            claims: None,
             client_id: "a\n\"b".into(),
             address: None,
         };

@@ -222,6 +222,7 @@ impl Connection {
                 adapter: "http",
                 listener: Arc::clone(&listener.name),
                 principal: Some(identity.principal().clone()),
+                claims: Some(identity.shared_claims()),
                 client_id: Arc::default(),
                 address: Some(self.address.to_string()),
             }),

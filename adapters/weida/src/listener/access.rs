@@ -147,6 +147,7 @@ impl ListenerAccess {
                 adapter: "weida",
                 listener: self.acl.listener().into(),
                 principal: Some(principal),
+                claims: None,
                 client_id: "".into(),
                 address: Some(address.to_string()),
             },

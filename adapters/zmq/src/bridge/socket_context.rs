@@ -275,6 +275,7 @@ impl SocketContext {
                 adapter: "zmq",
                 listener: Arc::clone(&self.config.name),
                 principal,
+                claims: login.identity.as_ref().map(Identity::shared_claims),
                 client_id: client_id.into(),
                 address: peer.remote_address.map(|address| address.to_string()),
             }),

@@ -221,6 +221,7 @@ impl TestMessage {
                 adapter: "admin",
                 listener: "admin".into(),
                 principal: Some(Principal::user(&user)),
+                claims: None,
                 client_id: user.into(),
                 address: None,
             })

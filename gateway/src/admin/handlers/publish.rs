@@ -150,6 +150,7 @@ impl PublishRequest {
             adapter: SENDER,
             listener: SENDER.into(),
             principal: self.user.as_deref().map(Principal::user),
+            claims: None,
             client_id: SENDER.into(),
             address: None,
         }));

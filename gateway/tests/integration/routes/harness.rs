@@ -375,6 +375,7 @@ pub(crate) fn message(topic: &str, payload: impl Into<Bytes>) -> Envelope {
         adapter: "mqtt",
         listener: "mqtt".into(),
         principal: None,
+        claims: None,
         client_id: "sensor-7".into(),
         address: None,
     }));

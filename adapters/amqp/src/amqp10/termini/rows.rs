@@ -17,7 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use weida_engine::message::envelope::SessionRow;
+use weida_engine::message::envelope::{ClaimsRow, SessionRow};
 use weida_engine::store::{KeyRange, key_hash, record};
 use weida_engine::{
     Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
@@ -200,6 +200,8 @@ pub(crate) struct MessageRow {
     arrival: Option<NonZeroU64>,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     session: Option<SessionRow<'static>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    claims: Option<ClaimsRow>,
 }
 
 impl MessageRow {
@@ -216,6 +218,7 @@ impl MessageRow {
         let session = envelope.session.as_deref();
         Self {
             session: session.map(|session| SessionRow::new(session).into_owned()),
+            claims: session.and_then(|session| Some(session.claims.as_ref()?.to_row())),
             listener: location.0.into(),
             address: location.1.into(),
             topic: topic.into_owned(),
@@ -260,7 +263,9 @@ impl MessageRow {
             is_part: self.is_part,
             arrival: self.arrival,
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
-            session: self.session.map(|session| Arc::new(session.into_session())),
+            session: self
+                .session
+                .map(|session| Arc::new(session.into_session(self.claims))),
             stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
             redeliverable: true,
@@ -340,6 +345,7 @@ mod tests {
             adapter: "mqtt",
             listener: "edge".into(),
             principal: Some(Principal::user("ann")),
+            claims: None,
             client_id: "".into(),
             address: None,
         }));

@@ -23,6 +23,11 @@ impl AclClient<'_> {
         mut principals: impl Iterator<Item = &'p PrincipalPattern>,
     ) -> bool {
         listener.is_none_or(|name| name == self.listener)
-            && principals.any(|pattern| pattern.matches_identity(self.identity))
+            && principals.any(|pattern| {
+                if let Some((claim, _)) = pattern.claim() {
+                    self.identity.record_use(claim);
+                }
+                pattern.matches_identity(self.identity)
+            })
     }
 }

@@ -140,6 +140,7 @@ fn choices<'a>(text: &str, client: &AclClient<'a>) -> Vec<Choice<'a>> {
     let mut choices = vec![Choice::new()];
     for part in text.split("{claim.").skip(1) {
         let name = part.split('}').next().unwrap_or_default();
+        client.identity.record_use(name);
         let claims = client.identity.claims();
         let values = Vec::from_iter(claims.filter(|(other, _)| *other == name));
         let is_chosen = choices[0].iter().any(|(other, _)| *other == name);

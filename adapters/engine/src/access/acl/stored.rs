@@ -1,20 +1,18 @@
 //! Applies the current deny lists to a stored message that is sent again.
 
 use super::{AclClient, AclPattern, AclRule, Pattern, Permissions};
-use crate::access::auth::{Identity, Security};
+use crate::access::auth::{Identity, PrincipalPattern};
 use crate::{Envelope, Route};
 
 /// A stored message of a listener's client, and the route that is about to give it a name.
 ///
-/// The message has only the client's listener and principal. Its subject and claims are those of its
-/// latest login. If there is none, a rule for a subject or a claim applies if it might, and claims
-/// in a deny pattern match any value. So does `{client_id}`.
+/// The rules apply to the subject and the claims that the sender had when it sent the message. A rule
+/// for one that was not stored applies, and such a claim in a deny pattern matches any value. So does
+/// `{client_id}`.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPublish<'a> {
     /// The rules of all listeners.
     pub rules: &'a [AclRule],
-    /// The source of the sender's latest login.
-    pub security: &'a Security,
     /// The route.
     pub route: &'a Route,
     /// The message.
@@ -29,23 +27,27 @@ impl StoredPublish<'_> {
         let Some((session, principal)) = sender else {
             return true;
         };
-        let latest = self.security.latest_identity(&session.listener, &principal);
-        let is_known = latest.is_some();
+        let claims = session.claims.as_ref();
+        let identity = Identity::of_sender(principal, claims.cloned().unwrap_or_default());
+        let applies_to_sender = |pattern: &PrincipalPattern| {
+            let is_known = claims
+                .is_some_and(|claims| pattern.claim().is_none_or(|(name, _)| claims.knows(name)));
+            if is_known {
+                pattern.matches_identity(&identity)
+            } else {
+                pattern.may_match(identity.principal().as_str())
+            }
+        };
         let client = AclClient {
             listener: &session.listener,
             tenant: self.route.tenant.as_deref(),
-            identity: &latest.unwrap_or_else(|| Identity::new(principal)),
+            identity: &identity,
             client_id: None,
         };
         let mut permissions = Permissions::default();
         for rule in self.rules {
-            let applies = rule.principals.iter().any(|pattern| {
-                if is_known {
-                    pattern.0.matches_identity(client.identity)
-                } else {
-                    pattern.0.may_match(client.identity.principal().as_str())
-                }
-            });
+            let mut principals = rule.principals.iter();
+            let applies = principals.any(|pattern| applies_to_sender(&pattern.0));
             if applies && rule.applies_to(client.listener) {
                 let patterns = rule.deny_publish.iter();
                 let patterns = patterns.filter_map(|text| AclPattern::<P>::parse(text).ok());

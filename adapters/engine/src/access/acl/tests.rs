@@ -4,8 +4,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::*;
-use crate::access::auth::{ClientInfo, Identity, Security};
+use crate::access::auth::Identity;
 use crate::config::{Diagnostics, testing};
+use crate::message::envelope::Claims;
 use crate::message::names::syntax::{MQTT, NATS};
 use crate::{Envelope, Route, RouteId, Template, Topic, TopicMapping};
 
@@ -248,51 +249,84 @@ fn client_cannot_have_a_route_map_its_message_to_a_denied_name() {
     assert_eq!(allowed, [false, false, true]);
 }
 
-#[tokio::test]
-async fn replay_applies_a_rule_for_a_claim_or_subject_by_the_senders_latest_login() {
-    let route = Route::new("r".into(), Template::parse("{meta.to}", &MQTT).unwrap());
+fn deny_rule(principal: &str, pattern: &str) -> AclRule {
+    let text = format!("principals = ['{principal}']\ndeny_publish = ['{pattern}']");
+    let table = testing::section(&text);
+    table.parse(&mut Diagnostics::default()).unwrap()
+}
+
+/// Returns the claims of `identity` as they are stored after `rule` was applied to its login.
+fn stored_claims(identity: &Identity, rule: AclRule) -> Arc<Claims> {
+    let client = AclClient {
+        listener: "own",
+        tenant: None,
+        identity,
+        client_id: None,
+    };
+    drop(Permissions::<Filter>::from_rules(&[rule], &client));
+    Arc::new(identity.shared_claims().to_row().into())
+}
+
+/// Returns whether `rule` lets a stored message of `sender` be replayed to `cmd/north`.
+fn may_replay(rule: AclRule, sender: &Identity, claims: Option<Arc<Claims>>) -> bool {
+    let mut envelope = Envelope::new(Topic::new(&MQTT, "north"), "".into(), Instant::now());
+    envelope.headers.push("to", "cmd").unwrap();
+    envelope.session = Some(Arc::new(crate::SessionRef {
+        adapter: "mqtt",
+        listener: "own".into(),
+        principal: Some(sender.principal().clone()),
+        claims,
+        client_id: Arc::default(),
+        address: None,
+    }));
+    let template = Template::parse("{meta.to}/{topic}", &MQTT).unwrap();
+    let route = Route {
+        source_syntax: &MQTT,
+        ..Route::new("r".into(), template)
+    };
+    let publish = StoredPublish {
+        rules: &[rule],
+        route: &route,
+        envelope: &envelope,
+    };
+    publish.may_route(|filter: &Filter, name| filter.matches(name))
+}
+
+#[test]
+fn replay_is_checked_with_the_claims_that_the_sender_had() {
     let certificate = Identity::new(crate::Principal::certificate(&[0; 32]));
     let subject = |name: &str| certificate.clone().with_aliases(vec![name.into()]);
-    let role = |name| Identity::user("ann").with_claims([("role", name)]);
-    let matches = |filter: &Filter, name: &str| filter.matches(name);
-    for (rule, denied, other) in [
-        ("claim:role=guest", role("guest"), role("staff")),
-        (
-            "cert-subject:CN=a",
-            subject("cert-subject:CN=a"),
-            subject("cert-subject:CN=b"),
-        ),
+    let claim = |name, value| Identity::user("ann").with_claims([(name, value)]);
+    let guests = ("claim:role=guest", "cmd/#");
+    let own_site = ("user:*", "cmd/{claim.site}");
+    let first = ("cert-subject:CN=a", "cmd/#");
+    for ((principal, pattern), sender, is_allowed) in [
+        (guests, claim("role", "guest"), false),
+        (guests, claim("role", "staff"), true),
+        (guests, claim("site", "north"), true),
+        (guests, Identity::user("ann"), true),
+        (own_site, claim("site", "north"), false),
+        (own_site, claim("site", "south"), true),
+        (first, subject("cert-subject:CN=a"), false),
+        (first, subject("cert-subject:CN=b"), true),
     ] {
-        let table = testing::section(&format!("principals = ['{rule}']\ndeny_publish = ['cmd']"));
-        let rules: [AclRule; 1] = [table.parse(&mut Diagnostics::default()).unwrap()];
-        let mut envelope = Envelope::new(Topic::new(&MQTT, "t"), "".into(), Instant::now());
-        envelope.headers.push("to", "cmd").unwrap();
-        envelope.session = Some(Arc::new(crate::SessionRef {
-            adapter: "mqtt",
-            listener: "own".into(),
-            principal: Some(denied.principal().clone()),
-            client_id: Arc::default(),
-            address: None,
-        }));
-        let security = Arc::<Security>::default();
-        let publish = StoredPublish {
-            rules: &rules,
-            security: &security,
-            route: &route,
-            envelope: &envelope,
-        };
-        assert!(!publish.may_route(matches), "the sender is unknown");
-        for (listener, identity, is_allowed) in [
-            ("another", &other, false),
-            ("own", &other, true),
-            ("own", &denied, false),
-        ] {
-            let client = ClientInfo {
-                listener,
-                ..ClientInfo::default()
-            };
-            drop(security.register(identity, client, |_| {}));
-            assert_eq!(publish.may_route(matches), is_allowed, "{rule}");
-        }
+        let rule = || deny_rule(principal, pattern);
+        let claims = Some(stored_claims(&sender, rule()));
+        let result = may_replay(rule(), &sender, claims);
+        assert_eq!(result, is_allowed, "{principal} {pattern}");
+        assert!(!may_replay(rule(), &sender, None), "nothing was stored");
     }
+}
+
+#[test]
+fn unused_claim_is_not_stored_and_a_deny_rule_on_it_applies() {
+    let sender = Identity::user("ann").with_claims([("role", "staff"), ("team", "blue")]);
+    let claims = stored_claims(&sender, deny_rule("claim:role=guest", "cmd/#"));
+    assert_eq!(claims.values, [("role".into(), "staff".into())]);
+    for (principal, pattern) in [("claim:team=red", "cmd/#"), ("user:*", "cmd/{claim.team}")] {
+        let rule = deny_rule(principal, pattern);
+        assert!(!may_replay(rule, &sender, Some(Arc::clone(&claims))));
+    }
+    // A message from the spool is stored again as a dead letter.
+    assert_eq!(Claims::from(claims.to_row()), *claims);
 }

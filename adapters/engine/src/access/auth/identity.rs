@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use crate::Principal;
 use crate::config::AuthMethod;
+use crate::message::envelope::Claims;
 
 /// An authenticated client: its names and claims, and the conditions under which they stay valid.
 ///
@@ -16,10 +17,8 @@ pub struct Identity(Arc<Inner>);
 #[derive(Clone)]
 struct Inner {
     principal: Principal,
-    aliases: Vec<Box<str>>,
-    user_name: Option<Box<str>>,
     peer_name: Option<Arc<str>>,
-    claims: Vec<(Box<str>, Box<str>)>,
+    claims: Arc<Claims>,
     expiry: Option<SystemTime>,
     method: Option<AuthMethod>,
     check: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
@@ -29,12 +28,15 @@ impl Identity {
     /// Creates an identity that never expires.
     #[must_use]
     pub fn new(principal: Principal) -> Self {
+        Self::of_sender(principal, Claims::none())
+    }
+
+    /// Creates the identity that the sender of a message had.
+    pub(crate) fn of_sender(principal: Principal, claims: Arc<Claims>) -> Self {
         Self(Arc::new(Inner {
             principal,
-            aliases: Vec::new(),
-            user_name: None,
             peer_name: None,
-            claims: Vec::new(),
+            claims,
             expiry: None,
             method: None,
             check: None,
@@ -58,25 +60,23 @@ impl Identity {
     /// Sets further names that ACL rules and bans can match, such as `cert-subject:CN=press`.
     #[must_use]
     pub fn with_aliases(mut self, aliases: Vec<Box<str>>) -> Self {
-        Arc::make_mut(&mut self.0).aliases = aliases;
+        self.claims_mut().aliases = aliases;
         self
     }
 
     /// Sets the value of `{user}` in ACL patterns. It must be authenticated.
     #[must_use]
     pub fn with_user_name(mut self, name: &str) -> Self {
-        Arc::make_mut(&mut self.0).user_name = Some(name.into());
+        self.claims_mut().user_name = Some(name.into());
         self
     }
 
     /// Adds the name and the groups that the operator has given a weida peer.
     #[must_use]
     pub fn with_peer_name(mut self, name: &Arc<str>, groups: &[String]) -> Self {
-        let inner = Arc::make_mut(&mut self.0);
-        inner.peer_name = Some(Arc::clone(name));
-        inner
-            .aliases
-            .extend(groups.iter().map(|group| format!("group:{group}").into()));
+        Arc::make_mut(&mut self.0).peer_name = Some(Arc::clone(name));
+        let aliases = groups.iter().map(|group| format!("group:{group}").into());
+        self.claims_mut().aliases.extend(aliases);
         self
     }
 
@@ -94,8 +94,23 @@ impl Identity {
     ) -> Self {
         let claims = claims.into_iter();
         let claims = claims.map(|(name, value)| (name.into(), value.into()));
-        Arc::make_mut(&mut self.0).claims.extend(claims);
+        self.claims_mut().values.extend(claims);
         self
+    }
+
+    fn claims_mut(&mut self) -> &mut Claims {
+        Arc::make_mut(&mut Arc::make_mut(&mut self.0).claims)
+    }
+
+    /// Returns the value of [`SessionRef::claims`](crate::SessionRef::claims) for this client.
+    #[must_use]
+    pub fn shared_claims(&self) -> Arc<Claims> {
+        Arc::clone(&self.0.claims)
+    }
+
+    /// Records that an ACL rule depends on a claim, so that stored messages keep it.
+    pub(crate) fn record_use(&self, claim: &str) {
+        self.0.claims.record_use(claim);
     }
 
     /// Sets the time at which the client's connections end.
@@ -134,14 +149,14 @@ impl Identity {
 
     /// Returns the principal and its aliases.
     pub fn names(&self) -> impl Iterator<Item = &str> + Clone {
-        let aliases = self.0.aliases.iter().map(|alias| &**alias);
+        let aliases = self.0.claims.aliases.iter().map(|alias| &**alias);
         std::iter::once(self.0.principal.as_str()).chain(aliases)
     }
 
     /// Returns the value of `{user}` in ACL patterns.
     #[must_use]
     pub fn user_name(&self) -> Option<&str> {
-        let name = self.0.user_name.as_deref();
+        let name = self.0.claims.user_name.as_deref();
         name.or_else(|| self.0.principal.user_name())
     }
 
@@ -154,7 +169,8 @@ impl Identity {
 
     /// Returns the names and values of all claims.
     pub fn claims(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.claims.iter().map(|(key, value)| (&**key, &**value))
+        let values = self.0.claims.values.iter();
+        values.map(|(key, value)| (&**key, &**value))
     }
 
     /// Returns the time at which the client's connections end.

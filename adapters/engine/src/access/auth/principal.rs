@@ -79,7 +79,8 @@ impl PrincipalPattern {
             || self.claim().is_some() && principal.starts_with("user:")
     }
 
-    fn claim(&self) -> Option<(&str, &str)> {
+    /// Returns the name and the value of a `claim:` pattern.
+    pub(crate) fn claim(&self) -> Option<(&str, &str)> {
         self.text.strip_prefix("claim:")?.split_once('=')
     }
 

@@ -1,6 +1,6 @@
 //! Logins, bans and revocation for all listeners of a process.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
@@ -16,14 +16,10 @@ use tracing::info;
 use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle, SharedFailures};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Identity, Login, LoginError};
-use crate::Principal;
 use crate::config::{AuthMethod, Limits};
 
 /// How often expired identities are looked for. A timer per identity would miss clock changes.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The most principals whose latest login is remembered.
-const MAX_LATEST_LOGINS: usize = 32_768;
 
 /// The security state that all listeners share. It outlives reloads.
 #[derive(Debug, SmartDefault)]
@@ -34,13 +30,8 @@ pub struct Security {
     throttle: Mutex<LoginThrottle>,
     bans: RwLock<Arc<[Ban]>>,
     connections: Mutex<Connections>,
-    /// The newer and the older half of the latest logins.
-    latest: Mutex<[LatestLogins; 2]>,
     changed: Notify,
 }
-
-/// Identities by listener and principal.
-type LatestLogins = HashMap<(Box<str>, Principal), Identity>;
 
 /// The registered connections. The listeners' session limits bound them.
 #[derive(Debug, Default)]
@@ -253,27 +244,7 @@ impl Security {
         };
         // Checking after the insertion ensures that a concurrent change is seen here or by a sweep.
         self.check(identity, client)?;
-        // Only these have claims or a subject, and a stranger cannot invent one.
-        let principal = identity.principal();
-        if principal.user_name().is_some() || principal.as_str().starts_with("cert:") {
-            let [newer, older] = &mut *self.latest.lock();
-            if newer.len() >= MAX_LATEST_LOGINS / 2 {
-                *older = std::mem::take(newer);
-            }
-            newer.insert(
-                (client.listener.into(), principal.clone()),
-                identity.clone(),
-            );
-        }
         Ok(registration)
-    }
-
-    /// Returns the identity with which a user or certificate has last connected to a listener, if
-    /// that was recently enough. It may have expired.
-    pub fn latest_identity(&self, listener: &str, principal: &Principal) -> Option<Identity> {
-        let latest = self.latest.lock();
-        let key = (listener.into(), principal.clone());
-        latest.iter().find_map(|half| half.get(&key)).cloned()
     }
 
     /// Makes the next login of a principal reach the authentication server.

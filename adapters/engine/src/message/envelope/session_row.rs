@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Principal, SessionRef};
+use super::{ClaimsRow, Principal, SessionRef};
 use crate::message::names::syntax::STORED_ADAPTERS;
 
 /// The parts of a [`SessionRef`] that a store keeps, because destinations and expressions use them.
@@ -49,9 +49,9 @@ impl<'a> SessionRow<'a> {
         }
     }
 
-    /// Rebuilds the session reference, for display and logging only.
+    /// Rebuilds the session reference, with the `claims` that were stored beside it.
     #[must_use]
-    pub fn into_session(self) -> SessionRef {
+    pub fn into_session(self, claims: Option<ClaimsRow>) -> SessionRef {
         let adapter = STORED_ADAPTERS
             .into_iter()
             .find(|name| *name == self.adapter);
@@ -59,6 +59,7 @@ impl<'a> SessionRow<'a> {
             adapter: adapter.unwrap_or("store"),
             listener: self.listener.into(),
             principal: self.principal.as_deref().and_then(principal),
+            claims: claims.map(|row| Arc::new(row.into())),
             client_id: Arc::default(),
             address: None,
         }

@@ -136,6 +136,7 @@ impl<I> ServerContext<I> {
             adapter: "mqtt",
             listener: Arc::clone(&self.name),
             principal: Some(identity.principal().clone()),
+            claims: Some(identity.shared_claims()),
             client_id,
             address: remote.map(ClientAddr::to_text),
         });

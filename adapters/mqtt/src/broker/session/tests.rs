@@ -104,6 +104,7 @@ impl Fixture {
                     adapter: "mqtt",
                     listener: "l".into(),
                     principal: None,
+                    claims: None,
                     client_id: "id".into(),
                     address: None,
                 }),

@@ -484,6 +484,7 @@ impl BrokerSources {
             adapter: "mqtt",
             listener: (*broker.name).into(),
             principal: None,
+            claims: None,
             client_id: (&*broker.name).into(),
             address: broker.urls.first().map(ToString::to_string),
         });

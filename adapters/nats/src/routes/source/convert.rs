@@ -56,6 +56,7 @@ impl Converter {
                 adapter: "nats",
                 listener: (*broker.name).into(),
                 principal: None,
+                claims: None,
                 client_id: (&*broker.name).into(),
                 address: broker.urls.first().map(ToString::to_string),
             }),

@@ -86,6 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             adapter: "amqp",
             listener: (*self.shared.config.name).into(),
             principal: Some(identity.principal().clone()),
+            claims: Some(identity.identity.shared_claims()),
             client_id: (*open.container_id).into(),
             address: Some(self.peer_addr.to_string()),
         };
