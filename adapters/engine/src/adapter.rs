@@ -42,7 +42,7 @@ pub mod status;
 use std::future::{Future, ready};
 
 pub use self::caps::{
-    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, ReadAhead,
+    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, Place, ReadAhead,
     Rejections, SinkCaps, SourceCaps, Subscriptions, Support,
 };
 pub use self::component::{

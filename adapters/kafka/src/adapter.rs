@@ -9,7 +9,7 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
-    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
+    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps, Place,
     ProbeResult, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
@@ -19,7 +19,7 @@ use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_co
 use crate::client::topics::Topics;
 use crate::client::{Broker, Client, interrupted};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
-use crate::routes::{Sink, Source};
+use crate::routes::{SOURCE_TOPIC, Sink, Source};
 use crate::topic::{INTERNAL_TOPICS, KAFKA, is_pattern};
 
 /// The status of a route until its first connection attempt finishes.
@@ -82,6 +82,7 @@ impl Adapter for KafkaAdapter {
             dead_letter_overflow: DeadLetterOverflow::Block,
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
+            place: Place::TopicHeader(SOURCE_TOPIC),
             readers_compete: true,
             ordering_unit: "record key",
             ..SourceCaps::new(&KAFKA)

@@ -7,6 +7,7 @@ mod source;
 use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
+pub(crate) use self::headers::SOURCE_TOPIC;
 pub(crate) use self::sink::Sink;
 pub(crate) use self::source::Source;
 

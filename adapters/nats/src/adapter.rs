@@ -10,8 +10,8 @@ use tracing::{Instrument, error, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
-    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
-    ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, Place,
+    ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
@@ -90,6 +90,7 @@ impl Adapter for NatsAdapter {
             filters: source.subject.iter().map(Subject::to_string).collect(),
             reply_prefixes: routes::inbox_prefixes(&broker.options.nats.inbox_prefix),
             node: GraphNode::Broker(broker.name.to_string()),
+            place: place(source.bucket.as_deref()),
             initial_status: Some(NOT_CONNECTED),
             ..SourceCaps::new(&NATS)
         };
@@ -155,6 +156,7 @@ impl Adapter for NatsAdapter {
             ack_only: cx.scope.is_request
                 && !matches!(target, Target::Request(_) | Target::Get { .. }),
             node: GraphNode::Broker(broker.name.to_string()),
+            place: place(sink.bucket.as_deref()),
             initial_status: Some(NOT_CONNECTED),
             ..SinkCaps::new(&NATS)
         };
@@ -263,6 +265,10 @@ fn broker(spec: &ComponentSpec<NatsAdapter>) -> Result<Broker, ComponentError> {
 }
 
 /// Describes what a route from or to a core subject can lose.
+fn place(bucket: Option<&str>) -> Place {
+    bucket.map_or(Place::Topic, |bucket| Place::Node(bucket.into()))
+}
+
 fn core_loss() -> LossDescription {
     let detail = "a core NATS subject reaches only its current subscribers";
     LossDescription::new("core-subject", detail)

@@ -4,6 +4,7 @@
 //! outside the route's lock.
 
 mod loops;
+mod place;
 
 use std::sync::Arc;
 
@@ -194,6 +195,7 @@ impl RouteRules {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
+        self.loops.mark_place(&self.route, envelope);
         if self.reports && has_topic && !is_final {
             self.set_sample(envelope, value.as_deref());
         }

@@ -81,6 +81,24 @@ impl GraphNode {
     }
 }
 
+/// The name of the place at a broker to which a sink writes a message, or from which a source has
+/// read it.
+///
+/// A message that is read at another place than it was written to is derived from it, and is no
+/// echo. So a source and a sink must give the same name to an unchanged message, or use different
+/// variants. `Topic` and `TopicHeader` count as one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Place {
+    /// The configuration does not show the place.
+    Unknown,
+    /// The message's topic, in its exchange if the protocol has exchanges.
+    Topic,
+    /// The topic in this header, for a source that can give a message another one.
+    TopicHeader(&'static str),
+    /// The queue or bucket of this name.
+    Node(Box<str>),
+}
+
 /// How a source handles a message that the route rejects because it is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejections {
@@ -197,6 +215,8 @@ pub struct SourceCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
+    /// Where the source reads, if its [`node`](Self::node) is a broker.
+    pub place: Place,
     /// Whether the broker divides the messages among all readers that name this source.
     pub readers_compete: bool,
     /// The ways in which the source can lose messages. They are only displayed to the operator.
@@ -239,6 +259,7 @@ impl SourceCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
+            place: Place::Topic,
             readers_compete: false,
             losses: Vec::new(),
         }
@@ -314,6 +335,8 @@ pub struct SinkCaps {
     pub namespace: Option<Box<str>>,
     /// The broker or endpoint that the sink writes to.
     pub node: GraphNode,
+    /// Where the sink writes, if its [`node`](Self::node) is a broker.
+    pub place: Place,
     /// The address to display for a sink that is configured by address, without a `[[broker]]` or
     /// `[[listener]]` table.
     pub address: Option<String>,
@@ -359,6 +382,7 @@ impl SinkCaps {
             rejects_cycles: false,
             namespace: None,
             node: GraphNode::Unknown,
+            place: Place::Topic,
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,

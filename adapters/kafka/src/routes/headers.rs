@@ -28,7 +28,7 @@ const ORIGINAL_TIME: &str = "kafka-original-timestamp";
 const NATIVE_FIELDS: [&str; 3] = [DELETION, "kafka-tombstone", TIME];
 
 /// The Kafka topic from which a message was read.
-const SOURCE_TOPIC: &str = "kafka.topic";
+pub(crate) const SOURCE_TOPIC: &str = "kafka.topic";
 const TIMESTAMP: &str = "kafka.timestamp";
 const PARTITION: &str = "kafka.partition";
 /// The number of partitions of [`SOURCE_TOPIC`].

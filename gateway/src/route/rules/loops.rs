@@ -19,6 +19,10 @@
 //! another one. If the configuration does not prove that the destination has a message, the route
 //! delivers it.
 //!
+//! A message that is read at another [place](super::place) than it was written to is derived. Its
+//! marks lose their origins, so that no later route of any gateway takes it for one of these cases.
+//! They still count as hops, and still show a loop.
+//!
 //! A [`Resent`] value is the exception to the echo rule: its origin may have lost it.
 
 use std::sync::Arc;
@@ -30,10 +34,13 @@ use weida_engine::{
     RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
+use super::place::{BrokerEnd, PlaceMark, name_hash};
 use crate::config::RouteConfig;
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
+/// The origin in the marks of a derived message. No topic has this hash.
+const DERIVED: u64 = ORIGIN_MASK;
 
 /// The part of a mark that identifies a route of a gateway.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +71,10 @@ impl RouteMark {
     }
 
     fn remove(self, via: &mut Via) {
+        // The place at which the route would have written the message.
+        if self.origin(via).is_some() {
+            PlaceMark::take(via);
+        }
         via.retain(|mark| !self.matches_mark(mark));
     }
 }
@@ -73,13 +84,9 @@ pub(super) fn remove_mark(gateway: GatewayId, route: &RouteId, via: &mut Via) {
     RouteMark::new(gateway, route).remove(via);
 }
 
-/// Hashes the exchange and topic to which a message was published. Uses FNV-1a because marks
-/// outlive the process, so the hash must be stable.
+/// Hashes the exchange and topic to which a message was published.
 fn origin_hash(exchange: &str, topic: &str) -> u64 {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    let hash = exchange.bytes().fold(0xcbf2_9ce4_8422_2325, step);
-    let hash = topic.bytes().fold(step(hash, 0), step);
-    (hash ^ (hash >> 24) ^ (hash >> 48)) & ORIGIN_MASK
+    name_hash(exchange, topic).min(DERIVED - 1)
 }
 
 /// The loop detection of one route.
@@ -95,6 +102,8 @@ pub(super) struct LoopGuard {
     exchange_header: Option<&'static str>,
     /// The exchange that this route publishes to; empty for other destinations.
     exchange: Box<str>,
+    source: Option<BrokerEnd>,
+    sink: Option<BrokerEnd>,
     /// The routes whose source may receive the messages that this route writes.
     readers: Vec<DownstreamRoute>,
     /// The routes that deliver to this route's source while another route delivers the same
@@ -128,6 +137,8 @@ impl LoopGuard {
             }),
             exchange_header: config.source.namespace_header,
             exchange: config.sink.namespace.clone().unwrap_or_default(),
+            source: BrokerEnd::source(config),
+            sink: BrokerEnd::sink(config),
             readers: readers
                 .filter_map(|reader| DownstreamRoute::new(reader, config, &prefixes, gateway_id))
                 .collect(),
@@ -147,6 +158,7 @@ impl LoopGuard {
             self.mark_dead_letter(failed_route, route, envelope);
             return Ok(());
         }
+        self.check_place(envelope);
         let is_resent = !envelope.via.is_empty() && Resent::of(envelope).is_some();
         if is_resent && envelope.peer.is_none() {
             self.restart_path(envelope);
@@ -168,19 +180,63 @@ impl LoopGuard {
         Ok(())
     }
 
+    /// Removes the place mark, and the origins of a message that was read at another place.
+    fn check_place(&self, envelope: &mut Envelope) {
+        if let Some(written) = PlaceMark::take(&mut envelope.via)
+            && let Some(source) = &self.source
+            && let Some(read) = source.read_at(self.source_exchange(envelope), envelope)
+            && read.differs_from(written)
+        {
+            let derived = |mark: &GatewayId| (u64::from_be_bytes(mark.0) | DERIVED).to_be_bytes();
+            let marks = envelope.via.as_slice().iter().map(derived);
+            envelope.via = Via::from_received(marks.map(GatewayId));
+        }
+    }
+
+    /// Adds the place mark to a message in its final form, if a route could take it for an echo.
+    pub(super) fn mark_place(&self, route: &Route, envelope: &mut Envelope) {
+        let has_origin =
+            |mark: &GatewayId| !matches!(u64::from_be_bytes(mark.0) & ORIGIN_MASK, 0 | DERIVED);
+        if let Some(sink) = &self.sink
+            && self.dead_letters_of.is_none()
+            && envelope.via.as_slice().iter().any(has_origin)
+            && let Some(place) = sink.written_at(self.sink_exchange(envelope), route, envelope)
+        {
+            place.append_to(&mut envelope.via);
+        }
+    }
+
     /// Returns whether a new message is certain to be filtered or to exceed the hop limit.
     pub(super) fn exceeds_hops(&self, envelope: &Envelope) -> bool {
-        envelope.via.len() > self.max_hops && Resent::of(envelope).is_none()
+        let mut hops = envelope.via.len();
+        if PlaceMark::of(&envelope.via).is_some() {
+            hops -= 1;
+        }
+        hops > self.max_hops && Resent::of(envelope).is_none()
     }
 
     fn origin(&self, envelope: &Envelope) -> u64 {
         if !self.records_origin {
             return 0;
         }
-        let exchange = self
-            .exchange_header
-            .and_then(|name| envelope.headers.get(name));
-        origin_hash(exchange.unwrap_or(""), envelope.topic.as_str())
+        origin_hash(self.source_exchange(envelope), envelope.topic.as_str())
+    }
+
+    /// Returns the exchange to which a message was published.
+    fn source_exchange<'a>(&self, envelope: &'a Envelope) -> &'a str {
+        let header = self.exchange_header;
+        let exchange = header.and_then(|name| envelope.headers.get(name));
+        exchange.unwrap_or_default()
+    }
+
+    /// Returns the exchange to which this route publishes a message.
+    fn sink_exchange<'a>(&'a self, envelope: &'a Envelope) -> &'a str {
+        // The placeholder publishes each message to its original exchange.
+        if &*self.exchange == "{exchange}" && self.exchange_header.is_some() {
+            self.source_exchange(envelope)
+        } else {
+            &self.exchange
+        }
     }
 
     /// Removes the marks of a round trip from a value that was restored to this route's source. It
@@ -225,15 +281,12 @@ impl LoopGuard {
         {
             return Some("another route delivers the message from its origin");
         }
-        // The placeholder publishes each message to its original exchange.
-        let exchange = match (&*self.exchange, self.exchange_header) {
-            ("{exchange}", Some(name)) => envelope.headers.get(name).unwrap_or_default(),
-            (exchange, _) => exchange,
-        };
+        let exchange = self.sink_exchange(envelope);
         let is_echo = self.readers.iter().any(|reader| {
             reader.mark.origin(&envelope.via).is_some_and(|origin| {
-                destination_name(route, envelope)
-                    .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
+                origin != DERIVED
+                    && destination_name(route, envelope)
+                        .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
             })
         });
         is_echo.then_some("the message came from this destination")

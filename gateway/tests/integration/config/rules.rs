@@ -21,8 +21,8 @@ use weida_gateway::route::rules::RouteRules;
 
 use crate::config::{BASE, codes, load_with};
 
-/// Two brokers of each protocol, and a third for MQTT.
-const BROKERS: [(&str, &str); 9] = [
+/// Several brokers of most protocols.
+const BROKERS: [(&str, &str); 10] = [
     ("a", "mqtt"),
     ("b", "mqtt"),
     ("c", "mqtt"),
@@ -32,6 +32,7 @@ const BROKERS: [(&str, &str); 9] = [
     ("rabbit2", "amqp091"),
     ("bus", "amqp10"),
     ("bus2", "amqp10"),
+    ("kafka", "kafka"),
 ];
 
 /// The rules of a gateway's routes.
@@ -46,7 +47,8 @@ impl RouteSet {
     fn with_id(id: u8, routes: &[[&str; 4]]) -> Self {
         let mut text = "[gateway]\ndata_dir = 'data'\n".to_owned();
         for (port, (name, protocol)) in (1000..).zip(BROKERS) {
-            let url = format!("{}://localhost:{port}", &protocol[..4]);
+            let scheme = protocol.trim_end_matches(char::is_numeric);
+            let url = format!("{scheme}://localhost:{port}");
             writeln!(text, "[[broker]]\nname = '{name}'\nprotocol = '{protocol}'").unwrap();
             writeln!(text, "url = '{url}'").unwrap();
             if protocol == "mqtt" {
@@ -128,7 +130,8 @@ const fn with_keys(mut route: [&'static str; 4], keys: &'static str) -> [&'stati
 fn two_routes_of_one_gateway_are_a_pipeline() {
     let gateway = RouteSet::new(&[A_TO_B, B_TO_C]);
     let via = gateway.publish("ab", "plant/7");
-    assert_eq!(gateway.pass("bc", "plant/7", &via).unwrap().len(), 2);
+    // The last mark is not a hop, but names the topic that was written.
+    assert_eq!(gateway.pass("bc", "plant/7", &via).unwrap().len(), 3);
 }
 
 #[test]
@@ -356,10 +359,15 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
         ["results", far, to_results, ""],
     ]);
     let via = gateway.publish_to_exchange("out", "events", "job.1");
-    assert!(gateway.is_filtered("back", "job.1", &via));
-    assert!(!gateway.is_filtered("back", "result.1", &via));
-    assert!(!gateway.is_filtered("archive", "job.1", &via));
-    assert!(!gateway.is_filtered("results", "job.1", &via));
+    let is_filtered = |route, key| {
+        let mut envelope = gateway.receive(route, key, &via);
+        envelope.headers.push("amqp.exchange", "events").unwrap();
+        gateway.apply(route, &mut envelope) == Err(Outcome::Filtered)
+    };
+    assert!(is_filtered("back", "job.1"));
+    assert!(!is_filtered("back", "result.1"));
+    assert!(!is_filtered("archive", "job.1"));
+    assert!(!is_filtered("results", "job.1"));
 }
 
 #[test]
@@ -396,6 +404,103 @@ fn stream_echo_needs_the_same_stream_or_subject() {
     let routes = ["same", "other", "subject", "renamed"];
     let filtered = routes.map(|route| gateway.is_filtered(route, "orders.1", &via));
     assert_eq!(filtered, [true, false, true, false]);
+}
+
+/// Where a route reads a message: its `from`, the message's topic, and the headers of its source.
+type ReadAt = (
+    &'static str,
+    &'static str,
+    &'static [(&'static str, &'static str)],
+);
+
+/// For each protocol: the `to` for `plant/7/temp`, where that is read again, and another place.
+const PLACES: [(&str, ReadAt, ReadAt); 5] = [
+    (
+        "broker = 'kafka', topic = 'plant.{1}'",
+        (
+            "broker = 'kafka', topic = 'plant.7', restore_topic = true",
+            "plant.7.temp",
+            &[("kafka.topic", "plant.7")],
+        ),
+        (
+            "broker = 'kafka', topic = 'plant.8', restore_topic = true",
+            "plant.7.temp",
+            &[("kafka.topic", "plant.8")],
+        ),
+    ),
+    (
+        "broker = 'b'",
+        ("broker = 'b', topic = '#'", "plant/7/temp", &[]),
+        ("broker = 'b', topic = '#'", "plant/7/cool", &[]),
+    ),
+    (
+        "broker = 'nats'",
+        ("broker = 'nats', subject = 'plant.>'", "plant.7.temp", &[]),
+        ("broker = 'nats', subject = 'plant.>'", "plant.7.cool", &[]),
+    ),
+    (
+        "broker = 'rabbit', exchange = 'readings'",
+        (
+            "broker = 'rabbit', queue = 'q'",
+            "plant.7.temp",
+            &[("amqp.exchange", "readings")],
+        ),
+        (
+            "broker = 'rabbit', queue = 'q'",
+            "plant.7.temp",
+            &[("amqp.exchange", "commands")],
+        ),
+    ),
+    (
+        "broker = 'bus', queue = 'readings'",
+        ("broker = 'bus', queue = 'readings'", "plant.7.temp", &[]),
+        ("broker = 'bus', queue = 'commands'", "plant.7.temp", &[]),
+    ),
+];
+
+#[test]
+fn message_with_copied_headers_is_an_echo_only_where_it_was_written() {
+    let plant = "broker = 'a', topic = 'plant/+/#'";
+    for (to, same, other) in PLACES {
+        for ((from, topic, headers), is_echo) in [(same, true), (other, false)] {
+            let gateway = RouteSet::new(&[
+                ["up", plant, to, ""],
+                [
+                    "down",
+                    from,
+                    "broker = 'a', topic = 'plant/7/temp'",
+                    "max_hops = 1",
+                ],
+            ]);
+            let via = gateway.publish("up", "plant/7/temp");
+            let mut envelope = gateway.receive("down", topic, &via);
+            for (name, value) in headers {
+                envelope.headers.push(name, value).unwrap();
+            }
+            let result = gateway.apply("down", &mut envelope);
+            if is_echo {
+                assert_eq!(result, Err(Outcome::Filtered), "{from}");
+            } else {
+                assert_eq!(result, Ok(()), "{from}");
+                assert!(gateway.is_filtered("up", "plant/7/temp", &envelope.via));
+            }
+        }
+    }
+}
+
+#[test]
+fn derived_message_is_no_echo_at_another_gateway_and_its_hops_count() {
+    let from_c = "broker = 'c', topic = '#'";
+    let site = RouteSet::new(&[
+        A_TO_B,
+        ["ca", from_c, "broker = 'a', topic = 'x'", ""],
+        ["short", from_c, "broker = 'a', topic = 'x'", "max_hops = 1"],
+    ]);
+    let hub = RouteSet::with_id(2, &[B_TO_C]);
+    let via = hub.pass("bc", "derived", &site.publish("ab", "x")).unwrap();
+    assert!(!site.is_filtered("ca", "derived", &via));
+    let rejected = site.pass("short", "derived", &via);
+    assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)));
 }
 
 #[test]

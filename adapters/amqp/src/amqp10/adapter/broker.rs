@@ -6,7 +6,7 @@ use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Place, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
@@ -85,6 +85,7 @@ impl Adapter for Amqp10Broker {
         let is_durable = may_be_topic(source, address) && !is_exchange(address);
         SourceCaps {
             filters: Vec::from_iter(wildcard.map(str::to_owned)),
+            place: place(address),
             ordering_unit: crate::amqp10::routes::ORDERING_UNIT,
             subscription_note: is_durable.then_some(SUBSCRIPTION_NOTE),
             ..broker::source_caps(&cx.instance().name)
@@ -106,6 +107,7 @@ impl Adapter for Amqp10Broker {
         let address = sink.address.as_deref().unwrap_or_default();
         let mut caps = SinkCaps {
             template: sink.topic.clone(),
+            place: place(address),
             node_template: Some(crate::amqp10::routes::client::node_name(address, SUBJECT)),
             // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
             fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
@@ -259,5 +261,18 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
         sources: sources.collect(),
         sinks: sinks.collect(),
         drain_timeout: spec.settings.drain_timeout,
+    }
+}
+
+/// Returns the place of the messages at `address`.
+fn place(address: &str) -> Place {
+    let name = address.strip_prefix("/queues/").unwrap_or(address);
+    if name.contains(SUBJECT) || Wildcard::of(address).is_some() {
+        Place::Unknown
+    } else if name.contains(['/', ':']) {
+        // An exchange or a topic is written and read under different addresses.
+        Place::Topic
+    } else {
+        Place::Node(name.into())
     }
 }

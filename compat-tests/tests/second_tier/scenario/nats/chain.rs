@@ -254,7 +254,10 @@ async fn publish_and_verify(first: &Gateway, nats: &NatsClient, gateways: usize)
         assert_eq!(header("traceparent").as_deref(), Some(TRACE));
         // Every gateway is in `via`. The peer is the first gateway, unless a broker in between
         // drops the identity.
-        assert_eq!(header("Weida-Via").unwrap().split(',').count(), gateways);
+        let via = header("Weida-Via").unwrap();
+        // The mark of the subject that was written is not a hop.
+        let hops = via.split(',').filter(|mark| !mark.starts_with("ffffffff"));
+        assert_eq!(hops.count(), gateways);
         let peer = (gateways == 2).then(|| first.fingerprint.clone());
         assert_eq!(header("Weida-Peer"), peer);
     }
