@@ -375,6 +375,17 @@ mod tests {
     }
 
     #[test]
+    fn record_names_the_sender_but_not_the_claims_of_a_peer() {
+        let mut envelope = read(&ConsumerRecord::new("in", 0, 0, None, Some("x".into())));
+        for name in ["gateway.principal", "gateway.forwarded-principal"] {
+            envelope.headers.push(name, "user:ann").unwrap();
+        }
+        let record = RecordEncoder::default().encode("out", &envelope);
+        let expected = [header("weida-principal", Some(b"user:ann"))];
+        assert_eq!(record.headers, expected);
+    }
+
+    #[test]
     fn producer_cannot_set_the_fields_of_the_gateway() {
         let mut record = ConsumerRecord::new("in", 3, 0, None, Some("x".into()));
         let names = [

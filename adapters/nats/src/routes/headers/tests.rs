@@ -149,6 +149,19 @@ fn server_commands_and_reserved_headers_are_removed() {
 }
 
 #[test]
+fn client_is_named_whatever_its_id_contains() {
+    let mut message = envelope();
+    let headers = &mut message.headers;
+    headers.push("gateway.principal", "user:ann").unwrap();
+    headers.push("mqtt.client-id", "a\r\n").unwrap();
+    let expected = [
+        "Weida-Principal: user:ann",
+        "Weida-Client-Id: base64url:YQ0K",
+    ];
+    assert_eq!(encode_lines(&message).unwrap(), expected);
+}
+
+#[test]
 fn deletes_are_written_as_the_markers_of_a_bucket() {
     let delete = ["KV-Operation: DEL"];
     let purge = ["KV-Operation: PURGE", "Nats-Rollup: sub"];
