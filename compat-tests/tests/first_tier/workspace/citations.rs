@@ -94,6 +94,25 @@ fn cited_files_exist() {
 }
 
 #[test]
+fn each_claim_of_the_threat_model_names_a_test() {
+    let files = text_files();
+    let page = std::fs::read_to_string(root().join("docs/threat-model.md")).unwrap();
+    let is_claim = |row: &&str| {
+        row.starts_with("| ") && !row.starts_with("| Attack") && !row.starts_with("| ---")
+    };
+    let claims = Vec::from_iter(page.lines().filter(is_claim));
+    assert!(!claims.is_empty());
+    for claim in claims {
+        let tests = claim.rsplit('|').nth(1).unwrap();
+        for name in tests.split(',') {
+            let definition = format!("fn {}(", name.trim().trim_matches('`'));
+            let is_defined = files.iter().any(|(_, text)| text.contains(&definition));
+            assert!(is_defined, "no test is named {name}: {claim}");
+        }
+    }
+}
+
+#[test]
 fn links_point_to_existing_files_and_headings() {
     let is_valid = |page: &str, target: &str| {
         // rustdoc checks the links in Rust files.

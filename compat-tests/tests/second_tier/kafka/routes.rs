@@ -24,6 +24,7 @@ async fn routes_from_and_to_kafka() {
         Box::pin(large_backlog_waits_in_kafka(kafka)),
         Box::pin(commands_know_kafka(kafka)),
         Box::pin(recipes_work(kafka)),
+        Box::pin(record_is_written_to_the_topic_that_was_checked(kafka)),
     );
     Box::pin(check_copies(kafka, "message.timestamp.before.max.ms")).await;
 }
@@ -105,6 +106,23 @@ async fn records_are_copied_unchanged(kafka: &Kafka) {
         received
     };
     assert_eq!(normalized("same-out").await, normalized("same-in").await);
+}
+
+/// The header `kafka.topic`, which a site can also send, names another topic than the message's.
+async fn record_is_written_to_the_topic_that_was_checked(kafka: &Kafka) {
+    let client = &kafka.client;
+    create_both(kafka, "named", 1).await;
+    let headers = json!([["weida-mqtt-topic", "named-out"]]);
+    let records = [json!({ "key": "k", "value": "v", "headers": headers })];
+    produce(client, "named-in", &records).await;
+    let config = copy(kafka, "r", "named")
+        .replace("'named-in'", "'named-in', restore_topic = true")
+        .replace(
+            ", topic = 'named-out' }",
+            " }\nwhen = 'topic == \"named-out\"'",
+        );
+    let _gateway = Gateway::run(&config).await;
+    expect_values(client, "named-out", &records).await;
 }
 
 async fn only_committed_records_of_every_codec_are_read(kafka: &Kafka) {
