@@ -68,7 +68,9 @@ pub use tables::*;
 pub use units::{
     DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_size,
 };
-pub use values::{Alpn, Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Size, Time, list_help};
+pub use values::{
+    Alpn, Count, Empty, FilePath, OneOrMany, Parsed, PerSecond, Ratio, Size, Time, list_help,
+};
 
 /// A configuration table. A reload compares the old and the new value to find what changed.
 pub trait Config:

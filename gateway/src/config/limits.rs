@@ -8,7 +8,7 @@ use serde::Deserialize;
 use smart_default::SmartDefault;
 use weida_engine::adapter::{AnyInstance, AnySpec, RouteEnd};
 use weida_engine::config::{
-    Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, parse_size,
+    Count, Diagnostics, GIB, KIB, Limits, MIB, PerSecond, Section, Size, format_size, parse_size,
 };
 use weida_engine::report;
 
@@ -121,7 +121,7 @@ pub struct Tenant {
     max_sessions: Option<Count<1, 1_000_000>>,
     /// Maximum number of messages per second across the tenant's routes. Excess messages wait, or
     /// are dropped on a fan-out route.
-    pub messages_per_second: Option<Count<0, 100_000_000>>,
+    pub messages_per_second: Option<PerSecond<true>>,
     /// Maximum size of the data that the tenant's routes keep in the store. Above it, their sources
     /// are paused. The queues of its persistent sessions, and its retained messages, may each use
     /// the same amount.

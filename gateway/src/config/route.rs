@@ -276,7 +276,6 @@ impl RouteConfig {
         let must_block = self.overflow == Overflow::Reject
             && self.source.native_dead_letters != NativeDeadLetters::No
             && !route.is_request;
-        let rate = options.rate_limit.filter(|rate| rate.per_second.get() > 0);
         let (request_timeout, message_timeout) = if route.is_request {
             (route.timeout, None)
         } else {
@@ -321,13 +320,13 @@ impl RouteConfig {
             refuse_when_dead_letters_full: self.dead_letter_bounds.on_full
                 == DeadLetterOverflow::Refuse,
             max_attempts: options.dead_letter.max_attempts.as_u32(),
-            rate: rate.map(|rate| {
-                let per_second = rate.per_second.as_u32();
+            rate: options.rate_limit.and_then(|rate| {
+                let per_second = rate.per_second.get();
                 let burst = match rate.burst.map_or(0, |burst| burst.as_u32()) {
-                    0 => (per_second / 10).max(1),
+                    0 => (per_second / 10.0).max(1.0) as u32,
                     burst => burst,
                 };
-                Rate { per_second, burst }
+                Rate::new(per_second, burst)
             }),
             dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
                 window: dedup.window.get(),

@@ -131,9 +131,9 @@ impl RouteRegistry {
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
         let tenant_rate_limiters = config.tenants.iter().filter_map(|tenant| {
-            let per_second = tenant.messages_per_second?.as_u32();
-            let burst = (per_second / 10).max(3);
-            let limiter = (per_second > 0).then(|| RateLimiter::new(Rate { per_second, burst }))?;
+            let per_second = tenant.messages_per_second?.get();
+            let burst = (per_second / 10.0).max(3.0) as u32;
+            let limiter = RateLimiter::new(Rate::new(per_second, burst)?);
             Some((Arc::clone(&tenant.name), Arc::new(limiter)))
         });
         Arc::new(Self {

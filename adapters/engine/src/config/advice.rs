@@ -135,7 +135,8 @@ fn convert(value: &Value, schema: &Json) -> Option<String> {
         Some("object") if schema["required"].get(1).is_none() => {
             let required = &schema["required"][0];
             let fits = |(key, inner): &(&String, &Json)| {
-                let is_specific = inner["type"] == "integer" || !schema::choices(inner).is_empty();
+                let is_number = inner["type"] == "integer" || inner["type"] == "number";
+                let is_specific = is_number || !schema::choices(inner).is_empty();
                 is_specific && (required.is_null() || required == *key)
             };
             let entry = |(key, inner)| Some(format!("{{ {key} = {} }}", convert(value, inner)?));

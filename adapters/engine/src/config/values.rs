@@ -281,6 +281,48 @@ impl<'de> Deserialize<'de> for Ratio {
 
 schema!([] Ratio, |_| { "type": "number", "minimum": 0, "maximum": 1 });
 
+/// A number of messages per second, which may be a fraction. If `MAY_BE_ZERO` is set, 0 is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub struct PerSecond<const MAY_BE_ZERO: bool>(f64);
+
+// A configuration cannot hold NaN.
+impl<const MAY_BE_ZERO: bool> Eq for PerSecond<MAY_BE_ZERO> {}
+
+impl<const MAY_BE_ZERO: bool> PerSecond<MAY_BE_ZERO> {
+    /// The lowest positive rate, which is about one message a day.
+    const MIN: f64 = 0.000_01;
+    const MAX: u32 = 100_000_000;
+
+    /// Wraps a number without checking the bounds.
+    #[must_use]
+    pub const fn new(rate: f64) -> Self {
+        Self(rate)
+    }
+
+    /// Returns the number.
+    #[must_use]
+    pub const fn get(self) -> f64 {
+        self.0
+    }
+}
+
+impl<'de, const MAY_BE_ZERO: bool> Deserialize<'de> for PerSecond<MAY_BE_ZERO> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let rate = f64::deserialize(deserializer)?;
+        if (Self::MIN..=Self::MAX.into()).contains(&rate) || MAY_BE_ZERO && rate == 0.0 {
+            return Ok(Self(rate));
+        }
+        let bounds = [Self::MIN.to_string(), Self::MAX.to_string()];
+        Err(out_of_range(rate, bounds, rate < Self::MIN))
+    }
+}
+
+schema!([const MAY_BE_ZERO: bool] PerSecond<MAY_BE_ZERO>, |_| {
+    "type": "number",
+    "minimum": (if MAY_BE_ZERO { 0.into() } else { serde_json::Value::from(Self::MIN) }),
+    "maximum": (Self::MAX)
+});
+
 /// A path. A relative one is resolved against the folder of the configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename = "$FilePath")]

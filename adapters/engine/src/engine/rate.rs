@@ -8,10 +8,20 @@ use tokio::time::Instant;
 /// A rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
-    /// Messages per second, at least 1.
-    pub per_second: u32,
+    /// The time between two messages.
+    interval: Duration,
     /// Messages that may be sent at once after a pause, at least 1.
-    pub burst: u32,
+    burst: u32,
+}
+
+impl Rate {
+    /// Creates a limit of `per_second` messages, of which `burst` may be sent at once after a
+    /// pause. Returns `None` unless `per_second` is positive.
+    #[must_use]
+    pub fn new(per_second: f64, burst: u32) -> Option<Self> {
+        let interval = Duration::try_from_secs_f64(per_second.recip()).ok()?;
+        Some(Self { interval, burst })
+    }
 }
 
 /// How late a permit may be used without lowering the rate. Timers are not exact.
@@ -32,10 +42,10 @@ impl RateLimiter {
     /// Creates a limiter that allows a full burst at once.
     #[must_use]
     pub fn new(rate: Rate) -> Self {
-        let interval = Duration::from_secs(1) / rate.per_second.max(1);
+        let Rate { interval, burst } = rate;
         Self {
             interval,
-            burst: interval.saturating_mul(rate.burst.saturating_sub(1)),
+            burst: interval.saturating_mul(burst.saturating_sub(1)),
             next: Mutex::new(None),
         }
     }

@@ -614,10 +614,7 @@ async fn explicit_ordering_sends_one_at_a_time_to_a_sink_that_reorders() {
 
 #[tokio::test(start_paused = true)]
 async fn routes_of_a_tenant_share_its_rate() {
-    let rate = Rate {
-        per_second: 10,
-        burst: 1,
-    };
+    let rate = Rate::new(10.0, 1).unwrap();
     let shared = Arc::new(RateLimiter::new(rate));
     let started = Instant::now();
     let run = async |edit: &dyn Fn(&mut RouteSettings)| {

@@ -358,11 +358,7 @@ async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client:
         };
         Harness::shovel(broker(&rabbit.url()), "a16-in", sink("a16"), settings)
     };
-    let active = start(Some(Rate {
-        per_second: 20,
-        burst: 1,
-    }))
-    .await;
+    let active = start(Rate::new(20.0, 1)).await;
     client.put_numbers("a16-in", 400).await;
     wait_for_ready_messages(client, "a16", 1).await;
     let standby = start(None).await;

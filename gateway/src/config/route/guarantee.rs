@@ -432,7 +432,7 @@ impl RouteDraft {
             warn_unused_keys(&["dead_letter.assume_dlx"], reason);
         }
         let rate = self.options.rate_limit;
-        if rate.is_some_and(|rate| rate.per_second.get() == 0) {
+        if rate.is_some_and(|rate| rate.per_second.get() == 0.0) {
             let key = if self.section.has("rate_limit.per_second") {
                 "rate_limit.burst"
             } else {

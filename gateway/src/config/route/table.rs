@@ -9,7 +9,9 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
-use weida_engine::config::{Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
+use weida_engine::config::{
+    Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, PerSecond, Size, Time, YEAR,
+};
 use weida_engine::engine::{Ordering, Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
 
@@ -187,11 +189,11 @@ pub struct Retry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct RateLimit {
-    /// Messages per second. 0 means no limit.
-    #[default(Count::new(0))]
-    pub per_second: Count<0, 100_000_000>,
+    /// Messages per second, such as `200` or `0.5`. 0 means no limit.
+    #[default(PerSecond::new(0.0))]
+    pub per_second: PerSecond<true>,
     /// Maximum number of messages that may be sent at once after an idle period. The default is a
-    /// tenth of `per_second`.
+    /// tenth of `per_second`, and at least 1.
     pub burst: Option<Count<0, 100_000_000>>,
 }
 

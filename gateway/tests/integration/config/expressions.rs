@@ -306,6 +306,21 @@ fn lookup_table_gives_names_and_payloads() {
 }
 
 #[test]
+fn rate_may_be_below_one_a_second() {
+    let rate = |text| {
+        let route = route(&format!("to.broker = 'b'\nrate_limit.per_second = {text}"));
+        route.settings().rate
+    };
+    assert_eq!(
+        rate("0.5"),
+        Some(weida_engine::engine::Rate::new(0.5, 1).unwrap())
+    );
+    assert_eq!(rate("0"), None);
+    let errors = errors("to.broker = 'b'\nrate_limit.per_second = 1e-9");
+    assert!(errors.contains("per_second = 0.00001"), "{errors}");
+}
+
+#[test]
 fn result_of_the_wrong_type_is_a_configuration_error() {
     for keys in [
         "to.broker = 'b'\nwhen = 'json.temp + 1'",

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::access::auth::PrincipalPattern;
-use crate::config::{Count, GIB, Parsed, Section, Size};
+use crate::config::{GIB, Parsed, PerSecond, Section, Size};
 
 /// `[[acl]]`: what some principals may do. The permissions of all rules that match a client add up,
 /// a deny list of any of them wins, and everything else is denied.
@@ -65,8 +65,8 @@ impl AclRule {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PublishRate {
-    /// The most messages per second.
-    pub messages_per_second: Option<Count<1, 10_000_000>>,
+    /// The most messages per second, such as `10` or `0.5`.
+    pub messages_per_second: Option<PerSecond<false>>,
     /// The most bytes per second.
     pub bytes_per_second: Option<Size<1, { 64 * GIB }>>,
     /// The action taken when a client exceeds the limit.

@@ -24,8 +24,10 @@ impl RateLimiter {
     pub(crate) fn new(rate: Option<PublishRate>, now: Instant) -> Self {
         let bucket = |per_second| TokenBucket::new(per_second, 1, now);
         let buckets = rate.map(|rate| Buckets {
-            messages: rate.messages_per_second.map(|count| bucket(count.as_u64())),
-            bytes: rate.bytes_per_second.map(|size| bucket(size.as_u64())),
+            messages: rate.messages_per_second.map(|rate| bucket(rate.get())),
+            bytes: rate
+                .bytes_per_second
+                .map(|size| bucket(size.as_u64() as f64)),
             on_exceed: rate.on_exceed,
             paused_until: None,
         });
@@ -70,7 +72,7 @@ mod tests {
     async fn exceeding_the_rate_pauses_reading() {
         let now = Instant::now();
         let rate = PublishRate {
-            messages_per_second: Some(weida_engine::config::Count::new(10)),
+            messages_per_second: Some(weida_engine::config::PerSecond::new(10.0)),
             ..PublishRate::default()
         };
         let mut limiter = RateLimiter::new(Some(rate), now);

@@ -14,10 +14,10 @@ pub(super) struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates a full bucket that holds the tokens of `burst_secs` seconds.
-    pub(super) fn new(per_second: u64, burst_secs: u32, now: Instant) -> Self {
-        let per_second = per_second.max(1) as f64;
-        let capacity = per_second * f64::from(burst_secs);
+    /// Creates a full bucket that holds the tokens of `burst_secs` seconds, and at least one.
+    /// `per_second` must be positive.
+    pub(super) fn new(per_second: f64, burst_secs: u32, now: Instant) -> Self {
+        let capacity = (per_second * f64::from(burst_secs)).max(1.0);
         Self {
             per_second,
             capacity,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida_engine::access::acl::{OnExceed, PublishRate};
-use weida_engine::config::{Count, Size};
+use weida_engine::config::{PerSecond, Size};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
@@ -251,7 +251,7 @@ async fn anonymous_is_never_a_fallback() {
 async fn publish_rate_limit_throttles_without_loss() {
     let mut config = config();
     config.acl[0].rate = Some(PublishRate {
-        messages_per_second: Some(Count::new(50)),
+        messages_per_second: Some(PerSecond::new(50.0)),
         ..PublishRate::default()
     });
     let server = TestServer::with_config(config).await;

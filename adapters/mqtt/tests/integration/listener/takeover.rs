@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
-use weida_engine::config::Count;
+use weida_engine::config::{Count, PerSecond};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 
@@ -200,7 +200,7 @@ const PUBLISH: &[u8] = b"\x30\x07\x00\x04datax";
 async fn server_that_reads_slowly() -> (TestServer, Client) {
     let mut config = config();
     config.acl[0].rate = Some(weida_engine::access::acl::PublishRate {
-        messages_per_second: Some(Count::new(5000)),
+        messages_per_second: Some(PerSecond::new(5000.0)),
         ..Default::default()
     });
     let server = TestServer::with_config(config).await;

@@ -177,10 +177,7 @@ fn random_settings(random: &mut StdRng) -> RouteSettings {
         can_spool: spills || random.random_bool(0.8),
         ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
         dead_letter: [DeadLetterTarget::Store, DeadLetterTarget::Source][random.random_range(0..2)],
-        rate: random.random_bool(0.2).then_some(Rate {
-            per_second: 50,
-            burst: 3,
-        }),
+        rate: random.random_bool(0.2).then(|| Rate::new(50.0, 3).unwrap()),
         ..RouteSettings::default()
     }
 }

@@ -13,7 +13,7 @@ use super::super::token_bucket::TokenBucket;
 use crate::broker::router::BehindSubscriber;
 
 /// Microseconds per second that a publisher may be paused in the long run.
-const BUDGET_MICROS_PER_SECOND: u64 = 100_000;
+const BUDGET_MICROS_PER_SECOND: f64 = 100_000.0;
 /// For how long an unused budget accumulates. A single burst may be paused for ten seconds.
 const BUDGET_WINDOW_SECS: u32 = 100;
 
