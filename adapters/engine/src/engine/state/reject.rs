@@ -113,7 +113,7 @@ impl RouteCore {
 
     pub(super) fn note_failure(&mut self, reason: Reason, now: Instant) {
         if self.activity.current_failure(now).is_none() {
-            warn!(code = "RTE001", route = %self.name, %reason, "destination is rejecting messages");
+            warn!(code = "RTE001", route = %self.name, %reason, "route cannot deliver a message");
         }
         self.activity.record_failure(reason, now);
     }
