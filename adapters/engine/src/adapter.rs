@@ -42,8 +42,8 @@ pub mod status;
 use std::future::{Future, ready};
 
 pub use self::caps::{
-    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, Place, ReadAhead,
-    Rejections, SinkCaps, SourceCaps, Subscriptions, Support,
+    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, PayloadEncoder,
+    Place, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Support, TextTemplate,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,

@@ -5,13 +5,17 @@
 //! guarantee and defaults. Configuration keys such as `ack_on` and `overflow` are explained in
 //! `docs/delivery.md`.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use crate::access::auth::PrincipalKind;
 use crate::config::Bind;
 use crate::engine::Unroutable;
-use crate::{Level, LossDescription, ReservedNames, TopicSyntax};
+use crate::{Envelope, Level, LossDescription, NameRejected, ReservedNames, Route, TopicSyntax};
 
 /// Whether a source or sink has a capability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -266,6 +270,37 @@ impl SourceCaps {
     }
 }
 
+/// A template of a sink for text that is not a name, in the syntax
+/// [`TEXT`](crate::message::names::TEXT).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TextTemplate {
+    /// The key of the `to` table that holds the template.
+    pub key: &'static str,
+    /// The template.
+    pub text: String,
+    /// Whether the result tells which series a message belongs to, as a tag does. `report` tracks
+    /// each series separately.
+    pub names_series: bool,
+}
+
+/// Converts payloads to the format of a destination.
+pub trait PayloadEncoder: Send + Sync + fmt::Debug {
+    /// Returns what the sink sends for a message, or `None` if the message has nothing to send.
+    ///
+    /// # Errors
+    /// Fails if the format cannot hold the message.
+    fn encode(&self, route: &Route, envelope: &Envelope) -> Result<Option<Bytes>, NameRejected>;
+}
+
+/// All encoders compare equal, because the sink's configuration determines its encoder.
+impl PartialEq for dyn PayloadEncoder {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn PayloadEncoder {}
+
 /// The capabilities and defaults of a route's sink, which is called the destination in diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkCaps {
@@ -278,6 +313,12 @@ pub struct SinkCaps {
     pub template_key: &'static str,
     /// The name that the sink sends to, if that is not the topic. `{subject}` stands for the topic.
     pub node_template: Option<String>,
+    /// The other templates that the sink renders, with [`Route::render_text`]. The gateway
+    /// validates them, and computes their expressions before the payload is transformed.
+    pub text_templates: Vec<TextTemplate>,
+    /// The conversion that the sink applies to payloads. `routes test` shows its result. The route
+    /// pins each message's arrival time, so that every attempt gives the same result.
+    pub payload_encoder: Option<Arc<dyn PayloadEncoder>>,
     /// The expression that reads outcomes from a response: the key `outcome` of the `to` table, or
     /// its default.
     pub outcome_expression: Option<String>,
@@ -359,6 +400,8 @@ impl SinkCaps {
             template: None,
             template_key: "topic",
             node_template: None,
+            text_templates: Vec::new(),
+            payload_encoder: None,
             outcome_expression: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,

@@ -69,14 +69,35 @@ pub fn mask_urls(text: &str) -> String {
     chars.into_iter().collect()
 }
 
-/// Hides the query in the value of a `path` key. A `?` in a placeholder does not start one.
+/// Hides the query in the value of a `path` key, except the parameters whose value is one
+/// placeholder. A `?` in a placeholder does not start a query.
+///
+/// ```
+/// use weida_engine::config::mask_query;
+///
+/// assert_eq!(mask_query("/{a ? b : c}?key=1&to=2"), "/{a ? b : c}?***");
+/// assert_eq!(mask_query("/a?key=1&on={a && b}&id=2{1}"), "/a?***&on={a && b}&***");
+/// ```
 #[must_use]
 pub fn mask_query(path: &str) -> String {
-    let start = path.rfind('}').unwrap_or(0);
-    match path[start..].find('?') {
-        Some(at) => format!("{}?***", &path[..start + at]),
-        None => path.to_owned(),
-    }
+    let outside_placeholders = |separator| {
+        let mut is_inside = false;
+        move |symbol: char| {
+            is_inside = symbol == '{' || is_inside && symbol != '}';
+            symbol == separator && !is_inside
+        }
+    };
+    let Some((path, query)) = path.split_once(outside_placeholders('?')) else {
+        return path.to_owned();
+    };
+    let parameters = query.split(outside_placeholders('&')).map(|parameter| {
+        let (_, value) = parameter.split_once('=').unwrap_or_default();
+        let is_placeholder = value.starts_with('{') && value.find('}') == Some(value.len() - 1);
+        if is_placeholder { parameter } else { "***" }
+    });
+    let mut parameters = Vec::from_iter(parameters);
+    parameters.dedup();
+    format!("{path}?{}", parameters.join("&"))
 }
 
 /// Hides URL passwords and the values of secret keys in a line of TOML, which may be invalid.

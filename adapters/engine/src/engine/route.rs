@@ -45,7 +45,8 @@ pub struct Route {
     pub filters: Vec<String>,
     /// The template for a message's name at the destination.
     pub topic: Template,
-    /// Computes the expressions in `topic`, if it has any, for a message that lacks their values.
+    /// Computes the expressions in `topic` and in the sink's text templates, if there are any, for
+    /// a message that lacks their values.
     pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
     /// Reads the outcomes of messages from the destination's response, if the sink has an
     /// [expression](crate::adapter::SinkCaps::outcome_expression) for that.
@@ -132,6 +133,15 @@ pub struct NameRejected {
     pub reason: String,
 }
 
+impl NameRejected {
+    fn unrendered(template: &Template, error: NameError) -> Self {
+        Self {
+            cause: error.cause(),
+            reason: format!("cannot render `{template}`: {error}"),
+        }
+    }
+}
+
 impl Route {
     /// Creates a one-way, at-least-once route from every weida topic, with default settings.
     #[must_use]
@@ -171,13 +181,7 @@ impl Route {
         reserved: &ReservedNames,
     ) -> Result<String, NameRejected> {
         let template = &self.topic;
-        let lacks_value = |text| envelope.name_values.get(text).is_none();
-        let values = match &self.name_evaluator {
-            Some(evaluator) if template.expressions().any(lacks_value) => {
-                Cow::Owned(evaluator.evaluate(envelope)?)
-            }
-            _ => Cow::Borrowed(&envelope.name_values),
-        };
+        let values = self.values_for(template, envelope)?;
         let name = self.with_captures(envelope, |captures| {
             let name = template.render_unbounded(&captures.values(&values).for_destination())?;
             let checked = reserved.check(&name, || template.literal_prefix(captures));
@@ -189,10 +193,38 @@ impl Route {
                 cause: self.reject_reserved(&error),
                 reason: error.to_string(),
             }),
-            Err(error) => Err(NameRejected {
-                cause: error.cause(),
-                reason: format!("cannot render `{template}`: {error}"),
-            }),
+            Err(error) => Err(NameRejected::unrendered(template, error)),
+        }
+    }
+
+    /// Renders one of the sink's [text templates](crate::adapter::SinkCaps::text_templates).
+    ///
+    /// # Errors
+    /// Fails if the message has no value for a placeholder.
+    pub fn render_text(
+        &self,
+        template: &Template,
+        envelope: &Envelope,
+    ) -> Result<String, NameRejected> {
+        let values = self.values_for(template, envelope)?;
+        self.with_captures(envelope, |captures| {
+            template.render(&captures.values(&values))
+        })
+        .map_err(|error| NameRejected::unrendered(template, error))
+    }
+
+    /// Returns the values of the expressions in one of the destination's templates.
+    fn values_for<'a>(
+        &self,
+        template: &Template,
+        envelope: &'a Envelope,
+    ) -> Result<Cow<'a, Headers>, NameRejected> {
+        let lacks_value = |text| envelope.name_values.get(text).is_none();
+        match &self.name_evaluator {
+            Some(evaluator) if template.expressions().any(lacks_value) => {
+                evaluator.evaluate(envelope).map(Cow::Owned)
+            }
+            _ => Ok(Cow::Borrowed(&envelope.name_values)),
         }
     }
 

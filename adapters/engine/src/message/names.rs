@@ -38,6 +38,12 @@ pub const WEIDA: TopicSyntax = TopicSyntax::new('.')
     .wildcards_alone()
     .max_bytes(256);
 
+/// The syntax of a [`Template`] for text that is not a name. It has no levels and escapes nothing.
+pub const TEXT: TopicSyntax = TopicSyntax {
+    reserved: 0,
+    ..TopicSyntax::new('/')
+};
+
 /// A protocol's topic syntax: its separator, wildcards, reserved bytes and length limit.
 ///
 /// ```
@@ -518,6 +524,9 @@ pub enum NameError {
     /// The message's values leave a segment of the template empty.
     #[error("a placeholder is empty, so the name would address something else")]
     EmptyValue,
+    /// The value of `{levels(..)}` has a level that is empty, a wildcard, `.` or `..`.
+    #[error("a level of the value is empty, a wildcard, `.` or `..`")]
+    InvalidLevel,
     /// The message has no value for a placeholder of the template.
     #[error("the template uses {{{placeholder}}}, but the message has no value for it")]
     Missing {
@@ -538,6 +547,7 @@ impl NameError {
             | Self::MultiLevelNotLast
             | Self::WildcardInSegment
             | Self::EmptyValue
+            | Self::InvalidLevel
             | Self::Missing { .. } => DropCause::BadName,
         }
     }

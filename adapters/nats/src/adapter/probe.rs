@@ -11,7 +11,7 @@ use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{ComponentError, ComponentSpec, ProbeResult, RouteEndSpec, RouteSpec};
 use weida_engine::config::format_size;
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{GatewayId, Route};
+use weida_engine::{GatewayId, Route, Template};
 use weida_net::{Disconnect, DisconnectKind};
 
 use crate::client::{
@@ -419,7 +419,7 @@ fn published_subject(route: &Route, filter: &str) -> String {
     for segment in route.topic.as_str().split(is_separator) {
         match segment {
             "{topic}" => tokens.extend(source.split(filter).map(translate)),
-            "{rest}" => tokens.push(">".to_owned()),
+            _ if Template::is_multi_level(segment) => tokens.push(">".to_owned()),
             _ if segment.contains('{') => tokens.push("*".to_owned()),
             _ => tokens.push(segment.to_owned()),
         }
@@ -432,8 +432,6 @@ fn published_subject(route: &Route, filter: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weida_engine::Template;
-
     use super::*;
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use weida_engine::adapter::GraphNode;
 use weida_engine::config::Diagnostics;
-use weida_engine::{TopicSyntax, report};
+use weida_engine::{Template, TopicSyntax, report};
 
 use super::RouteConfig;
 use super::derive::replace_wildcards;
@@ -235,7 +235,7 @@ fn render(template: &str, read: &[Level], syntax: &TopicSyntax) -> TopicPattern 
     for segment in template.split(is_separator) {
         match segment {
             "{topic}" => levels.extend(read.iter().cloned()),
-            "{rest}" => levels.push(Level::Rest),
+            text if Template::is_multi_level(text) => levels.push(Level::Rest),
             text if text.contains('{') => levels.push(Level::Any),
             text => levels.push(literal(text, syntax)),
         }

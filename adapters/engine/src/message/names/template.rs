@@ -2,11 +2,11 @@
 //!
 //! A template is a list of segments in the destination's syntax. Literal text is written in that
 //! syntax. Placeholder values are escaped, so they cannot introduce a separator or a wildcard. Only
-//! `{topic}` and `{rest}` expand to several segments.
+//! `{topic}`, `{rest}` and `{levels(..)}` expand to several segments.
 
 use std::fmt;
 
-use super::{NameError, TopicSyntax, WEIDA, push_escaped};
+use super::{NameError, TEXT, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
 use crate::message::reserved::PEER_NAME_HEADER;
 
@@ -36,8 +36,10 @@ const EXPRESSION_VARIABLES: [&str; 10] = [
 /// | `{peer}` | the `[[peer]]` name of the weida peer that sent the message |
 /// | `{tenant}` | the tenant of the session |
 /// | `{json.id}` … | the value of an expression, which the route computes |
+/// | `{levels(json.path)}` … | one segment for each part of that value between `/` |
 ///
-/// `{{` and `}}` are literal braces.
+/// `{{` and `}}` are literal braces. In the syntax [`TEXT`], `{topic}` and `{rest}` are text as the
+/// source spells it.
 ///
 /// ```
 /// use weida_engine::message::names::syntax::MQTT;
@@ -60,6 +62,13 @@ pub struct Template {
 impl Template {
     /// The maximum number of segments in a template.
     pub const MAX_SEGMENTS: usize = 64;
+
+    /// Returns whether a segment of a template's text is `{rest}` or `{levels(..)}`, and so stands
+    /// for any number of levels.
+    #[must_use]
+    pub fn is_multi_level(segment: &str) -> bool {
+        segment == "{rest}" || segment.starts_with("{levels(")
+    }
 
     /// Parses a template in the destination's `syntax`.
     ///
@@ -128,6 +137,8 @@ impl Template {
             .map(|part| match part {
                 Part::Capture(index) => *index,
                 Part::Literal(_)
+                | Part::Topic
+                | Part::Rest
                 | Part::Header(_)
                 | Part::Expression(_)
                 | Part::User
@@ -141,9 +152,7 @@ impl Template {
     /// Returns whether the template uses `{rest}`.
     #[must_use]
     fn uses_rest(&self) -> bool {
-        self.segments
-            .iter()
-            .any(|segment| matches!(segment, Segment::Rest))
+        self.segments.contains(&Segment::Rest) || self.parts().any(|part| *part == Part::Rest)
     }
 
     /// Returns whether the template uses `{user}`, which requires an authenticated client.
@@ -262,6 +271,11 @@ impl Template {
                     }
                     None => {}
                 },
+                Segment::Levels(value) => {
+                    decoded.clear();
+                    value.append(captures, &mut decoded)?;
+                    self.push_levels(&decoded, &mut out, &mut segments)?;
+                }
                 Segment::Parts(parts) => {
                     decoded.clear();
                     for part in parts {
@@ -312,7 +326,7 @@ impl Template {
     /// may stay one, except in a path.
     const fn needs_text(&self, part: &Part) -> bool {
         match part {
-            Part::Literal(_) => false,
+            Part::Literal(_) | Part::Topic | Part::Rest => false,
             Part::Capture(_) => self.syntax.is_http_path,
             Part::Header(_) | Part::Expression(_) | Part::User | Part::Peer | Part::Tenant => {
                 !self.syntax.escape_empty
@@ -351,7 +365,7 @@ impl Template {
                     }
                     break;
                 }
-                Segment::Topic | Segment::Rest => break,
+                Segment::Topic | Segment::Rest | Segment::Levels(_) => break,
             }
             prefix.push(self.syntax.separator());
         }
@@ -375,6 +389,22 @@ impl Template {
         }
     }
 
+    fn push_levels(
+        &self,
+        value: &str,
+        out: &mut String,
+        segments: &mut usize,
+    ) -> Result<(), NameError> {
+        for level in value.split('/') {
+            if matches!(level, "" | "." | "..") || self.syntax.wildcards().contains(&Some(level)) {
+                return Err(NameError::InvalidLevel);
+            }
+            self.separate(out, segments);
+            self.syntax.encode(level, out);
+        }
+        Ok(())
+    }
+
     fn separate(&self, out: &mut String, segments: &mut usize) {
         if *segments > 0 {
             out.push(self.syntax.separator());
@@ -385,6 +415,7 @@ impl Template {
     fn parts(&self) -> impl Iterator<Item = &Part> {
         self.segments.iter().flat_map(|segment| match segment {
             Segment::Parts(parts) => &**parts,
+            Segment::Levels(value) => std::slice::from_ref(value),
             Segment::Topic | Segment::Rest => &[],
         })
     }
@@ -553,7 +584,7 @@ pub enum TemplateError {
         /// The text between the braces.
         word: String,
     },
-    /// `{topic}` or `{rest}` shares a segment with other text.
+    /// A placeholder for several segments shares a segment with other text.
     #[error(
         "{{{word}}} can expand to several segments, so it cannot share a segment with other text"
     )]
@@ -598,6 +629,7 @@ pub enum TemplateError {
 enum Segment {
     Topic,
     Rest,
+    Levels(Part),
     Parts(Vec<Part>),
 }
 
@@ -605,7 +637,7 @@ impl Segment {
     fn is_literal(&self) -> bool {
         match self {
             Self::Parts(parts) => parts.iter().all(|part| matches!(part, Part::Literal(_))),
-            Self::Topic | Self::Rest => false,
+            Self::Topic | Self::Rest | Self::Levels(_) => false,
         }
     }
 }
@@ -614,6 +646,10 @@ impl Segment {
 enum Part {
     /// Literal text in decoded form.
     Literal(Box<str>),
+    /// `{topic}` in the syntax [`TEXT`].
+    Topic,
+    /// `{rest}` in the syntax [`TEXT`].
+    Rest,
     Capture(usize),
     Header(Box<str>),
     Expression(Box<str>),
@@ -627,6 +663,8 @@ impl Part {
         let missing = |placeholder| move || NameError::Missing { placeholder };
         match self {
             Self::Literal(text) => out.push_str(text),
+            Self::Topic => out.push_str(captures.name),
+            Self::Rest => out.push_str(captures.rest()?.unwrap_or_default()),
             Self::Capture(index) => captures.single_level_match(*index, out)?,
             Self::Header(name) => {
                 let value = captures.headers.and_then(|headers| headers.get(name));
@@ -683,7 +721,9 @@ impl Parser<'_> {
                     while chars.next_if(|(next, _)| *next <= end).is_some() {}
                 }
                 '}' => return Err(TemplateError::Brace { at }),
-                char if char == self.syntax.separator() => self.end_segment()?,
+                char if char == self.syntax.separator() && *self.syntax != TEXT => {
+                    self.end_segment()?
+                }
                 char => self.literal.push(char),
             }
         }
@@ -695,7 +735,17 @@ impl Parser<'_> {
         let unknown = || TemplateError::Unknown {
             word: word.to_owned(),
         };
+        let is_text = *self.syntax == TEXT;
+        if let Some(call) = word.strip_prefix("levels(") {
+            let expression = call.strip_suffix(')');
+            let expression = expression.filter(|text| !is_text && !text.contains('{'));
+            let levels = Segment::Levels(Part::Expression(expression.ok_or_else(unknown)?.into()));
+            self.parts.push(RawPart::MultiSegment("levels(..)", levels));
+            return Ok(());
+        }
         let part = match word {
+            "topic" if is_text => RawPart::Value(Part::Topic),
+            "rest" if is_text => RawPart::Value(Part::Rest),
             "topic" => RawPart::MultiSegment("topic", Segment::Topic),
             "rest" => RawPart::MultiSegment("rest", Segment::Rest),
             "user" => RawPart::Value(Part::User),

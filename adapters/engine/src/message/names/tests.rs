@@ -639,3 +639,43 @@ fn template_reports_its_placeholders() {
     assert!(!template.is_static());
     assert_eq!(template.to_string(), "{1}.{user}.{tenant}.{rest}");
 }
+
+#[test]
+fn levels_come_from_a_value_but_cannot_be_special() {
+    for (syntax, template, value, expected) in [
+        (
+            &MQTT,
+            "a/{levels(json)}/z",
+            "b/c+/d.e",
+            Some("a/b/c%2B/d.e/z"),
+        ),
+        (&NATS, "a.{levels(json)}", "b/c.d", Some("a.b.c%2Ed")),
+        (&MQTT, "a/{levels(json)}", "b/+", None),
+        (&MQTT, "a/{levels(json)}", "#", None),
+        (&AMQP, "a.{levels(json)}", "*/b", None),
+        (&NATS, "a.{levels(json)}", "b/>", None),
+        (&NATS, "a.{levels(json)}", "b//c", None),
+        (&MQTT, "a/{levels(json)}", "../b", None),
+        (&MQTT, "a/{levels(json)}", "", None),
+    ] {
+        let mut values = crate::Headers::new();
+        values.push("json", value).unwrap();
+        let captures = Captures::new(&MQTT, "#", "t").values(&values);
+        let name = Template::parse(template, syntax).unwrap().render(&captures);
+        let expected = expected.map(str::to_owned).ok_or(NameError::InvalidLevel);
+        assert_eq!(name, expected, "{value}");
+    }
+    assert!(Template::parse("a{levels(json)}", &MQTT).is_err());
+}
+
+#[test]
+fn text_template_has_no_levels_and_escapes_nothing() {
+    let template = Template::parse("%2F/{1}: {topic}, {rest}", &TEXT).unwrap();
+    let text = template.render(&Captures::new(&NATS, "*.>", "a%2Eb.c/d.e"));
+    assert_eq!(text.unwrap(), "%2F/a.b: a%2Eb.c/d.e, c/d.e");
+    assert_eq!(
+        template.check_source(&NATS, "*"),
+        Err(TemplateError::NoRest)
+    );
+    assert!(Template::parse("{levels(json)}", &TEXT).is_err());
+}
