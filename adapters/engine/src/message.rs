@@ -9,6 +9,7 @@ pub mod header_value;
 pub mod headers;
 pub mod id;
 pub mod identity;
+pub mod json;
 pub mod limits;
 pub mod names;
 pub mod outcome;

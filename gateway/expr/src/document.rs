@@ -15,6 +15,7 @@ use serde::de::{
     self, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 use serde::{Deserialize, Deserializer};
+use weida_engine::message::json::{replace_non_finite, text};
 
 use crate::error::{EvalProblem, shorten};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
@@ -70,12 +71,19 @@ impl Projection {
 
 /// Decodes the parts of a JSON payload that `projection` names.
 pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
-    // Windows programs often write a byte order mark, which a parser may ignore (RFC 8259 §8.1).
-    let text = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
-    let text =
-        std::str::from_utf8(text).map_err(|_| invalid("JSON", payload, "it is not UTF-8"))?;
-    let mut parser = serde_json::Deserializer::from_str(text);
-    let value = decode(&mut parser, projection).and_then(|value| parser.end().map(|()| value));
+    let text = text(payload).ok_or_else(|| invalid("JSON", payload, "it is not UTF-8"))?;
+    let parse = |text: &str, nan| {
+        let mut parser = serde_json::Deserializer::from_str(text);
+        let value = decode(&mut parser, projection, nan)?;
+        parser.end().map(|()| value)
+    };
+    let value = parse(text, None).or_else(|error| {
+        // The parser has no NaN, so a number that no sensor measures takes its place.
+        match replace_non_finite(text, &format!("{:e}", f64::MIN)) {
+            Some(finite) => parse(&finite, Some(f64::MIN)),
+            None => Err(error),
+        }
+    });
     value.map_err(|error| invalid("JSON", payload, &error.to_string()))
 }
 
@@ -88,7 +96,7 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
 
     impl<'de> Deserialize<'de> for Whole {
         fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
-            decode(parser, &Projection::Whole).map(Self)
+            decode(parser, &Projection::Whole, None).map(Self)
         }
     }
 
@@ -116,10 +124,12 @@ pub(crate) fn invalid(format: &'static str, payload: &[u8], reason: &str) -> Eva
 fn decode<'de, D: Deserializer<'de>>(
     parser: D,
     projection: &Projection,
+    nan: Option<f64>,
 ) -> Result<Box<dyn Val>, D::Error> {
     let decoder = Decoder {
         projection: Some(projection),
         depth: 0,
+        nan,
         values: &Cell::new(0),
     };
     Ok(decoder
@@ -132,6 +142,8 @@ fn decode<'de, D: Deserializer<'de>>(
 struct Decoder<'a> {
     projection: Option<&'a Projection>,
     depth: usize,
+    /// The number that stands for NaN.
+    nan: Option<f64>,
     /// The number of values that were built from this payload.
     values: &'a Cell<usize>,
 }
@@ -212,7 +224,8 @@ impl<'de> Visitor<'de> for Decoder<'_> {
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Decoded<E> {
-        self.build(|| CelDouble::from(value))
+        let is_nan = self.nan == Some(value);
+        self.build(|| CelDouble::from(if is_nan { f64::NAN } else { value }))
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Decoded<E> {

@@ -55,9 +55,9 @@ pub enum CompileProblem {
     /// The pattern of `matches` is invalid.
     #[error("invalid regular expression: {0}")]
     Pattern(String),
-    /// A loop over the message is inside another one.
-    #[error("its cost is unbounded: a loop over the message is inside another one")]
-    NestedLoop,
+    /// The format of a time is invalid.
+    #[error("invalid time format")]
+    TimeFormat,
     /// The sender of a message could choose an argument that multiplies a function's cost.
     #[error("its cost is unbounded: this argument of `{0}` is not a string literal")]
     VariableArgument(String),
@@ -93,9 +93,7 @@ impl CompileProblem {
                  `timestamp()`"
             }
             Self::Pattern(_) => "use a raw string for backslashes, as in r\"^\\d+$\"",
-            Self::NestedLoop => {
-                "an inner loop may only visit a list literal, or a part of the outer loop's element"
-            }
+            Self::TimeFormat => "use the placeholders of `strftime`, as in \"%d.%m.%Y %H:%M:%S\"",
             Self::VariableArgument(_) => "write the argument as text in quotes",
         };
         help.to_owned()
@@ -207,6 +205,14 @@ impl From<ExecutionError> for EvalProblem {
             E::FunctionError { function, .. } if function == "duration" => {
                 "`duration` failed: expected up to 292 years in the units h, m, s, ms, us and ns, \
                  such as \"1h30m\", or \"120h\" for 5 days"
+                    .to_owned()
+            }
+            // The parser of RFC 3339 only says what is wrong with its "input".
+            E::FunctionError { function, message }
+                if function == "timestamp" && message.contains("input") =>
+            {
+                "`timestamp` failed: the text is not RFC 3339; for a time without an offset, add \
+                 its zone, as in `timestamp(text, \"Europe/Berlin\")`"
                     .to_owned()
             }
             E::FunctionError { function, message } => {

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::cmp::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::operators;
@@ -19,7 +20,10 @@ use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
 pub(crate) const CHARGE: &str = "@charge";
-/// `@repeat(range, steps)` spends `steps` per element of `range`, and returns `range`.
+/// `@search(container, factor)` is like [`CHARGE`], but a map is free, because `in` reads one key.
+pub(crate) const SEARCH: &str = "@search";
+/// `@repeat(range, steps)` spends `steps` per element of `range`. It returns a list as it is, and
+/// the keys of a map in order.
 pub(crate) const REPEAT: &str = "@repeat";
 /// `@matches(text, pattern)` is `matches` with a compiled [`Pattern`].
 pub(crate) const MATCHES: &str = "@matches";
@@ -34,6 +38,22 @@ const ARITHMETIC: [(&str, &str, Function); 5] = [
     (operators::MULTIPLY, "@*", arithmetic::<'*'>),
     (operators::DIVIDE, "@/", arithmetic::<'/'>),
     (operators::MODULO, "@%", arithmetic::<'%'>),
+];
+
+/// The operators of CEL, and the functions that replace them to accept NaN.
+const COMPARISONS: [(&str, &str, Function); 4] = [
+    (operators::LESS, "@<", |args| {
+        compare("<", &args, Ordering::is_lt)
+    }),
+    (operators::LESS_EQUALS, "@<=", |args| {
+        compare("<=", &args, Ordering::is_le)
+    }),
+    (operators::GREATER, "@>", |args| {
+        compare(">", &args, Ordering::is_gt)
+    }),
+    (operators::GREATER_EQUALS, "@>=", |args| {
+        compare(">=", &args, Ordering::is_ge)
+    }),
 ];
 
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
@@ -56,9 +76,15 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(extensions::encoders)?;
     env.add_extension(library::extension)?;
     env.add_extension(time::extension)?;
-    let inserted: [(&str, Function); 3] = [(CHARGE, charge), (REPEAT, repeat), (MATCHES, matches)];
-    let arithmetic = ARITHMETIC.map(|(_, name, function)| (name, function));
-    for (name, function) in inserted.into_iter().chain(arithmetic) {
+    let inserted: [(&str, Function); 4] = [
+        (CHARGE, charge),
+        (SEARCH, search),
+        (REPEAT, repeat),
+        (MATCHES, matches),
+    ];
+    let replacements = ARITHMETIC.into_iter().chain(COMPARISONS);
+    let replacements = replacements.map(|(_, name, function)| (name, function));
+    for (name, function) in inserted.into_iter().chain(replacements) {
         env.add_overload(name, name, vec![DYN_TYPE, DYN_TYPE], function)?;
     }
     // A sensor that reports `21.5` also reports `22`.
@@ -116,6 +142,14 @@ pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
 /// Returns the function that replaces an arithmetic operator.
 pub(crate) fn mixed_arithmetic(operator: &str) -> Option<&'static str> {
     let found = ARITHMETIC
+        .iter()
+        .find(|(standard, ..)| *standard == operator);
+    found.map(|(_, name, _)| *name)
+}
+
+/// Returns the function that replaces a comparison operator.
+pub(crate) fn comparison(operator: &str) -> Option<&'static str> {
+    let found = COMPARISONS
         .iter()
         .find(|(standard, ..)| *standard == operator);
     found.map(|(_, name, _)| *name)
@@ -186,6 +220,22 @@ fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallRe
         }
         _ => Err(wrong_types(&OPERATOR.to_string(), &args)),
     }
+}
+
+/// Compares two values. As in IEEE 754, NaN is neither less nor greater than a number.
+fn compare<'b, 'v>(
+    operator: &str,
+    args: &[CowVal<'b, 'v>],
+    holds: fn(Ordering) -> bool,
+) -> CallResult<'b, 'v> {
+    let left = args[0].as_ref();
+    let right = args[1].as_ref();
+    let result = match left.as_comparer().map(|comparer| comparer.compare(right)) {
+        Some(Ok(ordering)) => holds(ordering),
+        _ if double(left).is_some() && double(right).is_some() => false,
+        _ => return Err(wrong_types(operator, args)),
+    };
+    Ok(CowVal::owned(CelBool::from(result)))
 }
 
 fn wrong_types(function: &str, args: &[CowVal<'_, '_>]) -> ExecutionError {
@@ -277,7 +327,21 @@ fn repeat<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         .as_sizer()
         .map_or(0, |range| range.size().inner().unsigned_abs());
     spend(length.saturating_mul(factor(&args)))?;
-    Ok(args.swap_remove(0))
+    let Some(map) = args[0].downcast_ref::<CelMap<'v>>() else {
+        return Ok(args.swap_remove(0));
+    };
+    let mut keys = Vec::from_iter(map.inner().keys());
+    keys.sort_unstable();
+    let keys = keys.into_iter().map(|key| key.inner().clone_as_boxed());
+    Ok(CowVal::owned(CelList::from(Vec::from_iter(keys))))
+}
+
+fn search<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    if args[0].downcast_ref::<CelMap<'_>>().is_some() {
+        Ok(args.swap_remove(0))
+    } else {
+        charge(args)
+    }
 }
 
 fn charge<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {

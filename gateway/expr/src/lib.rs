@@ -10,12 +10,13 @@
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
-//! | `functions` | arithmetic on mixed numbers, compiled patterns and the step limit |
+//! | `functions` | arithmetic and comparison of mixed numbers, compiled patterns and the step limit |
 //! | `library` | functions for binary data and maps |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `protobuf` | decodes and encodes Protocol Buffers |
 //! | `scope` | provides the variables of one message |
+//! | `failure` | finds the fields on which an expression has failed |
 //! | `output` | encodes results |
 //! | `split` | builds the parts of a message |
 //! | `pipeline` | evaluates a route's expressions in order, and changes the message |
@@ -24,6 +25,7 @@
 mod document;
 mod error;
 mod expression;
+mod failure;
 mod functions;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -2,10 +2,12 @@
 //!
 //! The names of those that read numbers are the ones of `Buffer` in Node.js.
 
+use std::collections::{HashMap, HashSet};
+
 use cel::common::functions::Function;
 use cel::common::types::{
-    BYTES_TYPE, CelBytes, CelDouble, CelInt, CelMap, CelString, CelUInt, INT_TYPE, MAP_TYPE,
-    STRING_TYPE,
+    BYTES_TYPE, CelBytes, CelDouble, CelInt, CelList, CelMap, CelString, CelUInt, INT_TYPE,
+    LIST_TYPE, MAP_TYPE, STRING_TYPE,
 };
 use cel::common::value::{CowVal, Val};
 use cel::{DeclarationError, Env, ExecutionError};
@@ -36,6 +38,8 @@ pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
     }
     env.add_overload("hex.encode", "bytes", vec![BYTES_TYPE], hex_encode)?;
     env.add_overload("hex.decode", "string", vec![STRING_TYPE], hex_decode)?;
+    env.add_member_overload("without", "name", MAP_TYPE, vec![STRING_TYPE], without)?;
+    env.add_member_overload("without", "names", MAP_TYPE, vec![LIST_TYPE], without)?;
     env.add_member_overload("merge", "map", MAP_TYPE, vec![MAP_TYPE], merge)
 }
 
@@ -45,7 +49,7 @@ pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
     match (is_method, name, arguments) {
         (false, "base64.encode" | "base64.decode" | "hex.encode" | "hex.decode", 1)
         | (true, "flatten" | "reverse" | "sort", 0)
-        | (true, "merge", 1) => true,
+        | (true, "merge" | "without", 1) => true,
         _ => is_method && is_bytes_method(name, arguments),
     }
 }
@@ -152,6 +156,30 @@ fn merge<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         .filter_map(|map| map.downcast_ref::<CelMap<'v>>());
     let fields = maps.flat_map(|map| map.inner());
     let fields = fields.map(|(key, value)| (key.clone(), value.clone_as_boxed()));
-    let fields: std::collections::HashMap<_, _> = fields.collect();
+    let fields: HashMap<_, _> = fields.collect();
     Ok(CowVal::owned(CelMap::from(fields)))
+}
+
+fn without<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    fn text<'a>(value: &'a (dyn Val + '_)) -> Option<&'a str> {
+        value
+            .downcast_ref::<CelString<'_>>()
+            .map(|text| text.inner())
+    }
+
+    let names: Option<HashSet<_>> = match args[1].downcast_ref::<CelList<'_>>() {
+        Some(list) => list
+            .inner()
+            .iter()
+            .map(|name| text(name.as_ref()))
+            .collect(),
+        None => text(args[1].as_ref()).map(|name| HashSet::from([name])),
+    };
+    let names =
+        names.ok_or_else(|| ExecutionError::function_error("without", "a name is not text"))?;
+    let map = args[0].downcast_ref::<CelMap<'v>>();
+    let fields = map.into_iter().flat_map(|map| map.inner());
+    let kept = fields.filter(|(key, _)| text(key.inner()).is_none_or(|name| !names.contains(name)));
+    let kept = kept.map(|(key, value)| (key.clone(), value.clone_as_boxed()));
+    Ok(CowVal::owned(CelMap::from(kept.collect::<HashMap<_, _>>())))
 }

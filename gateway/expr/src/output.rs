@@ -134,7 +134,8 @@ impl Serialize for Encoder<'_, '_> {
             if number.is_finite() || !out.is_human_readable() {
                 out.serialize_f64(*number.inner())
             } else {
-                Err(S::Error::custom("JSON has no infinity or NaN"))
+                // JSON has no infinity or NaN, and the other values must not be lost.
+                out.serialize_unit()
             }
         } else if let Some(flag) = value.downcast_ref::<CelBool>() {
             out.serialize_bool(*flag.inner())

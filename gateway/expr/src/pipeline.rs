@@ -11,6 +11,9 @@ use crate::scope::{Scope, is_deletion};
 use crate::split::{self, Parts};
 use crate::{Expression, Lookup, MessageType, output};
 
+/// The entry of [`Envelope::name_values`] that marks the parts of a message that `when` excludes.
+const EXCLUDED_PART: &str = "@excluded-part";
+
 /// The expressions of a route, in the order of their evaluation. All read the original message,
 /// except that those after `split` read a part of it.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -21,7 +24,7 @@ pub struct Expressions {
     pub split: Option<Expression>,
     /// Further headers that identify a message, and therefore need another value in each part.
     pub id_headers: Vec<String>,
-    /// The expressions in the template of the destination name.
+    /// The expressions in the templates of the destination.
     pub destination: Vec<Expression>,
     /// The expressions in the template of the ordering key.
     pub ordering_key: Vec<Expression>,
@@ -209,10 +212,12 @@ impl Pipeline {
         } = &self.expressions;
         let mut run = self.run(envelope, steps);
         let is_deletion = run.is_deletion;
-        if let Some(when) = when
-            && !envelope.is_part
-            && run.step(&"when", when, output::condition)? == Some(false)
-        {
+        let is_excluded = match when {
+            _ if envelope.is_part => Self::is_excluded_part(envelope),
+            Some(when) => run.step(&"when", when, output::condition)? == Some(false),
+            None => false,
+        };
+        if is_excluded {
             return Ok(Verdict::Filter("`when` is false"));
         }
         if let Some(split) = split.as_ref()
@@ -238,9 +243,7 @@ impl Pipeline {
         if let Some(on_change) = on_change.as_ref()
             && !is_deletion
         {
-            // Unlike JSON, CBOR can encode every number.
-            let encode = |value: &dyn Val| Ok(output::payload(value, true)?.0);
-            changes.reported_value = run.step(&"report.on_change", on_change, encode)?;
+            changes.reported_value = run.reported_value(on_change)?;
         }
         let mut computed = Headers::new();
         for (name, expression) in headers {
@@ -262,6 +265,48 @@ impl Pipeline {
             changes.payload = run.step(&"transform", transform, |value| self.encode(value))?;
         }
         Ok(Verdict::Forward(changes))
+    }
+
+    /// Returns the name values and the value of `on_change` for a message that the route does not
+    /// forward. Returns `None` if the message has no such value.
+    #[must_use]
+    pub fn evaluate_excluded(&self, envelope: &Envelope) -> Option<Changes<'_>> {
+        let expressions = &self.expressions;
+        let on_change = expressions.on_change.as_ref()?;
+        let mut run = self.run(envelope, None);
+        if run.is_deletion || self.may_split(envelope) {
+            return None;
+        }
+        let mut changes = Changes {
+            reported_value: run.reported_value(on_change).ok()?,
+            ..Changes::default()
+        };
+        for names in [&expressions.destination, &expressions.ordering_key] {
+            run.name_values("to", names, &mut changes.name_values)
+                .ok()?;
+        }
+        Some(changes)
+    }
+
+    /// Splits a message that `when` excludes, if `on_change` needs the values of its parts.
+    /// [`evaluate`](Self::evaluate) filters each of them.
+    #[must_use]
+    pub fn split_excluded(&self, envelope: &Envelope) -> Option<Box<Parts>> {
+        self.expressions.on_change.as_ref()?;
+        let split = self.expressions.split.as_ref()?;
+        let payloads = self
+            .run(envelope, None)
+            .step(&"split", split, split::payloads);
+        let payloads = payloads.ok()?.filter(|payloads| !payloads.is_empty())?;
+        let mut whole = envelope.clone();
+        whole.name_values.push(EXCLUDED_PART, "").ok()?;
+        Some(Box::new(Parts::new(&whole, payloads, &[])))
+    }
+
+    /// Returns whether a message comes from [`split_excluded`](Self::split_excluded).
+    #[must_use]
+    pub fn is_excluded_part(envelope: &Envelope) -> bool {
+        envelope.name_values.get(EXCLUDED_PART).is_some()
     }
 
     fn encode(&self, value: &dyn Val) -> Result<(Vec<u8>, &str), EvalProblem> {
@@ -372,6 +417,12 @@ impl Run<'_, '_> {
                 problem,
             }),
         }
+    }
+
+    fn reported_value(&mut self, on_change: &Expression) -> Result<Option<Vec<u8>>, EvalError> {
+        // Unlike JSON, CBOR can encode every number.
+        let encode = |value: &dyn Val| Ok(output::payload(value, true)?.0);
+        self.step(&"report.on_change", on_change, encode)
     }
 
     /// Adds the values that `values` lacks. Returns `false` if one needs the payload of a deletion.

@@ -1,7 +1,7 @@
 //! Validates a syntax tree, and rewrites it to call the functions of [`crate::functions`].
 //!
-//! Cost is bounded in two ways. Constructs whose cost grows faster than the message are rejected
-//! here. What remains can still multiply two sizes that the sender chooses, as in
+//! Cost is bounded in two ways. Functions whose cost grows faster than the message are rejected
+//! here. Loops can still multiply sizes that the sender chooses, as in
 //! `json.items.map(item, json.name)`. So every loop, and every value that a loop reads, is charged
 //! against the step limit when the expression runs.
 
@@ -12,7 +12,7 @@ use cel::common::ast::{
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, time};
 
 /// The variable in which the macros of CEL collect their result.
 const ACCUMULATOR: &str = "@result";
@@ -29,39 +29,27 @@ const TYPES: [&str; 10] = [
     "uint",
 ];
 
-/// The outermost data that a value depends on. Outer data sorts first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Origin {
-    Message,
-    /// An element of the loop at this nesting level.
-    Element(usize),
-    Constant,
-}
-
-/// The cost and origin of a subtree.
+/// The cost of a subtree.
 #[derive(Debug, Clone, Copy)]
 struct Summary {
     /// The steps for visiting every node once.
     size: u64,
     /// The steps including repetitions over list literals.
     steps: u64,
-    origin: Origin,
 }
 
 impl Summary {
-    const fn leaf(size: usize, origin: Origin) -> Self {
+    const fn leaf(size: usize) -> Self {
         Self {
             size: size as u64,
             steps: size as u64,
-            origin,
         }
     }
 
-    fn and(self, other: Self) -> Self {
+    const fn and(self, other: Self) -> Self {
         Self {
             size: self.size + other.size,
             steps: self.steps.saturating_add(other.steps),
-            origin: self.origin.min(other.origin),
         }
     }
 }
@@ -70,9 +58,7 @@ pub(crate) struct Rewriter<'a> {
     source: &'a SourceInfo,
     variables: &'a [&'a str],
     /// The variables of the enclosing loops.
-    locals: Vec<(String, Origin)>,
-    /// The element of the innermost enclosing loop whose length depends on the message.
-    message_loop: Option<Origin>,
+    locals: Vec<String>,
     patterns: Vec<Pattern>,
 }
 
@@ -87,7 +73,6 @@ impl<'a> Rewriter<'a> {
             source,
             variables,
             locals: Vec::new(),
-            message_loop: None,
             patterns: Vec::new(),
         };
         if rewriter.visit(tree, 0)?.steps > MAX_STEPS {
@@ -122,57 +107,72 @@ impl<'a> Rewriter<'a> {
         }
     }
 
+    /// Visits a subtree whose whole value is used. In a loop, that value is charged if it is read
+    /// from a variable.
     fn visit(&mut self, tree: &mut IdedExpr, depth: usize) -> Result<Summary, CompileError> {
-        let id = tree.id;
-        let path = variable_path(tree);
-        if depth + path.map_or(1, |(.., length)| length) > MAX_EXPRESSION_DEPTH {
-            return Err(self.error(id, CompileProblem::TooDeep));
+        let is_read = match selected_from(&tree.expr) {
+            Some(container) => borrowed_variable(container).is_some(),
+            None => borrowed_variable(tree).is_some_and(|name| name != ACCUMULATOR),
+        };
+        let summary = self.visit_node(tree, depth)?;
+        if is_read && !self.locals.is_empty() {
+            wrap(tree, functions::CHARGE, 1);
         }
-        if let Some((id, name, length)) = path {
-            let origin = self.origin_of(id, name)?;
-            if !self.locals.is_empty() && name != ACCUMULATOR {
-                wrap(tree, functions::CHARGE, 1);
-            }
-            return Ok(Summary::leaf(length, origin));
+        Ok(summary)
+    }
+
+    fn visit_node(&mut self, tree: &mut IdedExpr, depth: usize) -> Result<Summary, CompileError> {
+        let id = tree.id;
+        if depth >= MAX_EXPRESSION_DEPTH {
+            return Err(self.error(id, CompileProblem::TooDeep));
         }
         let mut size = 1;
         let mut metered = None;
         match &mut tree.expr {
             Expr::Comprehension(node) => return self.visit_loop(id, node, depth),
             Expr::Call(call) => metered = self.rewrite_call(id, call)?,
+            Expr::Ident(name) => self.check_variable(id, name)?,
             Expr::Literal(LiteralValue::String(text)) => size += text.len() / BYTES_PER_STEP,
             Expr::Literal(LiteralValue::Bytes(bytes)) => size += bytes.len() / BYTES_PER_STEP,
             Expr::Struct(_) | Expr::Unspecified => {
                 let message = "message literals are not supported".to_owned();
                 return Err(self.error(id, CompileProblem::Syntax(message)));
             }
-            Expr::Ident(_) | Expr::List(_) | Expr::Literal(_) | Expr::Map(_) | Expr::Select(_) => {}
+            Expr::List(_) | Expr::Literal(_) | Expr::Map(_) | Expr::Select(_) => {}
         }
-        let mut summary = Summary::leaf(size, Origin::Constant);
-        // A search in a table costs only what it finds.
-        let table = searched_table(&tree.expr);
+        let mut summary = Summary::leaf(size);
+        let is_selection = selected_from(&tree.expr).is_some();
+        let is_search = matches!(&tree.expr, Expr::Call(call) if call.func_name == operators::IN);
         for (index, child) in children(&mut tree.expr).into_iter().enumerate() {
-            if table == Some(index) {
-                continue;
-            }
-            summary = summary.and(self.visit(child, depth + 1)?);
+            let operand = match (index, borrowed_variable(child)) {
+                // A selection costs only what it finds. A table's size is the operator's choice.
+                (0, Some(_)) if is_selection => self.visit_node(child, depth + 1)?,
+                (1, Some("lookup")) if is_search => self.visit_node(child, depth + 1)?,
+                (1, Some(_)) if is_search && !self.locals.is_empty() => {
+                    let container = self.visit_node(child, depth + 1)?;
+                    wrap(child, functions::SEARCH, 1);
+                    container
+                }
+                _ => self.visit(child, depth + 1)?,
+            };
+            summary = summary.and(operand);
             if let Some(factor) = metered {
                 wrap(child, functions::CHARGE, factor);
             }
         }
-        if table.is_some() && !self.locals.is_empty() {
-            wrap(tree, functions::CHARGE, 1);
-        }
         Ok(summary)
     }
 
-    fn origin_of(&self, id: u64, name: &str) -> Result<Origin, CompileError> {
-        match self.locals.iter().rfind(|(local, _)| local == name) {
-            Some((_, origin)) => Ok(*origin),
-            None if self.variables.contains(&name) => Ok(Origin::Message),
-            // An expression cannot spell a name that starts with `@`.
-            None if TYPES.contains(&name) || name.starts_with('@') => Ok(Origin::Constant),
-            None => Err(self.error(id, CompileProblem::UnknownVariable(name.to_owned()))),
+    fn check_variable(&self, id: u64, name: &str) -> Result<(), CompileError> {
+        // An expression cannot spell a name that starts with `@`.
+        if self.locals.iter().any(|local| local == name)
+            || self.variables.contains(&name)
+            || TYPES.contains(&name)
+            || name.starts_with('@')
+        {
+            Ok(())
+        } else {
+            Err(self.error(id, CompileProblem::UnknownVariable(name.to_owned())))
         }
     }
 
@@ -192,21 +192,11 @@ impl<'a> Rewriter<'a> {
             Expr::List(list) => Some(list.elements.len() as u64),
             _ => None,
         };
-        let outer_loop = self.message_loop;
         let level = self.locals.len();
-        let mut element = range.origin;
-        if literal_length.is_none() && range.origin != Origin::Constant {
-            if outer_loop.is_some_and(|outer_element| range.origin < outer_element) {
-                return Err(self.error(id, CompileProblem::NestedLoop));
-            }
-            element = Origin::Element(level);
-            self.message_loop = Some(element);
-        }
-        self.locals.push((node.accu_var.clone(), init.origin));
-        self.locals.push((node.iter_var.clone(), element));
+        self.locals.push(node.accu_var.clone());
+        self.locals.push(node.iter_var.clone());
         let condition = self.visit(&mut node.loop_cond, depth + 1)?;
         let mut body = condition.and(self.visit(&mut node.loop_step, depth + 1)?);
-        self.message_loop = outer_loop;
         let result = self.visit(&mut node.result, depth + 1)?;
         self.locals.truncate(level);
         wrap(&mut node.iter_range, functions::REPEAT, body.size);
@@ -219,7 +209,7 @@ impl<'a> Rewriter<'a> {
     fn rewrite_call(&mut self, id: u64, call: &mut CallExpr) -> Result<Option<u64>, CompileError> {
         if let Some(Expr::Ident(namespace)) = call.target.as_ref().map(|target| &target.expr)
             && ["math", "optional", "base64", "hex"].contains(&namespace.as_str())
-            && self.locals.iter().all(|(local, _)| local != namespace)
+            && !self.locals.contains(namespace)
         {
             call.func_name = format!("{namespace}.{}", call.func_name);
             call.target = None;
@@ -243,6 +233,11 @@ impl<'a> Rewriter<'a> {
                 return Ok(Some(literal(argument)?.len().max(1) as u64));
             }
             ("format" | "base64.encode" | "hex.encode", _) => return Ok(Some(2)),
+            ("formatTime", [format, ..]) | ("timestamp", [_, format, _])
+                if !time::is_format(&literal(format)?) =>
+            {
+                return Err(self.error(format.id, CompileProblem::TimeFormat));
+            }
             // Every byte can become a value.
             ("split", _) => return Ok(Some(BYTES_PER_STEP as u64)),
             ("matches", [.., argument]) => {
@@ -260,6 +255,8 @@ impl<'a> Rewriter<'a> {
                     && !(is_integer(left) && is_integer(right))
                 {
                     call.func_name = mixed.to_owned();
+                } else if let Some(comparison) = functions::comparison(&name) {
+                    call.func_name = comparison.to_owned();
                 }
             }
             _ => {}
@@ -293,7 +290,30 @@ const OPERATORS: [&str; 19] = {
     ]
 };
 
-/// Returns the operands of a node.
+/// Returns the operands of a node. For a loop, these are the ones that it evaluates once.
+pub(crate) fn operands(expr: &Expr) -> Vec<&IdedExpr> {
+    match expr {
+        Expr::Call(call) => call
+            .target
+            .as_deref()
+            .into_iter()
+            .chain(&call.args)
+            .collect(),
+        Expr::Comprehension(node) => vec![&node.iter_range, &node.accu_init],
+        Expr::List(list) => list.elements.iter().collect(),
+        Expr::Map(map) => {
+            let entries = map.entries.iter().map(|entry| match &entry.expr {
+                EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
+                EntryExpr::StructField(field) => vec![&field.value],
+            });
+            entries.flatten().collect()
+        }
+        Expr::Select(select) => vec![&*select.operand],
+        Expr::Ident(_) | Expr::Literal(_) | Expr::Struct(_) | Expr::Unspecified => Vec::new(),
+    }
+}
+
+/// Returns all subtrees of a node.
 pub(crate) fn children(expr: &mut Expr) -> Vec<&mut IdedExpr> {
     match expr {
         Expr::Call(call) => call
@@ -322,34 +342,32 @@ pub(crate) fn children(expr: &mut Expr) -> Vec<&mut IdedExpr> {
     }
 }
 
-/// For an expression such as `a.b[0]`, which the interpreter evaluates without copying, returns the
-/// ID and name of the variable, and the number of nodes.
-fn variable_path(mut tree: &IdedExpr) -> Option<(u64, &str, usize)> {
-    for length in 1.. {
-        tree = match &tree.expr {
-            Expr::Ident(name) => return Some((tree.id, name, length)),
-            Expr::Select(select) => &select.operand,
-            Expr::Call(call) if call.func_name == operators::INDEX => match &call.args.get(1)?.expr
-            {
-                Expr::Literal(LiteralValue::String(_) | LiteralValue::Int(_)) => &call.args[0],
-                _ => break,
-            },
-            _ => break,
-        };
+/// Returns `a` for `a.b`, `a[b]` and their optional forms.
+pub(crate) fn selected_from(expr: &Expr) -> Option<&IdedExpr> {
+    const SELECTORS: [&str; 3] = [
+        operators::INDEX,
+        operators::OPT_INDEX,
+        operators::OPT_SELECT,
+    ];
+
+    match expr {
+        Expr::Select(select) => Some(&select.operand),
+        Expr::Call(call) if SELECTORS.contains(&call.func_name.as_str()) => call.args.first(),
+        _ => None,
     }
-    None
 }
 
-/// For `lookup.a[key]` and `key in lookup.a`, returns which operand is the table.
-fn searched_table(expr: &Expr) -> Option<usize> {
-    let Expr::Call(call) = expr else { return None };
-    let index = match call.func_name.as_str() {
-        operators::INDEX | operators::OPT_INDEX => 0,
-        operators::IN => 1,
-        _ => return None,
-    };
-    let (_, name, length) = variable_path(call.args.get(index)?)?;
-    (name == "lookup" && length < MAX_EXPRESSION_DEPTH).then_some(index)
+/// Returns the variable of an expression such as `a.b[c]`, which the interpreter evaluates without
+/// copying.
+fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
+    loop {
+        tree = match &tree.expr {
+            Expr::Ident(name) => return Some(name),
+            Expr::Select(select) => &select.operand,
+            Expr::Call(call) if call.func_name == operators::INDEX => call.args.first()?,
+            _ => return None,
+        };
+    }
 }
 
 /// Replaces `tree` with `function(tree, factor)`.

@@ -3,18 +3,16 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use cel::common::ast::Expr;
 use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
-use cel::{Context, ExecutionError, IdedExpr, Value};
+use cel::{Context, ExecutionError, Value};
 use weida_engine::{Envelope, Principal};
 
 use crate::document::{self, Document, Projection};
-use crate::error::{EvalProblem, shorten};
+use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
-use crate::rewrite::children;
-use crate::{Expression, Lookup, MessageType, time};
+use crate::{Expression, Lookup, MessageType, failure, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
@@ -64,30 +62,27 @@ impl<'a> Scope<'a> {
         context.set_variable_resolver(&resolver);
         match with_step_limit(|| Value::resolve_val(&expression.0.tree, &context)) {
             Some(Ok(value)) => convert(value.as_ref()),
-            Some(Err(ExecutionError::NoSuchKey(key)))
-                if expression.0.reads.field("lookup").is_some() =>
+            // The key names the field, unless it is that of a table.
+            Some(Err(error @ ExecutionError::NoSuchKey(_)))
+                if expression.0.reads.field("lookup").is_none() =>
             {
-                let mut tree = expression.0.tree.clone();
-                let table = with_step_limit(|| table_without(&key, &mut tree, &context));
-                Err(match table.flatten() {
-                    Some(table) => EvalProblem::MissingKey(table, shorten(&key)),
-                    None => EvalProblem::MissingField(shorten(&key)),
-                })
+                Err(error.into())
             }
-            Some(Err(error)) => Err(self.explain(error)),
+            Some(Err(error)) => Err(match self.payload_problem(&error) {
+                Some(problem) => problem.clone(),
+                None => failure::explain(&expression.0.tree, &context, &error),
+            }),
             None => Err(EvalProblem::TooExpensive),
         }
     }
 
     /// A resolver cannot return an error, so the interpreter reports a payload that cannot be
     /// decoded as an undeclared variable.
-    fn explain(&self, error: ExecutionError) -> EvalProblem {
-        if let ExecutionError::UndeclaredReference(name) = &error
-            && let Some(Err(problem)) = self.document(name)
-        {
-            return problem.clone();
+    fn payload_problem(&self, error: &ExecutionError) -> Option<&EvalProblem> {
+        match error {
+            ExecutionError::UndeclaredReference(name) => self.document(name)?.as_ref().err(),
+            _ => None,
         }
-        error.into()
     }
 
     fn document(&self, name: &str) -> Option<&Document> {
@@ -144,30 +139,6 @@ impl<'a> Scope<'a> {
             Some(peer) => format!("peer:{peer}"),
             None => client.map_or("", Principal::as_str).to_owned(),
         }
-    }
-}
-
-/// Returns the lookup table in which `tree` fails to find `key`. The interpreter's error has no
-/// position, so this evaluates the operands again. It cannot see into a loop.
-fn table_without(key: &str, tree: &mut IdedExpr, context: &Context<'_, '_>) -> Option<String> {
-    for child in children(&mut tree.expr) {
-        let error = Value::resolve_val(child, context).err();
-        if matches!(error, Some(ExecutionError::NoSuchKey(found)) if *found == *key) {
-            return table_without(key, child, context);
-        }
-    }
-    table_of(&tree.expr)
-}
-
-/// Returns `NAME` if `expr` selects from `lookup.NAME`.
-fn table_of(expr: &Expr) -> Option<String> {
-    match expr {
-        Expr::Select(select) => match &select.operand.expr {
-            Expr::Ident(name) => (name == "lookup").then(|| select.field.clone()),
-            operand => table_of(operand),
-        },
-        Expr::Call(call) if call.target.is_none() => table_of(&call.args.first()?.expr),
-        _ => None,
     }
 }
 

@@ -82,8 +82,11 @@ fn integers_and_doubles_mix() {
         ("json.n % 2", "1"),
         ("-json.n + json.neg", "-24"),
         ("json.big - 1", "18446744073709551614"),
-        ("json.big * json.big", "integer overflow"),
-        ("json.n / 0", "division by zero"),
+        (
+            "json.big * json.big",
+            "integer overflow; it reads `json.big`",
+        ),
+        ("json.n / 0", "division by zero; it reads `json.n`"),
         (
             "json.n > 20.5 && json.x < 3 && json.n == 21.0 && json.n in [21.0]",
             "true",
@@ -160,15 +163,15 @@ fn times_convert_and_compute() {
         ),
         (
             "timestamp(json.ms)",
-            "`timestamp` failed: timestamp out of range",
+            "`timestamp` failed: timestamp out of range; it reads `json.ms`",
         ),
         (
             "timestamp(json.ms + 0.5)",
-            "`timestamp` failed: timestamp out of range",
+            "`timestamp` failed: timestamp out of range; it reads `json.ms`",
         ),
         (
             "timestamp(json.s * 10).unixNanos()",
-            "`unixNanos` failed: timestamp out of range",
+            "`unixNanos` failed: timestamp out of range; it reads `json.s`",
         ),
     ] {
         assert_eq!(eval(text, payload), expected, "{text}");
@@ -200,11 +203,75 @@ fn binary_data_maps_and_lists_have_functions() {
             "`readInt` failed: the size must be 1 to 8 bytes",
         ),
         ("json.a.merge({'y': 3, 'z': 4})", r#"{"x":1,"y":3,"z":4}"#),
+        ("json.a.without('x')", r#"{"y":2}"#),
+        (
+            "json.without(['hex', 'data', 'l', 'none'])",
+            r#"{"a":{"x":1,"y":2}}"#,
+        ),
         ("json.l.flatten().sort().reverse().slice(0, 2)", "[3,2]"),
         ("json.l.sortBy(v, size(v))", "[[2],[3,1]]"),
     ] {
         assert_eq!(eval(text, payload), expected, "{text}");
     }
+}
+
+#[test]
+fn local_times_are_read_and_written() {
+    let berlin = "string(timestamp(json, 'Europe/Berlin'))";
+    let german = "string(timestamp(json, '%d.%m.%Y %H:%M', '-02:00'))";
+    for (text, time, expected) in [
+        (berlin, "2026-01-01T10:00:00", "2026-01-01T09:00:00Z"),
+        (berlin, "2026-07-01 10:00:00.5", "2026-07-01T08:00:00.5Z"),
+        (berlin, "2026-07-01T10:00:00Z", "2026-07-01T10:00:00Z"),
+        // The clocks show this time twice, and the next one never.
+        (berlin, "2026-10-25T02:30:00", "2026-10-25T00:30:00Z"),
+        (berlin, "2026-03-29T02:30:00", "2026-03-29T00:30:00Z"),
+        (german, "31.12.2025 23:30", "2026-01-01T01:30:00Z"),
+        (
+            german,
+            "2026-01-01",
+            "`timestamp` failed: the text is not a time in this format; it reads `json`",
+        ),
+        ("received_at.formatTime('%F %T')", "", "2026-01-01 00:00:00"),
+        (
+            "received_at.formatTime('%d.%m. %H:%M %:z', 'America/New_York')",
+            "",
+            "31.12. 19:00 -05:00",
+        ),
+    ] {
+        assert_eq!(eval(text, &format!("{time:?}")), expected, "{text}");
+    }
+}
+
+#[test]
+fn nan_costs_no_other_value() {
+    let payload = r#"{"a":NaN,"b":20,"c":-inf,"s":"nan"}"#;
+    for (text, expected) in [
+        ("json", r#"{"a":null,"b":20,"c":null,"s":"nan"}"#),
+        ("[json.a * 2, json.b * 2, json.b * 1e308]", "[null,40,null]"),
+        ("[json.a, json.b].filter(v, v > 0 || v <= 0)", "[20]"),
+    ] {
+        assert_eq!(eval(text, payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn loops_visit_keys_in_order_and_pay_only_for_what_they_select() {
+    let keys = Vec::from_iter((0..5000).map(|number| format!("k{number:04}")));
+    let fields = keys
+        .iter()
+        .rev()
+        .map(|key| format!(r#""{key}":{{"y":2,"x":1}}"#));
+    let payload = format!("{{{}}}", Vec::from_iter(fields).join(","));
+    assert_eq!(eval("json.map(k, k).join()", &payload), keys.concat());
+    for text in [
+        "json.all(k, json[k].map(j, json[k][j]) == [1, 2])",
+        "json.all(k, k in json && json[?k].x.orValue(0) == 1)",
+    ] {
+        assert_eq!(eval(text, &payload), "true", "{text}");
+    }
+    let pairs = "json.filter(a, json.exists(b, a == 2 * b))";
+    assert_eq!(eval(pairs, "[1,2,3,6]"), "[2,6]");
 }
 
 #[test]
@@ -266,9 +333,29 @@ fn failures_name_their_reason_but_no_value() {
             "`>` does not apply to string and int",
         ),
         (
-            "json.a * 1e308",
-            r#"{"a":10}"#,
-            "cannot encode the result: JSON has no infinity",
+            "{'ok': json.n, 'out': {'f': json.a * 1.8}}",
+            r#"{"n":1,"a":"secret"}"#,
+            "`*` does not apply to string and double; it reads `json.a`; it computes the field \"out.f\"",
+        ),
+        (
+            "json.map(name, json[name] + 1)",
+            r#"{"a":1,"b c":"secret"}"#,
+            "`+` does not apply to string and int; it reads `json[\"b c\"]`",
+        ),
+        (
+            "json.l.filter(r, r.v > json.min)",
+            r#"{"min":0,"l":[{"v":1},{"v":"secret"}]}"#,
+            "`>` does not apply to string and int; it reads `json.l[1].v` and `json.min`",
+        ),
+        (
+            "json.map(id, lookup.sites[id])",
+            r#"["7","x"]"#,
+            "the table `lookup.sites` has no key \"x\"",
+        ),
+        (
+            "timestamp(json.a)",
+            r#"{"a":"2026-01-01T10:00:00"}"#,
+            "`timestamp` failed: the text is not RFC 3339; for a time without an offset",
         ),
     ] {
         let reason = eval(text, payload);
@@ -335,14 +422,9 @@ fn compile_errors_point_at_their_cause() {
         ),
         ("json.l.all(topic, true)", "all", "the loop variable hides"),
         (
-            "json.l.all(a, json.l.exists(b, a == b))",
-            "exists",
-            "its cost is unbounded",
-        ),
-        (
-            "json.l.all(a, a.all(b, a.map(c, 1) == b))",
-            "map",
-            "its cost is unbounded",
+            "received_at.formatTime('%Q')",
+            "'%Q'",
+            "invalid time format",
         ),
         ("topic.matches(topic)", "topic", "its cost is unbounded"),
         (
@@ -379,6 +461,10 @@ fn expressions_that_can_never_work_are_rejected() {
         ("payload.readIntBE(0, 9)", "`readInt` failed: the size"),
         (
             "received_at.getHours('Europe/Berln')",
+            "`timezone` failed: unknown time zone",
+        ),
+        (
+            "timestamp(json.time, 'Europe/Berln')",
             "`timezone` failed: unknown time zone",
         ),
         (
@@ -443,6 +529,8 @@ fn step_limit_stops_products_and_doubling() {
     for text in [
         "json.l.map(v, json.s)".to_owned(),
         "json.l.exists(v, v in json.l && false)".to_owned(),
+        "json.l.exists(a, json.l.exists(b, a != b))".to_owned(),
+        "json.l.exists(a, json[?'s'].hasValue() && false)".to_owned(),
         "[json.s]".to_owned() + &".map(v, v + v)".repeat(20),
         "json.?s".to_owned() + &".optMap(v, v + v)".repeat(20),
         "json.s".to_owned() + &".replace('x', 'xxxxxxxxxxxxxxxx')".repeat(20),
@@ -589,6 +677,9 @@ fn expression_text() -> impl Strategy<Value = String> {
         "(A).slice(0, B)",
         "(A).readIntLE(B, B)",
         "(A).merge(B)",
+        "(A).without(B)",
+        "timestamp(A, '%s', '-23:59')",
+        "(A).formatTime('%+ %c', 'Asia/Tokyo')",
         "[A, B, A].sort()",
         "hex.decode(A)",
         "math.abs(A)",

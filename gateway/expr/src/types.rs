@@ -15,7 +15,7 @@ use cel::common::value::Val;
 use cel::{Context, ExecutionError, IdedExpr, Value};
 
 use crate::error::{CompileProblem, EvalProblem};
-use crate::functions::{CHARGE, ENV, MATCHES, REPEAT};
+use crate::functions::{CHARGE, ENV, MATCHES, REPEAT, SEARCH};
 use crate::time;
 
 /// Makes a value of one type.
@@ -128,9 +128,7 @@ pub(crate) fn check(tree: &IdedExpr) -> Checked {
             Types::LIST
         }
         Expr::Map(_) => {
-            let mut map = tree.expr.clone();
-            let entries = crate::rewrite::children(&mut map);
-            entries
+            crate::rewrite::operands(&tree.expr)
                 .into_iter()
                 .try_for_each(|entry| check(entry).map(drop))?;
             Types::MAP
@@ -181,7 +179,7 @@ fn element(collection: &IdedExpr, types: Types) -> Types {
 fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
     let name = call.func_name.as_str();
     match (name, call.args.as_slice()) {
-        (CHARGE | REPEAT, [operand, _]) => return check(operand),
+        (CHARGE | SEARCH | REPEAT, [operand, _]) => return check(operand),
         (MATCHES, [text, _]) => return expect(text, Types::STRING).map(|_| Types::BOOL),
         (operators::OPT_SELECT, [operand, _]) => {
             return check_field(tree, operand).map(|_| Types::OPTIONAL);
