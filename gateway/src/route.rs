@@ -38,6 +38,7 @@ use weida_engine::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
     RouteId,
 };
+use weida_expr::Pipeline;
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
@@ -222,7 +223,7 @@ impl RouteFilter for RuleFilter {
             return self.rules.apply_again(envelope, now);
         }
         // The listener has seen only the whole message.
-        if envelope.is_part {
+        if envelope.is_part && !Pipeline::is_excluded_part(envelope) {
             self.check_deny_rules(envelope)?;
         }
         self.rules.apply(envelope, now)

@@ -129,6 +129,8 @@ pub struct RouteConfig {
     pub dead_letter_bounds: DeadLetterBounds,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
+    /// The destination's templates that tell which series a message belongs to, such as tags.
+    pub series: Vec<Template>,
     /// The route's expressions, if it has any.
     pub pipeline: Option<Arc<Pipeline>>,
     /// With `otherwise`, the other routes that read the same source.

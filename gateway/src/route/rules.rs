@@ -36,6 +36,9 @@ pub struct RouteRules {
     replaced_headers: HeaderNames,
     removed_headers: HeaderNames,
     ordering_key: Option<Template>,
+    series: Vec<Template>,
+    /// Whether the destination's format contains the arrival time.
+    pins_arrival: bool,
     /// Whether the route has `report`.
     reports: bool,
     /// Whether the route can replace a part of a message, whose original it must then keep.
@@ -68,6 +71,8 @@ impl RouteRules {
                 .collect(),
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
             ordering_key: config.ordering_key.clone(),
+            series: config.series.clone(),
+            pins_arrival: config.sink.payload_encoder.is_some(),
             reports: config.options.report.is_some(),
             changes_messages: config.options.transform.is_some()
                 || config.ordering_key.is_some()
@@ -93,6 +98,7 @@ impl RouteRules {
         remove_verified_names(&mut envelope.headers);
         if let Some(other) = self.taken_by(envelope) {
             let reason = format!("the route `{other}` takes the message");
+            self.set_excluded_sample(envelope);
             return Err((Outcome::Filtered, reason.into()));
         }
         self.check_and_change(envelope, now, steps)
@@ -138,7 +144,8 @@ impl RouteRules {
         }
         match pipeline.evaluate(envelope, steps).ok()? {
             Verdict::Split(parts) => Some(parts),
-            Verdict::Forward(_) | Verdict::Filter(_) => None,
+            Verdict::Filter(_) => pipeline.split_excluded(envelope),
+            Verdict::Forward(_) => None,
         }
     }
 
@@ -165,7 +172,10 @@ impl RouteRules {
         // Filter first, so that an excluded message cannot become a dead letter.
         let evaluated = match &self.pipeline {
             Some(pipeline) if !is_final => match evaluate(pipeline, envelope, steps) {
-                Err(filtered @ (Outcome::Filtered, _)) => return Err(filtered),
+                Err(filtered @ (Outcome::Filtered, _)) => {
+                    self.set_excluded_sample(envelope);
+                    return Err(filtered);
+                }
                 evaluated => Some(evaluated),
             },
             _ => None,
@@ -197,26 +207,53 @@ impl RouteRules {
         self.check_limits(envelope, now)?;
         self.loops.mark_place(&self.route, envelope);
         if self.reports && has_topic && !is_final {
-            self.set_sample(envelope, value.as_deref());
+            envelope.pin_arrival();
+            envelope.set_sample(self.sample(envelope, value.as_deref()));
+        }
+        if self.pins_arrival {
+            envelope.pin_arrival();
         }
         Ok(())
     }
 
-    fn set_sample(&self, envelope: &mut Envelope, value: Option<&[u8]>) {
+    /// Lets `report.on_change` see the value of a message that the route does not forward.
+    fn set_excluded_sample(&self, envelope: &mut Envelope) {
+        let pipeline = self.pipeline.as_deref();
+        let Some(mut changes) = pipeline.and_then(|pipeline| pipeline.evaluate_excluded(envelope))
+        else {
+            return;
+        };
+        let value = changes.reported_value.take();
+        // The names must be those of a forwarded message, which has the route's headers.
+        let mut forwarded = envelope.clone();
+        forwarded.name_values = std::mem::take(&mut changes.name_values);
+        if self.apply_changes(changes, &mut forwarded).is_ok() {
+            envelope.set_excluded_sample(self.sample(&forwarded, value.as_deref()));
+        }
+    }
+
+    fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
         let topic = envelope.topic.as_str();
         let name = name.unwrap_or_default();
         let key = envelope.ordering_key.as_deref().unwrap_or_default();
         // A message that may be lost does not stand in for one that may not.
         let class = [u8::from(envelope.at_most_once)];
-        let sample = Sample {
-            topic: digest(&[topic.as_bytes(), name.as_bytes(), key]),
+        let render = |template| {
+            self.route
+                .render_text(template, envelope)
+                .unwrap_or_default()
+        };
+        let series = Vec::from_iter(self.series.iter().map(render));
+        let mut names = vec![topic.as_bytes(), name.as_bytes(), key];
+        names.extend(series.iter().map(String::as_bytes));
+        Sample {
+            topic: digest(&names),
             value: value.map(|value| digest(&[value, &class])),
             // The destination may have lost the value.
             is_forced: Resent::of(envelope).is_some(),
-        };
-        envelope.pin_arrival();
-        envelope.set_sample(sample);
+            follows_change: false,
+        }
     }
 
     /// Removes the loop mark of `route` from a message that it has stored.

@@ -133,7 +133,18 @@ impl TestResult {
             .as_deref()
             .map(String::from_utf8_lossy);
         let is_new = config.options.transform.is_some() || envelope.is_part;
-        let payload = is_new.then_some(&envelope.payload);
+        let encoder = config.sink.payload_encoder.as_ref();
+        let payload = match encoder.map(|encoder| encoder.encode(&config.route, envelope)) {
+            None => is_new.then(|| envelope.payload.clone()),
+            Some(Ok(Some(encoded))) => Some(encoded),
+            Some(Ok(None)) => {
+                return Self::stopped(config, &Outcome::Filtered, "the message has no values");
+            }
+            Some(Err(rejected)) => {
+                return Self::stopped(config, &Outcome::Dropped(rejected.cause), &rejected.reason);
+            }
+        };
+        let payload = payload.as_ref();
         let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
         let payload_hex = match (payload, text) {
             (Some(binary), None) => Some(HEX.encode(binary)),
@@ -172,7 +183,8 @@ impl TestMessage {
         let is_read = config
             .pipeline
             .as_deref()
-            .is_some_and(Pipeline::needs_payload);
+            .is_some_and(Pipeline::needs_payload)
+            || config.sink.payload_encoder.is_some();
         let limit = if is_read { MAX_BODY } else { MAX_PAYLOAD };
         match (self.payload.take(), &self.payload_hex, self.payload_bytes) {
             (Some(text), None, 0) => Ok(text.into()),

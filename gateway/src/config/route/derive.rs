@@ -8,6 +8,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_engine::engine::{DeadLetterTarget, End, Ordering, Unroutable};
+use weida_engine::message::names::TEXT;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{
     Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report,
@@ -245,20 +246,35 @@ impl<'a> RouteLoader<'a> {
         let ordering_key =
             ordering_key.and_then(|text| template(text, &WEIDA, section.value("ordering_key")));
         let text = sink.template.as_deref().unwrap_or("{topic}");
-        let topic = template(text, sink.syntax, to.section.value(sink.template_key))?;
+        let location = to.section.value(sink.template_key);
+        let topic = template(text, sink.syntax, location.clone())?;
         let topic = topic.keep_trailing_slash(source.topics_are_paths);
+        let mut destination = vec![(topic.clone(), location)];
+        let mut series = Vec::new();
+        for text in &sink.text_templates {
+            let location = to.section.value(text.key);
+            let parsed = template(&text.text, &TEXT, location.clone())?;
+            if text.names_series {
+                series.push(parsed.clone());
+            }
+            destination.push((parsed, location));
+        }
+        let names = series.iter().chain([&topic]).chain(&ordering_key);
+        expressions::check_report_of_parts(&draft, names, out);
         let max_message_bytes = options
             .max_message_bytes
             .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);
         let pipeline = expressions::compile_route(
             &draft,
-            &topic,
+            &destination,
             ordering_key.as_ref(),
             max_message_bytes,
             out,
         )
         .map(Arc::new);
-        let reads_headers = topic.uses_headers()
+        let reads_headers = destination
+            .iter()
+            .any(|(template, _)| template.uses_headers())
             || ordering_key.as_ref().is_some_and(Template::uses_headers)
             || pipeline.iter().any(|pipeline| pipeline.reads("headers"));
         if options.add_client_headers == Some(true)
@@ -270,7 +286,10 @@ impl<'a> RouteLoader<'a> {
                 help: "remove it, and put `{{user}}` into the topic or `principal` into a \
                        `transform`");
         }
-        let name_evaluator = topic.expressions().next().and_then(|_| pipeline.clone());
+        let mut in_destination = destination
+            .iter()
+            .flat_map(|(template, _)| template.expressions());
+        let name_evaluator = in_destination.next().and_then(|_| pipeline.clone());
 
         let dead_letter_to = draft.dead_letter_to();
         let spec = RouteSpec {
@@ -338,6 +357,7 @@ impl<'a> RouteLoader<'a> {
             options: draft.options,
             dead_letter_to,
             ordering_key,
+            series,
             pipeline,
             alternatives: Vec::new(),
         })

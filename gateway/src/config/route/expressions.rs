@@ -12,10 +12,11 @@ use weida_expr::{
 use super::RouteOptions;
 use super::guarantee::RouteDraft;
 
-/// Compiles all expressions of a route. Returns `None` if it has no valid one.
+/// Compiles all expressions of a route. Returns `None` if it has no valid one. `destination` has
+/// the templates of the destination's name and of its other texts.
 pub(super) fn compile_route(
     draft: &RouteDraft,
-    destination: &Template,
+    destination: &[(Template, Location)],
     ordering_key: Option<&Template>,
     max_message_bytes: usize,
     out: &mut Diagnostics,
@@ -29,7 +30,9 @@ pub(super) fn compile_route(
             "this is literal text, so all messages get the same ordering key";
             help: "write \"{{{key}}}\"");
     }
-    check_replaced_headers(draft, destination, out);
+    for (template, location) in destination {
+        check_replaced_headers(draft, template, location, out);
+    }
     check_withheld_headers(draft, destination, ordering_key, out);
     let [input_type, output_type] = message_types(draft, out).unwrap_or_default();
     let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
@@ -71,7 +74,7 @@ pub(super) fn compile_route(
         let texts = template.into_iter().flat_map(Template::expressions);
         texts
             .filter_map(|text| compile(text, Types::TEXT, location.clone(), out))
-            .collect()
+            .collect::<Vec<_>>()
     };
     let dedup_header = options.dedup.as_ref().map(|dedup| dedup.header.as_str());
     let id_headers = dedup_header
@@ -81,10 +84,10 @@ pub(super) fn compile_route(
         when,
         split,
         id_headers: id_headers.map(str::to_owned).collect(),
-        destination: compile_template(
-            Some(destination),
-            draft.to.section.value(draft.sink.template_key),
-        ),
+        destination: destination
+            .iter()
+            .flat_map(|(template, location)| compile_template(Some(template), location.clone()))
+            .collect(),
         ordering_key: compile_template(ordering_key, section.value("ordering_key")),
         on_change,
         headers,
@@ -98,6 +101,31 @@ pub(super) fn compile_route(
         options.headers.content_type.as_deref(),
         max_message_bytes,
     )
+}
+
+/// Reports a route whose `report` would take the parts of a message for versions of each other.
+/// `names` are the templates by which it tells messages apart.
+pub(super) fn check_report_of_parts<'a>(
+    draft: &RouteDraft,
+    names: impl Iterator<Item = &'a Template>,
+    out: &mut Diagnostics,
+) {
+    if draft.options.split.is_none() || draft.options.report.is_none() {
+        return;
+    }
+    // The parts differ only in their payloads. An invalid expression has its own error.
+    let may_read_part = |text| match Expression::compile(text) {
+        Ok(expression) => ["json", "cbor", "protobuf", "payload"]
+            .into_iter()
+            .any(|variable| expression.fields_of(variable).is_some()),
+        Err(_) => true,
+    };
+    if !names.flat_map(Template::expressions).any(may_read_part) {
+        report!(out, error "E058" at draft.section.key("report"),
+            "`report` cannot tell the parts of a split message apart, and would keep only some";
+            help: "name each part in the destination or in the ordering key, as in \
+                   `ordering_key = \"{{topic}}.{{json.key}}\"`");
+    }
 }
 
 /// Returns the types of `protobuf.read` and `protobuf.write`.
@@ -139,11 +167,16 @@ fn lookup(draft: &RouteDraft, out: &mut Diagnostics) -> Option<Lookup> {
 }
 
 /// Reports each `{meta.NAME}` of the destination whose header the route replaces or removes.
-fn check_replaced_headers(draft: &RouteDraft, destination: &Template, out: &mut Diagnostics) {
+fn check_replaced_headers(
+    draft: &RouteDraft,
+    destination: &Template,
+    location: &Location,
+    out: &mut Diagnostics,
+) {
     let headers = &draft.options.headers;
-    let is_http = destination.syntax().is_http_path();
+    let is_http = draft.sink.syntax.is_http_path();
     for name in destination.header_names() {
-        let location = draft.to.section.value(draft.sink.template_key);
+        let location = location.clone();
         let covers = |key: &String| {
             HeaderNames::from_iter([key.as_str()]).contains_any_spelling(name, is_http)
         };
@@ -166,7 +199,7 @@ fn check_replaced_headers(draft: &RouteDraft, destination: &Template, out: &mut 
 /// Reports each header that the route reads although its source drops it as a credential.
 fn check_withheld_headers(
     draft: &RouteDraft,
-    destination: &Template,
+    destination: &[(Template, Location)],
     ordering_key: Option<&Template>,
     out: &mut Diagnostics,
 ) {
@@ -198,9 +231,11 @@ fn check_withheld_headers(
     for (key, text) in texts {
         named_headers(text).for_each(|name| check(name, section.value(key)));
     }
-    let templates = [(destination, draft.to.section.value(draft.sink.template_key))];
+    let templates = destination
+        .iter()
+        .map(|(template, location)| (template, location.clone()));
     let key = ordering_key.map(|key| (key, section.value("ordering_key")));
-    for (template, location) in templates.into_iter().chain(key) {
+    for (template, location) in templates.chain(key) {
         let is_sent = |name: &&str| !options.headers.set.contains_key(*name);
         let names = template.header_names().filter(is_sent);
         for name in names.chain(template.expressions().flat_map(named_headers)) {

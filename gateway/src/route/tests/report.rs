@@ -164,3 +164,50 @@ async fn held_messages_leave_the_buffer_free_and_are_bounded() {
         assert_eq!(delivered, 10 + early, "{limit}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn excluded_message_clears_another_value_but_never_becomes_the_value() {
+    let keys = "when = 'json[0] == 1'\nreport.on_change = 'json[1]'";
+    for (sent, expected) in [
+        (
+            ["a [1,7]", "a [0,8]", "a [1,7]", "a [1,7]"],
+            ["a [1,7]", "a [1,7]"],
+        ),
+        (
+            ["a [1,7]", "a [0,7]", "a [1,7]", "a [1,8]"],
+            ["a [1,7]", "a [1,8]"],
+        ),
+        (
+            ["a [1,7]", "a [0,8]", "a [1,8]", "a [1,8]"],
+            ["a [1,7]", "a [1,8]"],
+        ),
+        (
+            ["a [1,7]", "b [0,8]", "a [1,7]", "b [1,8]"],
+            ["a [1,7]", "b [1,8]"],
+        ),
+        (
+            ["a [1,7]", "a [0]", "a [1,7]", "a [1,8]"],
+            ["a [1,7]", "a [1,8]"],
+        ),
+    ] {
+        // An excluded message overtakes those in the spool.
+        for overflow in ["", SPILL] {
+            let keys = format!("{keys}\n{overflow}");
+            let mut route = TestRoute::restart(&FaultyStore::new(), &keys).await;
+            route.report(&sent).await;
+            assert_eq!(route.delivered().await, expected, "{sent:?} {overflow}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parts_have_their_own_values_also_in_an_excluded_message() {
+    let keys = "when = 'json.on'\nsplit = 'json.v'\nordering_key = '{json.key}'\n\
+                report.on_change = 'json.value'\ntransform = 'json.key'";
+    let mut route = TestRoute::restart(&FaultyStore::new(), keys).await;
+    let alarm = r#"t {"on":true,"v":{"a":1,"b":1}}"#;
+    route
+        .report(&[alarm, r#"t {"on":false,"v":{"a":1,"b":2}}"#, alarm])
+        .await;
+    assert_eq!(route.delivered().await, ["t a", "t b", "t b"]);
+}

@@ -253,8 +253,8 @@ fn diagnostics_point_into_the_expression() {
         ),
         ("to = { broker = 'b', topic = 'x/{1 + json..id}' }", ".id}"),
         (
-            "to.broker = 'b'\nwhen = 'json.all(a, json.exists(b, a == b))'",
-            "exists(",
+            "to.broker = 'b'\nsplit = 'json'\nreport = { min_interval = '1s' }",
+            "report =",
         ),
         (
             "to = { broker = 'b', topic = '{meta.id}' }\nheaders.compute.id = 'json.id'",

@@ -344,6 +344,7 @@ impl RouteCore {
             self.sources.push_request(id, message);
             return;
         }
+        self.track_value(&mut message, now);
         let verdict = message.verdict.take();
         let spills = matches!(admission, Admission::Spill { .. });
         let seq = self.take_seq(spills);

@@ -14,11 +14,12 @@
 //! Intervals are measured between arrival times, so a backlog is thinned like live messages.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Phase, RouteCore, State};
+use super::{PendingMessage, Phase, RouteCore, State};
 use crate::engine::ack::AckAction;
 use crate::message::outcome::Outcome;
 
@@ -39,6 +40,8 @@ struct TopicState {
     next_seq: u64,
     /// The value that the destination has or will get.
     value: Option<u128>,
+    /// The value of the newest admitted message, unless an excluded one has had another since.
+    newest_value: Option<u128>,
     /// The arrival time from which the next message may pass.
     due: Duration,
     held: Option<(Instant, usize)>,
@@ -47,6 +50,31 @@ struct TopicState {
 }
 
 impl RouteCore {
+    /// Compares a message that is being admitted with the newest one of its topic.
+    ///
+    /// An excluded message finishes at once, ahead of those in the spool. So the change that it
+    /// stands for is recorded in the topic's next message, which keeps its place.
+    pub(super) fn track_value(&mut self, message: &mut PendingMessage, now: Instant) {
+        let Some(settings) = self.settings.report else {
+            return;
+        };
+        if let Some(excluded) = message.envelope.excluded_sample() {
+            if let Some(state) = self.reports.topics.get_mut(&excluded.topic)
+                && state.newest_value != excluded.value
+            {
+                state.newest_value = None;
+            }
+        } else if let Some(mut sample) = message.envelope.sample()
+            && let Some(value) = sample.value
+        {
+            let state = self.topic_state(sample.topic, settings.max_topics, now);
+            if state.newest_value.replace(value).is_none() {
+                sample.follows_change = true;
+                Arc::make_mut(&mut message.envelope).set_sample(sample);
+            }
+        }
+    }
+
     /// Queues an entry that is next in line, unless the route's `report` filters or holds it.
     pub(super) fn enqueue_new(&mut self, index: usize, now: Instant) {
         let Some(settings) = self.settings.report else {
@@ -86,6 +114,9 @@ impl RouteCore {
             self.release_held(topic, now);
         }
         let state = self.reports.topics.entry(topic).or_default();
+        if sample.follows_change {
+            state.value = None;
+        }
         let is_unchanged = sample.value.is_some() && sample.value == state.value;
         let wait = state.due.saturating_sub(arrival).min(settings.interval);
         if is_unchanged && !is_forced && state.held.is_none() {

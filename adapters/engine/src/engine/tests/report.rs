@@ -20,6 +20,7 @@ fn sample(number: u8, value: u128) -> Envelope {
         topic: 1,
         value: Some(value),
         is_forced: false,
+        follows_change: false,
     });
     envelope
 }

@@ -5,6 +5,8 @@ use crate::message::headers::HeadersError;
 
 /// The entry of [`Envelope::name_values`] that holds the sample, so that it survives the spool.
 const ENTRY: &str = "@sample";
+/// The entry that holds the sample of a message that the route does not forward.
+const EXCLUDED_ENTRY: &str = "@excluded-sample";
 
 /// The digests by which the engine compares a message with the previous one of its topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,28 +17,53 @@ pub struct Sample {
     pub value: Option<u128>,
     /// Whether the message is forwarded at once, even if nothing has changed.
     pub is_forced: bool,
+    /// Whether the topic may have had another value since its previous message, which the route has
+    /// excluded. The engine sets this.
+    pub follows_change: bool,
+}
+
+impl Sample {
+    fn parse(text: &str) -> Option<Self> {
+        let mut fields = text.split(' ');
+        let mut digest = || u128::from_str_radix(fields.next()?, 16).ok();
+        Some(Self {
+            topic: digest()?,
+            value: digest(),
+            is_forced: digest() == Some(1),
+            follows_change: digest() == Some(1),
+        })
+    }
+
+    fn to_text(self) -> String {
+        let topic = self.topic;
+        let value = self.value.map(|value| format!("{value:x}"));
+        let value = value.unwrap_or_default();
+        let is_forced = u8::from(self.is_forced);
+        let follows_change = u8::from(self.follows_change);
+        format!("{topic:x} {value} {is_forced} {follows_change}")
+    }
 }
 
 impl Envelope {
     /// Returns the message's sample.
     #[must_use]
     pub fn sample(&self) -> Option<Sample> {
-        let mut fields = self.name_values.get(ENTRY)?.split(' ');
-        let mut digest = || u128::from_str_radix(fields.next()?, 16).ok();
-        Some(Sample {
-            topic: digest()?,
-            value: digest(),
-            is_forced: digest() == Some(1),
-        })
+        Sample::parse(self.name_values.get(ENTRY)?)
     }
 
     /// Sets the message's sample, unless its name values are at their size limit.
     pub fn set_sample(&mut self, sample: Sample) {
-        let value = sample.value.map(|value| format!("{value:x}"));
-        let topic = sample.topic;
-        let is_forced = u8::from(sample.is_forced);
-        let text = format!("{topic:x} {} {is_forced}", value.unwrap_or_default());
         self.name_values.retain(|name, _| name != ENTRY);
-        let _: Result<(), HeadersError> = self.name_values.push(ENTRY, text);
+        let _: Result<(), HeadersError> = self.name_values.push(ENTRY, sample.to_text());
+    }
+
+    pub(crate) fn excluded_sample(&self) -> Option<Sample> {
+        Sample::parse(self.name_values.get(EXCLUDED_ENTRY)?)
+    }
+
+    /// Sets the sample of a message that the route's filter excludes. If its value differs from
+    /// that of its topic, the topic's next message counts as a change.
+    pub fn set_excluded_sample(&mut self, sample: Sample) {
+        let _: Result<(), HeadersError> = self.name_values.push(EXCLUDED_ENTRY, sample.to_text());
     }
 }
