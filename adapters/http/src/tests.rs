@@ -3,6 +3,7 @@
 mod batches;
 mod destination;
 mod fuzzing;
+mod influx;
 mod listener;
 mod server;
 

@@ -15,7 +15,8 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support, Task,
+    GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
+    Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Level, TaskScope, report};
@@ -23,6 +24,7 @@ use weida_net::{ServerPool, keep_connected};
 
 use crate::client::connection::{Client, ClientMetrics};
 use crate::config::broker::{BrokerOptions, Server, SinkConfig};
+use crate::routes::sink::influx::InfluxEncoder;
 use crate::routes::sink::request::{PATHS, RequestEncoder};
 use crate::routes::sink::{RouteConnector, RouteSink};
 use crate::routes::topic::TOPICS;
@@ -75,16 +77,21 @@ impl Adapter for HttpBroker {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        sink.check(cx.section, out);
+        let broker = &cx.instances[0].common;
+        sink.check(broker, cx.section, out);
         if cx.scope.is_request && !sink.reply {
             cx.section.reject(&["outcome"], "a route of requests", out);
         }
         let template = sink.path_and_query().map_or("/", |(path, _)| path);
+        let influx = sink.batch.as_ref();
+        let influx = influx.and_then(|batch| InfluxEncoder::new(batch, sink.precision(broker)?));
         SinkCaps {
             template: Some(template.to_owned()),
             template_key: "path",
-            outcome_expression: sink.outcome(&cx.instances[0].common),
-            fixed_destination: !template.contains('{'),
+            text_templates: sink.text_templates(),
+            payload_encoder: influx.map(|encoder| Arc::new(encoder) as Arc<dyn PayloadEncoder>),
+            outcome_expression: sink.outcome(broker),
+            fixed_destination: sink.path.as_ref().is_none_or(|path| !path.contains('{')),
             keeps_order: sink.ordered,
             names_senders: match sink.batch {
                 Some(_) => Support::No("a batch has no headers of its messages"),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use data_encoding::BASE64;
 use http::header::AUTHORIZATION;
-use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -14,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use tokio::time::Instant;
 use tracing::warn;
-use weida_engine::adapter::ComponentError;
+use weida_engine::adapter::{ComponentError, TextTemplate};
 use weida_engine::config::{
     BrokerConfig, ClientTlsConfig, Count, Diagnostics, HOUR, KIB, MIB, MINUTE, SECOND, Secret,
     Section, Size, Time, is_secret,
@@ -25,6 +24,8 @@ use weida_net::oauth::{OAuthConfig, TokenSource};
 use weida_net::{BrokerUrl, check};
 
 use crate::codec::is_framing;
+use crate::codec::line_protocol::{Precision, RESERVED_KEYS};
+use crate::codec::query::{Query, is_encoded, parameter};
 
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
@@ -94,8 +95,8 @@ pub struct SecretHeader {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct SinkConfig {
-    /// The template for the path, such as `"/ingest/{topic}"`, with an optional fixed query. It is
-    /// appended to the path of the broker's `url`.
+    /// The template for the path, such as `"/ingest/{topic}"` or `"/set?id={1}"`. It is appended to
+    /// the path of the broker's `url`.
     pub path: Option<String>,
     /// The request method.
     pub method: Method,
@@ -120,6 +121,8 @@ pub struct SinkConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Method {
+    /// `GET`. The request has no body, so put the values into the query of `path`.
+    Get,
     /// `POST`.
     #[default]
     Post,
@@ -130,7 +133,7 @@ pub enum Method {
 }
 
 /// The limits and the format of a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct BatchConfig {
     /// How the payloads are joined.
@@ -145,6 +148,14 @@ pub struct BatchConfig {
     /// How long a message waits for its batch to fill.
     #[default(Time::new(10))]
     pub max_delay: Time<0, MINUTE>,
+    /// For `influx`, the template of the measurement. The default is the route's `id`.
+    pub measurement: Option<String>,
+    /// For `influx`, the template of each tag, such as `{ device = "{1}" }`. A tag whose value is
+    /// empty is left out. The default is `{ topic = "{topic}" }`.
+    pub tags: Option<BTreeMap<String, String>>,
+    /// For `influx`, the template of the point's time in RFC 3339 or Unix seconds, such as
+    /// `"{json.time}"`. The default is the time at which the message arrived.
+    pub time: Option<String>,
 }
 
 /// How the payloads of a batch are joined.
@@ -159,6 +170,9 @@ pub enum BatchFormat {
     /// A bulk request of Elasticsearch or OpenSearch that creates a document from each payload,
     /// which must be JSON. `ordered` is then `false` by default.
     Elasticsearch,
+    /// The line protocol of InfluxDB and VictoriaMetrics. Each payload becomes a point. Without
+    /// `measurement` and `tags`, a payload may also be line protocol already.
+    Influx,
 }
 
 /// Splits a URL into its origin, and its path with the query.
@@ -168,11 +182,15 @@ pub(crate) fn split_url(url: &str) -> (&str, &str) {
     url.split_at(end.unwrap_or(url.len()))
 }
 
-/// Returns whether `text` can be sent as a path or query without further encoding.
-fn is_encoded(text: &str) -> bool {
-    text.bytes()
-        .all(|byte| byte.is_ascii_graphic() && !b"#{}".contains(&byte))
-        && PathAndQuery::try_from(format!("/{text}")).is_ok()
+/// Returns the unit of the timestamps that InfluxDB expects with this query, if it is valid.
+pub(crate) fn precision(query: &str) -> Option<Precision> {
+    Precision::parse(parameter(query, "precision").unwrap_or_default())
+}
+
+/// Returns the path and the query of a broker's URLs.
+fn resource(broker: &BrokerConfig) -> (&str, &str) {
+    let resource = broker.url.first().map_or("", |url| split_url(url).1);
+    resource.split_once('?').unwrap_or((resource, ""))
 }
 
 impl BrokerOptions {
@@ -289,14 +307,54 @@ impl SinkConfig {
     }
 
     fn is_elasticsearch(&self) -> bool {
-        (self.batch).is_some_and(|batch| batch.format == BatchFormat::Elasticsearch)
+        self.format() == Some(BatchFormat::Elasticsearch)
+    }
+
+    fn format(&self) -> Option<BatchFormat> {
+        self.batch.as_ref().map(|batch| batch.format)
+    }
+
+    /// Returns the query of the broker's URL followed by that of `path`, without `?`.
+    pub(crate) fn query(&self, of_broker: &str) -> String {
+        let (_, own) = self.path_and_query().unwrap_or_default();
+        let parts = [of_broker, own].into_iter().filter(|part| !part.is_empty());
+        Vec::from_iter(parts).join("&")
+    }
+
+    /// Returns the unit of the timestamps in the format `influx`, if it is valid.
+    pub(crate) fn precision(&self, broker: &BrokerConfig) -> Option<Precision> {
+        precision(&self.query(resource(broker).1))
+    }
+
+    /// Returns the placeholders of the query, and the templates of the format `influx`.
+    pub(crate) fn text_templates(&self) -> Vec<TextTemplate> {
+        let template = |key, text: &str, names_series| TextTemplate {
+            key,
+            text: text.to_owned(),
+            names_series,
+        };
+        let query = Query::parse(&self.query("")).unwrap_or_default();
+        let placeholders = query.placeholders();
+        let mut all =
+            Vec::from_iter(placeholders.map(|value| template("path", value.as_str(), false)));
+        if let Some(batch) = &self.batch {
+            let measurement = batch.measurement.iter();
+            all.extend(measurement.map(|text| template("batch.measurement", text, true)));
+            let tags = batch.tags.iter().flat_map(BTreeMap::values);
+            all.extend(tags.map(|text| template("batch.tags", text, true)));
+            all.extend(
+                batch
+                    .time
+                    .iter()
+                    .map(|text| template("batch.time", text, false)),
+            );
+        }
+        all
     }
 
     /// Returns `outcome` or its default. Elasticsearch answers 200 even if it has stored nothing.
     pub(crate) fn outcome(&self, broker: &BrokerConfig) -> Option<String> {
-        let resource = broker.url.first().map_or("", |url| split_url(url).1);
-        let base = resource.split('?').next().unwrap_or_default();
-        let path = self.path_and_query().map_or(base, |(path, _)| path);
+        let (path, _) = self.path_and_query().unwrap_or_else(|| resource(broker));
         let default = if self.is_elasticsearch() {
             Some(BULK_ITEM)
         } else {
@@ -308,10 +366,24 @@ impl SinkConfig {
 
     /// Validates the keys, and applies the defaults that depend on others. `section` is the `to`
     /// table.
-    pub(crate) fn check(&mut self, section: &Section, out: &mut Diagnostics) {
+    pub(crate) fn check(
+        &mut self,
+        broker: &BrokerConfig,
+        section: &Section,
+        out: &mut Diagnostics,
+    ) {
         if self.reply {
             let keys = ["batch", "ordered", "outcome"];
             section.reject(&keys, "a route with `reply`", out);
+        }
+        if self.method == Method::Get {
+            section.reject(&["batch"], "a GET request, which has no body", out);
+        }
+        match &self.batch {
+            Some(batch) if batch.format == BatchFormat::Influx => {
+                self.check_influx(batch, broker, section, out);
+            }
+            _ => self.check_without_influx(broker, section, out),
         }
         // To restore the order after a refusal, the route would create later documents again.
         self.ordered &= section.has("ordered") || !self.is_elasticsearch();
@@ -321,10 +393,59 @@ impl SinkConfig {
         if !path.starts_with('/') {
             report!(out, error "E035" at section.value("path"), "the path must start with `/`";
                 help: "write `path = \"/{path}\"`");
-        } else if !is_encoded(query) {
-            report!(out, error "E035" at section.value("path"),
-                "the query has a placeholder or an invalid character";
-                help: "put placeholders before the `?`, and percent-encode other characters");
+        } else if let Err(error) = Query::parse(query) {
+            report!(out, error "E035" at section.value("path"), "{error}";
+                help: "write values such as `?id={{1}}&on={{json.on}}`, and percent-encode the \
+                       other text");
+        }
+    }
+
+    fn check_influx(
+        &self,
+        batch: &BatchConfig,
+        broker: &BrokerConfig,
+        section: &Section,
+        out: &mut Diagnostics,
+    ) {
+        if self.precision(broker).is_none() {
+            report!(out, error "E035" at section.key("batch.format").without_excerpt(),
+                "the `precision` in the query is not a unit of InfluxDB";
+                help: "remove it to write nanoseconds, or write `precision=ms` or `precision=s`");
+        }
+        let tags = batch.tags.iter().flat_map(BTreeMap::keys);
+        for key in tags.filter(|key| RESERVED_KEYS.contains(&key.as_str())) {
+            report!(out, error "E011" at section.key("batch.tags"),
+                "InfluxDB does not allow a tag named {key:?}"; help: "choose another name");
+        }
+        if let Some(time) = batch.time.as_ref().filter(|time| !time.contains('{')) {
+            report!(out, error "E036" at section.value("batch.time"),
+                "this is literal text, so all points would get the same time";
+                help: "write \"{{{time}}}\"");
+        }
+    }
+
+    fn check_without_influx(
+        &self,
+        broker: &BrokerConfig,
+        section: &Section,
+        out: &mut Diagnostics,
+    ) {
+        let keys = ["batch.measurement", "batch.tags", "batch.time"];
+        section.reject(&keys, "a batch whose `format` is not \"influx\"", out);
+        let (path, _) = self.path_and_query().unwrap_or_else(|| resource(broker));
+        let query = self.query(resource(broker).1);
+        let names_database = ["db", "bucket"]
+            .iter()
+            .any(|name| parameter(&query, name).is_some());
+        if names_database
+            && (path.ends_with("/write") || path.ends_with("/write_lp"))
+            && !self.reply
+        {
+            report!(out, warning "W025" at section.location().without_excerpt(),
+                "this looks like InfluxDB, which gives a line without a timestamp the time of its \
+                 request, and keeps one point per series and time";
+                help: "write `batch = {{ format = \"influx\" }}`, which converts JSON and adds \
+                       each message's arrival time");
         }
     }
 }
@@ -356,8 +477,7 @@ impl Server {
         options: &BrokerOptions,
     ) -> Result<Self, ComponentError> {
         let urls = common.url.iter().map(|url| URLS.parse(split_url(url).0));
-        let resource = common.url.first().map_or("", |url| split_url(url).1);
-        let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
+        let (path, query) = resource(common);
         let connect_timeout = common.connect_timeout.map(Time::get);
         let tokens = (options.oauth.as_ref()).map(|oauth| TokenSource::new(oauth, common));
         Ok(Self {

@@ -1,6 +1,6 @@
 //! The task of a route: takes its messages and keeps up to `max_connections` requests in flight.
 
-mod influxdb;
+pub(crate) mod influx;
 mod outbox;
 pub(crate) mod request;
 mod sender;
@@ -124,7 +124,7 @@ impl RouteSink {
         Self {
             handle,
             encoder: Arc::new(encoder),
-            outbox: Outbox::new(is_ordered, config.batch),
+            outbox: Outbox::new(is_ordered, config.batch.as_ref()),
             paused_until: None,
             stopping: None,
         }
@@ -206,9 +206,10 @@ impl RouteSink {
         }
     }
 
-    fn enqueue(&mut self, delivery: Delivery) {
-        match self.encoder.target(&delivery.envelope) {
-            Ok(target) => self.outbox.push(delivery, target),
+    fn enqueue(&mut self, mut delivery: Delivery) {
+        match self.encoder.prepare(&mut delivery.envelope) {
+            Ok(Some(target)) => self.outbox.push(delivery, target),
+            Ok(None) => self.handle.complete([(delivery.id, Outcome::Filtered)]),
             Err(error) => {
                 let outcome = Outcome::Dropped(error.cause());
                 self.handle.fail(delivery.id, outcome, error.to_string());

@@ -382,12 +382,33 @@ fn mistakes_in_the_configuration_are_reported() {
     let spec = component::<HttpBroker>("url = 'http://h'");
     for (path, is_valid) in [
         ("in", false),
-        ("/in?a={topic}", false),
+        ("/in?a={topic}&b=x{1}{2}", true),
+        ("/in?{topic}=1", false),
+        ("/in?a=1&{topic}", false),
+        ("/in?a={nope}", false),
+        ("/in?a={topic", false),
         ("/{a ? b : c}?a=1", true),
     ] {
         let (_, out) = sink_caps(&spec, &format!("path = '{path}'"));
         assert_eq!(!out.has_errors(), is_valid, "{path}");
     }
+}
+
+#[tokio::test]
+async fn get_has_no_body_and_a_value_cannot_add_a_parameter() {
+    let to = "method = 'GET'\npath = '/set?id=n-{meta.id}&t={topic}&v=2'";
+    let mut hook = Webhook::with_broker("url = 'http://ADDRESS?k=1'", to).await;
+    let mut sent = message("a/b", "unsent");
+    sent.headers.push("id", "ü &v=3#+%41").unwrap();
+    hook.send_all([message("a", "no header"), sent]).await;
+    let request = hook.expect("").await;
+    assert_eq!(
+        request.line,
+        "GET /set?k=1&id=n-%C3%BC%20%26v%3D3%23%2B%2541&t=a%2Fb&v=2 HTTP/1.1"
+    );
+    assert_eq!(request.get("content-type"), None);
+    let expected = [("no header".into(), DropCause::BadName)];
+    assert_eq!(hook.dead_letters(1).await, expected);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new(is_ordered: bool, batch: Option<BatchConfig>) -> Self {
+    pub(super) fn new(is_ordered: bool, batch: Option<&BatchConfig>) -> Self {
         Self {
             queue: VecDeque::new(),
             busy: FxHashSet::default(),

@@ -8,15 +8,17 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
+use weida_engine::adapter::PayloadEncoder as _;
 use weida_engine::message::fields::EXPIRY;
 use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
 
-use super::influxdb::Precision;
+use super::influx::InfluxEncoder;
 use crate::codec::percent;
-use crate::config::broker::{BatchFormat, Method, Server, SinkConfig};
+use crate::codec::query::Query;
+use crate::config::broker::{BatchFormat, Method, Server, SinkConfig, precision};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
 
 /// The syntax of `to.path`. A template writes the reserved characters percent-encoded.
@@ -81,6 +83,13 @@ pub(crate) fn encode_path(name: &str, out: &mut String) -> Result<(), EncodeErro
     Ok(())
 }
 
+fn join_target(mut path: String, query: &str) -> Result<Uri, EncodeError> {
+    if !query.is_empty() {
+        path.extend(["?", query]);
+    }
+    path.try_into().map_err(|_| EncodeError::TooLong)
+}
+
 fn is_json(payload: &[u8]) -> bool {
     str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
@@ -100,50 +109,53 @@ pub(crate) struct RequestEncoder {
     pub(crate) route: Route,
     pub(crate) method: http::Method,
     server: Arc<Server>,
-    /// The query with its `?`, or an empty string.
-    query: String,
-    /// The target of all messages, if the path has no placeholder.
+    /// The queries of the broker's URL and of the route's path.
+    query: Query,
+    /// The path of all messages, if it has no placeholder.
+    fixed_path: Option<String>,
+    /// The target of all messages, if it has no placeholder.
     fixed_target: Option<Uri>,
     format: Option<BatchFormat>,
-    /// Set if the target is a write endpoint of InfluxDB.
-    precision: Option<Precision>,
+    influx: Option<InfluxEncoder>,
     id_header: Option<String>,
 }
 
 impl RequestEncoder {
     pub(crate) fn new(server: &Arc<Server>, config: &SinkConfig, route: Route) -> Self {
-        let path = config.path_and_query();
-        let mut query = String::new();
-        for part in [&server.query, path.unwrap_or_default().1] {
-            if !part.is_empty() {
-                query.push(if query.is_empty() { '?' } else { '&' });
-                query.push_str(part);
-            }
-        }
+        let query = config.query(&server.query);
+        let batch = config.batch.as_ref();
+        let influx = batch.and_then(|batch| InfluxEncoder::new(batch, precision(&query)?));
         let mut encoder = Self {
             method: match config.method {
+                Method::Get => http::Method::GET,
                 Method::Post => http::Method::POST,
                 Method::Put => http::Method::PUT,
                 Method::Patch => http::Method::PATCH,
             },
             server: Arc::clone(server),
+            // `check` has rejected an invalid query.
+            query: Query::parse(&query).unwrap_or_default(),
+            fixed_path: None,
             fixed_target: None,
-            format: config.batch.map(|batch| batch.format),
-            precision: Precision::of(path.map_or(&server.path, |(path, _)| path), &query),
+            format: batch.map(|batch| batch.format),
+            influx,
             id_header: config.id_header.clone(),
-            query,
             route,
         };
-        encoder.fixed_target = match path {
-            None => format!("{}{}", server.path, encoder.query).try_into().ok(),
-            Some((path, _)) if !path.contains(['{', '}']) => encoder.target_for(path).ok(),
+        encoder.fixed_path = match config.path_and_query() {
+            None => Some(server.path.clone()),
+            Some((path, _)) if !path.contains(['{', '}']) => encoder.path_for(path).ok(),
             Some(_) => None,
         };
+        if let (Some(path), Some(query)) = (&encoder.fixed_path, encoder.query.as_fixed()) {
+            encoder.fixed_target = join_target(path.clone(), query).ok();
+        }
         encoder
     }
 
-    /// Validates a message, and returns its path and query.
-    pub(crate) fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
+    /// Validates a message, converts its payload to the batch format, and returns its path and
+    /// query. Returns `None` if the message has nothing to send.
+    pub(crate) fn prepare(&self, envelope: &mut Arc<Envelope>) -> Result<Option<Uri>, EncodeError> {
         let payload = without_final_line_break(&envelope.payload);
         match self.format {
             Some(BatchFormat::JsonArray) if !is_json(payload) => return Err(EncodeError::NotJson),
@@ -155,23 +167,33 @@ impl RequestEncoder {
             }
             Some(_) | None => {}
         }
-        match &self.fixed_target {
-            Some(target) => Ok(target.clone()),
-            None => self.target_for(
-                &self
-                    .route
-                    .destination_name(envelope, &ReservedNames::NONE)?,
-            ),
+        let target = self.target(envelope)?;
+        if let Some(influx) = &self.influx {
+            let Some(lines) = influx.encode(&self.route, envelope)? else {
+                return Ok(None);
+            };
+            // This changes a copy. The route keeps the message for retries and dead letters.
+            Arc::make_mut(envelope).payload = lines;
         }
+        Ok(Some(target))
     }
 
-    fn target_for(&self, name: &str) -> Result<Uri, EncodeError> {
-        let base = self.server.path.trim_end_matches('/');
-        let mut target = String::with_capacity(base.len() + name.len() + self.query.len());
-        target.push_str(base);
-        encode_path(name, &mut target)?;
-        target.push_str(&self.query);
-        target.try_into().map_err(|_| EncodeError::TooLong)
+    fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
+        if let Some(target) = &self.fixed_target {
+            return Ok(target.clone());
+        }
+        let route = &self.route;
+        let path = match &self.fixed_path {
+            Some(path) => path.clone(),
+            None => self.path_for(&route.destination_name(envelope, &ReservedNames::NONE)?)?,
+        };
+        join_target(path, &self.query.render(route, envelope)?)
+    }
+
+    fn path_for(&self, name: &str) -> Result<String, EncodeError> {
+        let mut path = self.server.path.trim_end_matches('/').to_owned();
+        encode_path(name, &mut path)?;
+        Ok(path)
     }
 
     /// Returns the part of `target` that may be displayed.
@@ -217,9 +239,6 @@ impl RequestEncoder {
         if let Some(millis) = envelope.missing_expiry_header() {
             fields.append(EXPIRY, headers::value(&millis));
         }
-        let declared = envelope.content_type.as_deref();
-        let content_type = headers::content_type_for(declared, &envelope.payload);
-        fields.insert(CONTENT_TYPE, content_type);
         fields.insert(IDEMPOTENCY_KEY, ascii(&self.idempotency_key(envelope)));
         fields.insert(TOPIC, headers::value(envelope.topic.as_str()));
         if let Some(trace) = &envelope.trace {
@@ -243,12 +262,13 @@ impl RequestEncoder {
                 fields.insert(name, headers::value(&value));
             }
         }
-        let stamped = self.with_timestamp(envelope);
-        Ok(stamped.map_or_else(|| envelope.payload.clone(), Bytes::from))
-    }
-
-    fn with_timestamp(&self, envelope: &Envelope) -> Option<Vec<u8>> {
-        self.precision?.add_timestamp(&envelope.payload, envelope)
+        if self.method == http::Method::GET {
+            return Ok(Bytes::new());
+        }
+        let declared = envelope.content_type.as_deref();
+        let content_type = headers::content_type_for(declared, &envelope.payload);
+        fields.insert(CONTENT_TYPE, content_type);
+        Ok(envelope.payload.clone())
     }
 
     fn encode_batch(
@@ -269,12 +289,7 @@ impl RequestEncoder {
             if format == BatchFormat::Elasticsearch {
                 body.extend([br#"{"create":{"_id":""#.as_slice(), &key, b"\"}}\n"].concat());
             }
-            let stamped = match format {
-                BatchFormat::Lines => self.with_timestamp(envelope),
-                BatchFormat::JsonArray | BatchFormat::Elasticsearch => None,
-            };
-            let payload =
-                without_final_line_break(stamped.as_ref().map_or(&envelope.payload, |line| line));
+            let payload = without_final_line_break(&envelope.payload);
             match format {
                 BatchFormat::JsonArray => {
                     body.push(if is_first { b'[' } else { b',' });
@@ -285,12 +300,17 @@ impl RequestEncoder {
                     body.extend(payload.iter().filter(|byte| !is_line_break(byte)));
                     body.push(b'\n');
                 }
+                BatchFormat::Influx => {
+                    body.extend_from_slice(payload);
+                    body.push(b'\n');
+                }
             }
         }
         body.extend((format == BatchFormat::JsonArray).then_some(b']'));
         let content_type = match format {
             BatchFormat::JsonArray => "application/json",
             BatchFormat::Lines | BatchFormat::Elasticsearch => "application/x-ndjson",
+            BatchFormat::Influx => "text/plain; charset=utf-8",
         };
         fields.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         fields.insert(IDEMPOTENCY_KEY, ascii(&hex(Sha256::new_with_prefix(&keys))));

@@ -1,0 +1,100 @@
+//! The query of a route's requests, whose values may have placeholders.
+
+use http::uri::PathAndQuery;
+use weida_engine::message::names::TEXT;
+use weida_engine::{Envelope, NameRejected, Route, Template};
+
+use super::percent;
+
+/// Returns whether `text` can be sent as a path or query without further encoding.
+pub(crate) fn is_encoded(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_graphic() && !b"#{}".contains(&byte))
+        && PathAndQuery::try_from(format!("/{text}")).is_ok()
+}
+
+/// The reason why a query is invalid. It does not quote the fixed text, which may be a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum InvalidQuery {
+    #[error("the query has an invalid character or an unmatched brace")]
+    Character,
+    #[error("the query has a placeholder outside the value of a parameter")]
+    NotInValue,
+    #[error("the query has the unknown placeholder {0}")]
+    Placeholder(String),
+}
+
+/// A query without its `?`.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Query {
+    /// Each placeholder, and the fixed text before it.
+    placeholders: Vec<(String, Template)>,
+    /// The fixed text after the last placeholder.
+    end: String,
+}
+
+impl Query {
+    pub(crate) fn parse(text: &str) -> Result<Self, InvalidQuery> {
+        let fixed = |text: &str| {
+            if is_encoded(text) {
+                Ok(text.to_owned())
+            } else {
+                Err(InvalidQuery::Character)
+            }
+        };
+        let mut placeholders = Vec::new();
+        let mut is_in_value = false;
+        let mut rest = text;
+        while let Some(start) = rest.find('{') {
+            let (before, after) = rest.split_at(start);
+            let end = after.find('}').ok_or(InvalidQuery::Character)?;
+            let (placeholder, after) = after.split_at(end + 1);
+            if let Some(delimiter) = before.rfind(['&', '=']) {
+                is_in_value = before[delimiter..].starts_with('=');
+            }
+            // A sender could otherwise choose which parameter it sets.
+            if !is_in_value {
+                return Err(InvalidQuery::NotInValue);
+            }
+            let template = Template::parse(placeholder, &TEXT)
+                .map_err(|_| InvalidQuery::Placeholder(placeholder.to_owned()))?;
+            placeholders.push((fixed(before)?, template));
+            rest = after;
+        }
+        Ok(Self {
+            placeholders,
+            end: fixed(rest)?,
+        })
+    }
+
+    pub(crate) fn placeholders(&self) -> impl Iterator<Item = &Template> {
+        self.placeholders.iter().map(|(_, template)| template)
+    }
+
+    /// Returns the query if it is the same for every message.
+    pub(crate) fn as_fixed(&self) -> Option<&str> {
+        self.placeholders.is_empty().then_some(&self.end)
+    }
+
+    /// Returns the query for one message.
+    pub(crate) fn render(
+        &self,
+        route: &Route,
+        envelope: &Envelope,
+    ) -> Result<String, NameRejected> {
+        let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+        let mut query = String::new();
+        for (before, template) in &self.placeholders {
+            query.push_str(before);
+            let value = route.render_text(template, envelope)?;
+            percent::encode(&value, is_unreserved, &mut query);
+        }
+        Ok(query + &self.end)
+    }
+}
+
+/// Returns the value of the first parameter with this name.
+pub(crate) fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    pairs.find_map(|(other, value)| (other == name).then_some(value))
+}
