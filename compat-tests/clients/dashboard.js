@@ -134,6 +134,7 @@ async function main() {
 
   await page.locator("[data-route=readings]").click();
   await page.locator("pre", { hasText: 'topic = "plant/#"' }).waitFor();
+  await page.locator("pre", { hasText: `when = '''\n!topic.endsWith("/skip")\n  && topic != 'it\\'s''''` }).waitFor();
   const total = (title) => page.locator(".details > div", { has: page.getByText(title, { exact: true }) }).locator("dd");
   await total("Delivered").filter({ hasNotText: new RegExp(`^${await total("Delivered").innerText()}$`) }).waitFor();
   assert.ok(Math.abs(Number(await total("Unaccounted").innerText())) <= 1, "every message is accounted for");
@@ -147,6 +148,15 @@ async function main() {
   await page.locator(".records summary").first().click();
   await page.locator(".records [open] .sample", { hasText: "Output" }).getByText("21.5").waitFor();
   passed("a tap shows input, output and outcome");
+
+  for (const [topic, result, value] of [["plant/8/skip", "filtered", "= false"], ["plant/8/tried", "sent", "= true"]]) {
+    await page.getByLabel("Topic at the source").fill(topic);
+    await page.getByRole("button", { name: "Try" }).click();
+    await page.locator(`.trial[data-result=${result}] .step`, { hasText: value }).waitFor();
+  }
+  await page.locator(".trial .sample", { hasText: "plant.8.tried" }).waitFor();
+  await assertAccessible(page, "a tried message");
+  passed("a message is tried, with the value of each expression");
 
   await page.getByLabel("Topic at the source").fill("office/7");
   await page.getByRole("button", { name: "Publish" }).click();
@@ -204,13 +214,17 @@ async function main() {
   passed("sessions, subscriptions and rejections are listed");
 
   await page.keyboard.press("6");
-  const deadLetter = page.locator("tr", { hasText: /locked.7/ });
+  const deadLetter = page.getByRole("region", { name: "Dead letters", exact: true }).locator("tr", { hasText: /locked.7/ });
   await deadLetter.getByRole("button", { name: "View" }).click();
   await page.locator("pre", { hasText: "jammed" }).waitFor();
   await page.keyboard.press("Escape");
   await deadLetter.getByRole("button", { name: "Replay" }).click();
   await page.getByText("Message queued for replay.").waitFor();
-  passed("a dead letter is viewed and replayed");
+  // The broker rejects the message again.
+  await page.getByRole("region", { name: "Dead letters", exact: true }).locator("tr[data-key='reports.1']").waitFor();
+  await page.getByRole("region", { name: "Dead letters by reason" }).getByRole("button", { name: "Replay 1" }).click();
+  await page.getByText("Messages queued for replay: 1.").waitFor();
+  passed("a dead letter is viewed and replayed, alone and with its group");
 
   await page.goto(`${base}/#routes/jobs`);
   await page.getByLabel("Topic at the source").fill("print");

@@ -210,6 +210,7 @@ fn view_endpoints() -> Router<Arc<GatewayState>> {
         .route("/api/v1/routes", get(routes::list))
         .route("/api/v1/routes/{name}", get(routes::get))
         .route("/api/v1/deadletters", get(dead_letter::list))
+        .route("/api/v1/deadletters:groups", get(dead_letter::groups))
         .route("/api/v1/deadletters/{id}", get(dead_letter::get))
         .route("/api/v1/spools", get(spools::list))
         .route("/api/v1/queues", get(queues::list))

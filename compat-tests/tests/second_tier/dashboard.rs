@@ -62,6 +62,9 @@ pattern = "sub"
 name = "readings"
 from = {{ broker = "mosquitto", topic = "plant/#", qos = 1 }}
 to = {{ weida = "/readings", pattern = "publish" }}
+when = '''
+!topic.endsWith("/skip")
+  && topic != 'it\'s''''
 delivery = "at-most-once"
 
 [[route]]

@@ -44,6 +44,7 @@ use super::problem::Problem;
         publish::publish,
         tap::tap,
         dead_letter::list,
+        dead_letter::groups,
         dead_letter::get,
         dead_letter::discard,
         dead_letter::apply_action,

@@ -56,11 +56,24 @@ type Groups = HashMap<u64, (u64, BTreeSet<u64>)>;
 pub(crate) struct DeadLetterUsage {
     bytes: u64,
     topic: u64,
+    /// See [`DeadLetterGroup::id`].
+    group: u64,
     /// The hash of the durable subscription that gave the message up because it was full.
     overflow_of: Option<u64>,
     /// Whether the payload is missing because it was too large or unreadable at the source. Such a
     /// dead letter cannot be replayed.
     lacks_payload: bool,
+}
+
+/// The dead letters of a route that have the same reason.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeadLetterGroup {
+    /// The hash of the cause, and of the error without its digits, which are mostly positions and
+    /// sizes. It changes at a restart.
+    pub(crate) id: u64,
+    pub(crate) messages: usize,
+    /// The number of the newest dead letter.
+    pub(crate) newest: u64,
 }
 
 /// A stored dead letter, as the admin API shows it.
@@ -99,7 +112,9 @@ impl DeadLetterIndex {
         };
         // A message that reached an expression or the destination was read, and may be empty.
         let was_read = row.attempts > 0 || row.error.starts_with(EvalError::PREFIX);
+        let words = row.error.replace(|char: char| char.is_ascii_digit(), "");
         DeadLetterUsage {
+            group: self.hasher.hash_one((&row.cause, words)),
             overflow_of,
             lacks_payload: message.payload.is_empty()
                 && !was_read
@@ -369,6 +384,28 @@ impl DeadLetterQueue {
         self.index.lock().rows.keys().copied().collect()
     }
 
+    /// Returns the numbers of the dead letters in one of the [`groups`](Self::groups).
+    pub(crate) fn numbers_in(&self, group: u64) -> Vec<u64> {
+        let index = self.index.lock();
+        let members = index.rows.iter().filter(|(_, usage)| usage.group == group);
+        members.map(|(number, _)| *number).collect()
+    }
+
+    /// Groups the dead letters by their reason.
+    pub(crate) fn groups(&self) -> Vec<DeadLetterGroup> {
+        let mut groups = HashMap::new();
+        for (&number, usage) in &self.index.lock().rows {
+            let group = groups.entry(usage.group).or_insert(DeadLetterGroup {
+                id: usage.group,
+                messages: 0,
+                newest: number,
+            });
+            group.messages += 1;
+            group.newest = number;
+        }
+        groups.into_values().collect()
+    }
+
     /// Returns whether a dead letter exists and has its payload.
     pub(crate) fn can_replay(&self, number: u64) -> bool {
         let index = self.index.lock();
@@ -474,6 +511,7 @@ mod tests {
                 let usage = DeadLetterUsage {
                     bytes: 1,
                     topic: 0,
+                    group: 0,
                     overflow_of,
                     lacks_payload: false,
                 };

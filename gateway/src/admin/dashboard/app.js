@@ -6,7 +6,7 @@ import { chartOptions, overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
 import { clearLists, loadDay, loadPart, refresh, setActiveLists, start, store } from "./store.js";
-import { publish, resetTap, startTap, stopTap } from "./tap.js";
+import { publish, resetTap, startTap, stopTap, tryMessage } from "./tap.js";
 import {
   cluster,
   connections,
@@ -56,7 +56,10 @@ const VIEWS = [
   {
     id: "deadletters",
     title: "Dead letters",
-    lists: (name) => ({ deadletters: name ? `deadletters?route=${encode(name)}` : "deadletters" }),
+    lists: (name) => {
+      const query = name ? `?route=${encode(name)}` : "";
+      return { deadletters: `deadletters${query}`, reasons: `deadletters:groups${query}` };
+    },
     draw: deadLetters,
   },
   { id: "queues", title: "Queues", lists: () => ({ queues: "queues" }), draw: queues },
@@ -291,8 +294,9 @@ const ACTIONS = {
     await request(`/api/v1/deadletters/${encode(id)}:replay`, "POST");
     return "Message queued for replay.";
   },
-  async "replay-all"(name) {
-    const { messages } = await request(`/api/v1/deadletters:replay?route=${encode(name)}`, "POST");
+  async "replay-all"(route, group) {
+    const query = new URLSearchParams({ route, ...(group && { group }) });
+    const { messages } = await request(`/api/v1/deadletters:replay?${query}`, "POST");
     return `Messages queued for replay: ${messages}.`;
   },
   async discard(id) {
@@ -315,6 +319,7 @@ const ACTIONS = {
   },
   tap: (name) => startTap(name, draw),
   "stop-tap": stopTap,
+  try: (name) => tryMessage(name, draw),
   publish: (name) => publish(name, draw),
   payload: async (id) => {
     const deadLetter = await request(`/api/v1/deadletters/${encode(id)}?payload=1`);

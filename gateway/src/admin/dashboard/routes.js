@@ -5,7 +5,7 @@ import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
 import { routeProblem } from "./problems.js";
 import { condition, droppedTotal, fillLevel, isProblem, routes, store, unmatchedHint } from "./store.js";
-import { publishPanel, tapPanel } from "./tap.js";
+import { tapPanel, testPanel } from "./tap.js";
 import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
 
 const pending = (route) => route.in_flight + route.queued;
@@ -39,40 +39,37 @@ export function routeList() {
   );
 }
 
+/** The keys that hold expressions. */
+const EXPRESSION_KEYS = ["when", "split", "on_change", "compute", "transform", "outcome"];
+
+/** Formats text as a TOML string. An expression gets no escapes, so it reads as it was written. */
+function tomlString(text, isExpression) {
+  const needsEscapes = /[^\P{Cc}\r\n\t]|'''/u.test(text);
+  if (needsEscapes || !(isExpression || /["\\\n]/.test(text))) return JSON.stringify(text);
+  if (text.includes("\n")) return `'''\n${text}'''`;
+  return text.includes("'") ? `'''${text}'''` : `'${text}'`;
+}
+
 /** Formats a JSON value as an inline TOML value. */
-function toml(value) {
-  if (Array.isArray(value)) return `[${value.map(toml).join(", ")}]`;
-  if (typeof value === "string" && /^[^'\p{Cc}]*"[^'\p{Cc}]*$/u.test(value)) return `'${value}'`;
+function toml(value, isExpression) {
+  if (Array.isArray(value)) return `[${value.map((item) => toml(item)).join(", ")}]`;
+  if (typeof value === "string") return tomlString(value, isExpression);
   return typeof value === "object" && value !== null
-    ? `{ ${assignments(value).join(", ")} }`
+    ? `{ ${assignments(value, isExpression).join(", ")} }`
     : JSON.stringify(value);
 }
 
-const assignments = (entries) =>
-  Object.entries(entries).map(
-    ([key, value]) => `${/^[\w-]+$/.test(key) ? key : JSON.stringify(key)} = ${toml(value)}`,
-  );
+const assignments = (entries, areExpressions) =>
+  Object.entries(entries).map(([key, value]) => {
+    const name = /^[\w-]+$/.test(key) ? key : JSON.stringify(key);
+    return `${name} = ${toml(value, areExpressions || EXPRESSION_KEYS.includes(key))}`;
+  });
 
-function definition({ name, from, when, transform, to, ...rest }) {
-  return panel(
-    "Definition",
-    null,
-    h(
-      "pre",
-      { tabindex: "0" },
-      [
-        "[[route]]",
-        ...assignments({
-          name,
-          from,
-          ...(when && { when }),
-          ...(transform && { transform }),
-          to,
-          ...rest,
-        }),
-      ].join("\n"),
-    ),
-  );
+function definition({ name, from, when, split, report, transform, to, ...rest }) {
+  const inOrder = Object.entries({ name, from, when, split, report, transform, to, ...rest });
+  const present = Object.fromEntries(inOrder.filter(([, value]) => value !== undefined));
+  const lines = ["[[route]]", ...assignments(present)];
+  return panel("Definition", null, h("pre", { tabindex: "0" }, lines.join("\n")));
 }
 
 function summary(route) {
@@ -211,7 +208,7 @@ export function routeDetail(name, width, unit) {
       "div",
       { class: "columns", "data-key": `tools ${name}` },
       tapPanel(name),
-      h("div", { class: "stack" }, definition(route.definition), publishPanel(name)),
+      h("div", { class: "stack" }, definition(route.definition), testPanel(name)),
     ),
     traffic(route, width, unit),
     route.copies_dropped.length > 0 && undelivered(route.copies_dropped),

@@ -1,16 +1,20 @@
-// The tap of a route, and the form that publishes a test message to it.
+// The tap of a route, and the form that tries a message on it or publishes one.
 
 import { openStream, readLines, request } from "./api.js";
-import { h, bytes, humanize, time } from "./dom.js";
-import { clientId, code, details, empty, panel, visible } from "./widgets.js";
+import { h, bytes, humanize, plural, time } from "./dom.js";
+import { button, clientId, code, details, empty, panel, visible } from "./widgets.js";
 
 /** The number of tapped messages that the page keeps. */
 const MAX_RECORDS = 50;
+/** The number of parts of a tried message that the page shows. */
+const MAX_PARTS = 20;
 const REDRAW_INTERVAL_MS = 250;
 
 /** `connection` aborts the open stream. `records` has the newest message last. */
 const tap = { connection: null, records: new Map(), error: null };
-const test = { isPending: false, record: null, error: null };
+/** `record` is the result of publishing, and `trial` that of trying. */
+const NO_TEST = { isPending: false, record: null, trial: null, error: null };
+const test = { ...NO_TEST };
 
 const routePath = (name) => `/api/v1/routes/${encodeURIComponent(name)}`;
 const fieldValue = (id) => document.getElementById(id).value;
@@ -24,7 +28,7 @@ export function stopTap() {
 export function resetTap() {
   stopTap();
   Object.assign(tap, { records: new Map(), error: null });
-  Object.assign(test, { isPending: false, record: null, error: null });
+  Object.assign(test, NO_TEST);
 }
 
 /** Removes the oldest record that the user has not opened. */
@@ -60,7 +64,7 @@ export async function startTap(name, redraw) {
   if (tap.connection === connection) stopTap();
 }
 
-export async function publish(name, redraw) {
+function testMessage() {
   const headers = fieldValue("publish-headers")
     .split("\n")
     .filter((line) => line.trim() !== "")
@@ -68,23 +72,30 @@ export async function publish(name, redraw) {
       const [header, ...value] = line.split(":");
       return [header.trim(), value.join(":").trim()];
     });
-  const body = {
+  return {
     topic: fieldValue("publish-topic"),
     payload: fieldValue("publish-payload"),
     headers,
     content_type: fieldValue("publish-type") || null,
     user: fieldValue("publish-user") || null,
   };
+}
+
+/** Posts the form's message to `path`, and keeps the response as `test[key]`. */
+async function submitTest(path, key, redraw) {
   const attempt = {};
-  Object.assign(test, { isPending: attempt, record: null, error: null });
+  Object.assign(test, NO_TEST, { isPending: attempt });
   redraw();
-  const result = await request(`${routePath(name)}/publish`, "POST", body).then(
-    (record) => ({ record }),
+  const result = await request(path, "POST", testMessage()).then(
+    (response) => ({ [key]: response }),
     (error) => ({ error: error.message }),
   );
   // The page may have left the route in the meantime.
   if (test.isPending === attempt) Object.assign(test, { isPending: false }, result);
 }
+
+export const tryMessage = (name, redraw) => submitTest(`${routePath(name)}:test`, "trial", redraw);
+export const publish = (name, redraw) => submitTest(`${routePath(name)}/publish`, "record", redraw);
 
 /** The route state whose color stands for an outcome. All others are failures. */
 const OUTCOME_COLORS = {
@@ -162,6 +173,52 @@ function recordView(key, record, isOpen = false) {
   );
 }
 
+const stepView = ({ key, expression, value, error }) =>
+  h(
+    "div",
+    { class: "step" },
+    h("small", {}, key),
+    h("pre", { tabindex: "0" }, expression),
+    h("p", { class: error ? "bad" : null }, error ? visible(error) : ["= ", code(value)]),
+  );
+
+const TRIAL_LABELS = {
+  sent: ["flowing", "would be sent"],
+  filtered: ["idle", "would be filtered"],
+  "no-match": ["idle", "no match"],
+};
+
+function trialOutput(trial) {
+  const isUnchanged = trial.payload === null && trial.payload_hex === null;
+  const sample = { ...trial, payload: trial.payload ?? undefined };
+  return h(
+    "div",
+    { class: "sample" },
+    h("p", {}, h("b", {}, "Output"), code(trial.name)),
+    trial.meta.map(([name, value]) => h("p", {}, code(`${name}: ${value}`))),
+    isUnchanged
+      ? h("small", {}, "The payload is unchanged.")
+      : h("pre", { tabindex: "0" }, payloadText(sample)),
+  );
+}
+
+/** Shows what the route would do with a message, or with the part that has this `title`. */
+function trialView(trial, title) {
+  const [color, label] = TRIAL_LABELS[trial.result] ?? ["failing", `would be ${trial.result}`];
+  const parts = trial.parts ?? [];
+  const isExplained = parts.length > 0 || trial.steps.at(-1)?.error;
+  return h(
+    "div",
+    { class: "trial", "data-result": trial.result },
+    h("p", { class: "choices" }, title, h("span", { class: `outcome ${color}` }, label)),
+    trial.steps.map(stepView),
+    trial.reason && !isExplained && h("p", {}, visible(trial.reason)),
+    trial.name !== null && trialOutput(trial),
+    parts.slice(0, MAX_PARTS).map((part, index) => trialView(part, h("b", {}, `Part ${index + 1}`))),
+    parts.length > MAX_PARTS && h("small", {}, `and ${plural(parts.length - MAX_PARTS, "more part")}`),
+  );
+}
+
 const errorLine = (text) => text && h("p", { class: "error", role: "alert" }, text);
 const textInput = (id, extra) =>
   h("input", { id, autocomplete: "off", spellcheck: "false", ...extra });
@@ -192,11 +249,11 @@ export function tapPanel(name) {
   );
 }
 
-export function publishPanel(name) {
+export function testPanel(name) {
   const field = (label, input) => h("label", {}, h("small", {}, label), input);
   const form = h(
     "form",
-    { class: "fields", "data-submit": "publish", "data-name": name },
+    { class: "fields", "data-submit": "try", "data-name": name },
     field("Topic at the source", textInput("publish-topic")),
     field("Payload", h("textarea", { id: "publish-payload", rows: 2, spellcheck: "false" })),
     h(
@@ -211,23 +268,24 @@ export function publishPanel(name) {
           "Headers, one “name: value” per line",
           h("textarea", { id: "publish-headers", rows: 2, spellcheck: "false" }),
         ),
-        field("Publish as user", textInput("publish-user")),
+        field("Sender’s user name", textInput("publish-user")),
       ),
     ),
     h(
       "p",
       { class: "choices" },
-      h(
-        "button",
-        { class: "main", disabled: Boolean(test.isPending) },
-        test.isPending ? "Publishing…" : "Publish",
-      ),
-      h("small", {}, "The destination receives a real message."),
+      h("button", { class: "main", disabled: Boolean(test.isPending) }, "Try"),
+      button("publish", name, "Publish", { disabled: Boolean(test.isPending) }),
+      h("small", {}, "Try sends nothing. Publish delivers a real message."),
     ),
   );
-  const result = test.record && recordView(test.record.received_at_ms, test.record, true);
+  const result = [
+    test.isPending && h("small", {}, "Waiting for the result…"),
+    test.record && recordView(test.record.received_at_ms, test.record, true),
+    test.trial && trialView(test.trial),
+  ];
   return panel(
-    "Publish a test message",
+    "Test a message",
     null,
     form,
     h("div", { class: "result", "aria-live": "polite" }, errorLine(test.error), result),

@@ -274,6 +274,35 @@ export function rejections() {
   );
 }
 
+function deadLetterReasons() {
+  const groups = items("reasons");
+  if (!groups?.length) return null;
+  return panel(
+    "Dead letters by reason",
+    null,
+    table(
+      "Dead letters by reason",
+      groups.filter(({ newest }) => matches(newest)),
+      (group) => group.id,
+      [
+        ["Route", ({ newest }) => routeLink(newest.route)],
+        ["Dead letters", (group) => count(group.messages), "number"],
+        ["Cause", ({ newest }) => humanize(newest.cause)],
+        ["Newest error", ({ newest }) => visible(newest.error), "text"],
+        [
+          "Actions",
+          ({ id, messages, newest }) =>
+            actions(
+              button("replay-all", newest.route, `Replay ${compact(messages)}`, { "data-value": id }),
+              button("payload", newest.id, "View newest"),
+            ),
+        ],
+      ],
+    ),
+    partButtons("reasons"),
+  );
+}
+
 /** Lists the dead letters of the route `name`, or of all routes. */
 export function deadLetters(name) {
   const stored = routes().filter(
@@ -311,6 +340,7 @@ export function deadLetters(name) {
       ),
     );
   return [
+    deadLetterReasons(),
     panel(
       "Dead letters",
       [controls, search("Search route, topic or cause")],

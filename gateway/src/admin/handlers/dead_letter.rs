@@ -1,5 +1,6 @@
 //! Lists, replays and discards dead letters.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -123,6 +124,35 @@ impl DeadLetterQuery {
     }
 }
 
+/// Selects the dead letters for an action.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Selection {
+    /// Route name. Required.
+    route: Option<String>,
+    /// Restricts the action to the group with this ID.
+    group: Option<String>,
+}
+
+/// Dead letter group query parameters.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct GroupQuery {
+    /// Restricts the request to this route.
+    route: Option<String>,
+}
+
+/// The dead letters of a route that have the same cause, and the same error apart from its numbers.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct DeadLetterGroupView {
+    /// ID for the parameter `group`. It is valid until the gateway restarts.
+    id: String,
+    /// Number of dead letters.
+    messages: usize,
+    /// The newest of them.
+    newest: DeadLetterView,
+}
+
 /// Result of a replay or discard request.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Done {
@@ -139,6 +169,17 @@ pub(super) fn store_error(error: &StoreError) -> Problem {
 fn dead_letter_queue(route: &RouteHandle) -> Result<&Arc<DeadLetterQueue>, Problem> {
     let queue = route.dead_letters();
     queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.name().as_str()))
+}
+
+/// Returns the route with this name, or all routes.
+fn selected_routes(
+    state: &GatewayState,
+    name: Option<&str>,
+) -> Result<Vec<Arc<RouteHandle>>, Problem> {
+    Ok(match name {
+        Some(name) => vec![find(state, name)?],
+        None => state.routes().to_vec(),
+    })
 }
 
 /// Splits a dead letter ID into route name and number.
@@ -160,10 +201,7 @@ pub(in crate::admin) async fn list(
     ApiQuery(query): ApiQuery<DeadLetterQuery>,
 ) -> Result<Json<Page<DeadLetterView>>, Problem> {
     let with_payload = query.with_payload(&caller)?;
-    let routes = match &query.route {
-        Some(name) => vec![find(&state, name)?],
-        None => state.routes().to_vec(),
-    };
+    let routes = selected_routes(&state, query.route.as_deref())?;
     let from = paging.cursor().map(parse_id).transpose()?;
     let start = from.and_then(|(name, _)| {
         routes
@@ -202,6 +240,43 @@ pub(in crate::admin) async fn list(
         Some(last) if has_more => Some(last.id.clone()),
         _ => None,
     };
+    Ok(Json(Page { items, cursor }))
+}
+
+/// Groups dead letters by route and reason, largest group first.
+#[utoipa::path(get, path = "/api/v1/deadletters:groups", tag = "deadletters",
+    operation_id = "list_dead_letter_groups", params(Paging, GroupQuery),
+    responses((status = 200, body = Page<DeadLetterGroupView>), (status = 404), (status = 503)))]
+pub(in crate::admin) async fn groups(
+    State(state): State<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+    ApiQuery(query): ApiQuery<GroupQuery>,
+) -> Result<Json<Page<DeadLetterGroupView>>, Problem> {
+    let routes = selected_routes(&state, query.route.as_deref())?;
+    let mut all = Vec::new();
+    for route in &routes {
+        if let Some(queue) = route.dead_letters() {
+            all.extend(
+                queue
+                    .groups()
+                    .into_iter()
+                    .map(|group| (route, queue, group)),
+            );
+        }
+    }
+    all.sort_by_key(|(_, _, group)| (Reverse(group.messages), group.id));
+    let page = paging.page(all, |(_, _, group)| group.id);
+    let mut items = Vec::new();
+    for (route, queue, group) in page.items {
+        let newest = queue.get(group.newest).await;
+        let newest = newest.map_err(|error| store_error(&error))?;
+        items.extend(newest.map(|newest| DeadLetterGroupView {
+            id: group.id.to_string(),
+            messages: group.messages,
+            newest: DeadLetterView::new(route, newest, false),
+        }));
+    }
+    let cursor = page.cursor;
     Ok(Json(Page { items, cursor }))
 }
 
@@ -272,27 +347,27 @@ async fn apply_to_one(
     }
 }
 
-/// Resends all dead letters of a route. A route that stopped at an undeliverable message also
-/// retries it.
+/// Resends all dead letters of a route, or one group. A route that stopped at an undeliverable
+/// message also retries it.
 #[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters",
-    operation_id = "replay_dead_letters", params(DeadLetterQuery),
+    operation_id = "replay_dead_letters", params(Selection),
     responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn replay_all(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+    ApiQuery(query): ApiQuery<Selection>,
 ) -> Result<Json<Done>, Problem> {
     apply_to_all(&state, &caller, &query, "replay").await
 }
 
-/// Permanently deletes all dead letters of a route.
+/// Permanently deletes all dead letters of a route, or one group.
 #[utoipa::path(post, path = "/api/v1/deadletters:discard", tag = "deadletters",
-    operation_id = "discard_dead_letters", params(DeadLetterQuery),
+    operation_id = "discard_dead_letters", params(Selection),
     responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn discard_all(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    ApiQuery(query): ApiQuery<DeadLetterQuery>,
+    ApiQuery(query): ApiQuery<Selection>,
 ) -> Result<Json<Done>, Problem> {
     apply_to_all(&state, &caller, &query, "discard").await
 }
@@ -300,15 +375,23 @@ pub(in crate::admin) async fn discard_all(
 async fn apply_to_all(
     state: &GatewayState,
     caller: &Caller,
-    query: &DeadLetterQuery,
+    query: &Selection,
     action: &str,
 ) -> Result<Json<Done>, Problem> {
     let Some(name) = &query.route else {
         return Err(Problem::malformed("missing route: add `?route=NAME`"));
     };
     let route = find(state, name)?;
-    let queue = route.dead_letters();
-    let numbers = queue.map_or_else(Vec::new, |queue| queue.numbers());
+    let numbers = match (route.dead_letters(), &query.group) {
+        (None, _) => Vec::new(),
+        (Some(queue), None) => queue.numbers(),
+        (Some(queue), Some(group)) => {
+            let id = group
+                .parse()
+                .map_err(|_| Problem::unknown("dead letter group", group))?;
+            queue.numbers_in(id)
+        }
+    };
     apply(state, caller, &route, action, numbers)
         .await
         .map(Json)

@@ -22,10 +22,15 @@ pub(super) async fn with_dead_letters(payloads: [&[u8]; 3]) -> Arc<GatewayState>
         let mut message = Envelope::new(Topic::new(&WEIDA, "plant.a"), payload, Instant::now());
         message.headers.push("site", "7").unwrap();
         let dead_letter = DeadLetter {
-            envelope: Arc::new(message),
             cause: DropCause::RefusedByDestination,
             attempts: 2,
-            reason: "no".into(),
+            reason: format!(
+                "no at byte {}: {}",
+                message.payload.len(),
+                message.payload.is_ascii()
+            )
+            .into(),
+            envelope: Arc::new(message),
             row: None,
         };
         route
@@ -132,4 +137,26 @@ async fn dead_letter_page_is_limited_by_size() {
     assert_eq!(page(""), (3, None));
     assert_eq!(page("&payload=1"), (2, Some("up.1".to_owned())));
     assert_eq!(page("&payload=1&cursor=up.1"), (1, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_grouped_by_reason_and_an_action_takes_one_group() {
+    let state = with_dead_letters([b"a", b"\xff", b"longer text"]).await;
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
+    let groups = || {
+        let (_, page) = parse_json(get(server.address(), "/api/v1/deadletters:groups", bearer));
+        page["items"].as_array().unwrap().clone()
+    };
+    let summary = |group: &Value| format!("{} {}", group["messages"], group["newest"]["id"]);
+    let before = groups();
+    assert_eq!(
+        Vec::from_iter(before.iter().map(summary)),
+        [r#"2 "up.2""#, r#"1 "up.1""#]
+    );
+    let id = before[0]["id"].as_str().unwrap();
+    let path = format!("/api/v1/deadletters:discard?route=up&group={id}");
+    let (_, result) = parse_json(request(server.address(), "POST", &path, bearer));
+    assert_eq!(result["messages"], 2);
+    assert_eq!(groups(), before[1..]);
 }
