@@ -412,10 +412,16 @@ fn cookbook_recipes_are_valid() {
         "kafka.password",
         "rabbitmq.password",
         "nats.password",
+        "things.password",
         "webhook.token",
     ] {
         write_secret(&folder.path().join(name), "s3cret\n");
     }
+    std::fs::write(
+        folder.path().join("sparkplug_b.desc"),
+        crate::sparkplug::descriptors(),
+    )
+    .unwrap();
     let mut read = 0;
     for recipe in page.split("\n## ").skip(1) {
         let (title, _) = recipe.split_once('\n').unwrap();

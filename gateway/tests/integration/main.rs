@@ -19,3 +19,4 @@ mod reload;
 mod routes;
 mod running;
 mod service;
+mod sparkplug;

@@ -321,6 +321,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("kafka.example"))
         // These need JSON payloads. `gateway/tests/integration/config/expressions.rs` runs them.
         .filter(|text| !text.contains("weida-gateway routes test"))
+        // This one needs Protocol Buffers. `gateway/tests/integration/cli/route_test.rs` runs it.
+        .filter(|text| !text.contains("descriptor_file"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))
         // `compat-tests/tests/first_tier/gateway/examples.rs` runs this one.

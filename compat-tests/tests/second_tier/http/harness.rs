@@ -48,7 +48,7 @@ pub(crate) struct Folder(pub(crate) TempDir);
 impl Folder {
     pub(crate) fn new() -> Self {
         let folder = Self(tempfile::tempdir().unwrap());
-        for name in ["influxdb", "elasticsearch", "proxy"] {
+        for name in ["influxdb", "elasticsearch", "proxy", "things"] {
             folder.write(&format!("{name}.password"), PASSWORD);
         }
         folder.write("oauth.secret", PASSWORD);

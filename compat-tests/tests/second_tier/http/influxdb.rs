@@ -6,10 +6,13 @@ use weida_testkit::{Gateway, Process, eventually_some, free_address};
 
 use crate::http::harness::{Folder, Mosquitto, PASSWORD, TIMEOUT, recipe, request};
 
-/// The recipe with its servers.
-struct Plant {
+/// The keys of the recipe that name the series.
+const SERIES: &str = r#", measurement = "readings", tags = { device = "{1}" }"#;
+
+/// A recipe with its servers.
+pub(super) struct Plant {
     gateway: Gateway,
-    mosquitto: Mosquitto,
+    pub(super) mosquitto: Mosquitto,
     influxdb: Process,
     address: SocketAddr,
     folder: Folder,
@@ -39,7 +42,16 @@ async fn query(address: SocketAddr, text: &str) -> Value {
 
 impl Plant {
     /// `edit` changes the recipe's configuration.
-    async fn start(edit: impl FnOnce(&str) -> &str) -> Self {
+    async fn start(edit: impl FnOnce(&str) -> String) -> Self {
+        Self::with_recipe("Write readings to InfluxDB", &["plant/+"], edit).await
+    }
+
+    /// Starts the recipe with this title, and waits until it has subscribed to `filters`.
+    pub(super) async fn with_recipe(
+        title: &str,
+        filters: &[&str],
+        edit: impl FnOnce(&str) -> String,
+    ) -> Self {
         let folder = Folder::new();
         let address = free_address();
         let (influxdb, mosquitto) =
@@ -47,20 +59,15 @@ impl Plant {
         let user = format!("CREATE USER gateway WITH PASSWORD '{PASSWORD}' WITH ALL PRIVILEGES");
         query(address, &user).await;
         query(address, "CREATE DATABASE plant").await;
-        let changes = [
-            ("mqtts://mosquitto.example", &*mosquitto.url()),
-            (
-                "https://influxdb.example:8086",
-                &format!("http://{address}"),
-            ),
-        ];
-        let config = recipe("Write readings to InfluxDB", &changes);
+        let url = format!("http://{address}");
+        let config = edit(&recipe(title, &[("https://influxdb.example:8086", &url)]));
+        let config = config.replace("mqtts://mosquitto.example", &mosquitto.url());
         // A proxy for the outside must not get in the way of a local database.
         let proxy = format!("http://{}", free_address());
-        let gateway = folder
-            .gateway(edit(&config), &[("HTTP_PROXY", &proxy)])
-            .await;
-        mosquitto.wait_for_subscriber("plant/+").await;
+        let gateway = folder.gateway(&config, &[("HTTP_PROXY", &proxy)]).await;
+        for filter in filters {
+            mosquitto.wait_for_subscriber(filter).await;
+        }
         Self {
             gateway,
             mosquitto,
@@ -68,6 +75,12 @@ impl Plant {
             address,
             folder,
         }
+    }
+
+    /// Waits until a query has a result, and returns its first row, which starts with the time.
+    pub(super) async fn row(&self, text: &str) -> Vec<Value> {
+        let first = async || query(self.address, text).await[0].as_array().cloned();
+        eventually_some(first, TIMEOUT).await.expect(text)
     }
 
     /// Waits for `count` points with the field `n`, and returns their times and values by time.
@@ -91,7 +104,7 @@ fn now() -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_point_is_stored_once_with_its_arrival_time_across_an_outage() {
-    let mut plant = Plant::start(|config| config).await;
+    let mut plant = Plant::start(str::to_owned).await;
     let started = now();
     let reading = |n: u64| (format!("plant/{}", n % 3), format!(r#"{{"n": {n}}}"#));
     plant.mosquitto.publish((0..1000).map(reading)).await;
@@ -117,23 +130,31 @@ async fn every_point_is_stored_once_with_its_arrival_time_across_an_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_and_text_are_escaped_and_only_a_conflicting_point_is_dead_lettered() {
-    let plant = Plant::start(|config| config).await;
+    let plant = Plant::start(str::to_owned).await;
     let device = "press 7,a=b";
     let text = "say \"hi\", x=1 C:\\";
-    let awkward = json!({ "n": 1, "a b,c=d": text, "on": true, "t": -0.5, "u": null });
+    let awkward = json!({ "n": 1, "a b,c=d": text, "on": true, "t": -0.5, "u": null, "device": "x", "time": 3, "in": { "l": [1e-7] } });
     let topic = format!("plant/{device}");
     plant
         .mosquitto
         .publish([(&topic, awkward.to_string())])
         .await;
     plant.points(1).await;
-    let select = r#"SELECT device, "a b,c=d", "on", t FROM readings"#;
+    let select = r#"SELECT device, "a b,c=d", "on", t, device_, time_, in_l_0 FROM readings"#;
     let rows = query(plant.address, &select.replace('=', "%3D")).await;
-    let expected = [json!(device), json!(text), json!(true), json!(-0.5)];
+    let expected = [
+        json!(device),
+        json!(text),
+        json!(true),
+        json!(-0.5),
+        json!("x"),
+        json!(3),
+        json!(1e-7),
+    ];
     assert_eq!(rows[0].as_array().unwrap()[1..], expected);
 
     let payloads = [
-        r#"{"n": 2, "s": "a\nb"}"#,
+        r#"{"n": 2, "t": 1, "s": "a\nb"}"#,
         r#"{"n": "three"}"#,
         r#"{"n": 4}"#,
     ];
@@ -151,9 +172,15 @@ async fn names_and_text_are_escaped_and_only_a_conflicting_point_is_dead_lettere
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lines_without_a_timestamp_do_not_overwrite_each_other_in_a_batch() {
-    let plant = Plant::start(|config| config.split_once("transform").unwrap().0).await;
+async fn lines_without_a_timestamp_neither_overwrite_nor_swallow_each_other() {
+    let plant = Plant::start(|config| config.replace(SERIES, "")).await;
+    let open_quote = ["readings s=\"cut off".to_owned()];
     let lines = (1..100).map(|n| format!("readings n={n},s=\"a 1\""));
+    let lines = open_quote
+        .clone()
+        .into_iter()
+        .chain(lines)
+        .chain(open_quote);
     let lines = lines.chain(["readings n=0 1000".to_owned()]);
     plant
         .mosquitto
@@ -161,4 +188,15 @@ async fn lines_without_a_timestamp_do_not_overwrite_each_other_in_a_batch() {
         .await;
     let points = plant.points(100).await;
     assert_eq!(points[0], (1000, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn burst_is_kept_apart_in_microseconds() {
+    let plant = Plant::start(|config| config.replace("db=plant", "db=plant&precision=u")).await;
+    let started = now();
+    let readings = (0..500).map(|n| ("plant/7", format!(r#"{{"n": {n}}}"#)));
+    plant.mosquitto.publish(readings).await;
+    let points = plant.points(500).await;
+    let range = started - 100_000_000..now() + 100_000_000;
+    assert!(points.iter().all(|(time, _)| range.contains(time)));
 }

@@ -6,6 +6,7 @@ use serde_json::Value;
 use weida_testkit::free_address;
 
 use crate::cli::{run_gateway, text};
+use crate::sparkplug;
 
 /// Returns the guide's routes that need no other file, and its tests.
 fn guide() -> (String, String) {
@@ -94,4 +95,78 @@ fn test_that_checks_nothing_does_not_pass() {
         Some(2)
     );
     assert_eq!(routes_test("test = []", &FILE).0, Some(2));
+}
+
+/// Tests a message on the only route of a recipe in the cookbook.
+fn test_recipe(title: &str, route: &str, topic: &str, payload: &[u8]) -> Value {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cookbook.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (_, rest) = page.split_once(&format!(". {title}\n")).unwrap();
+    let (_, rest) = rest.split_once("```toml\n").unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let write =
+        |name: &str, content: &[u8]| std::fs::write(folder.path().join(name), content).unwrap();
+    write("gateway.toml", rest.split_once("```").unwrap().0.as_bytes());
+    write("sparkplug_b.desc", &sparkplug::descriptors());
+    write("message", payload);
+    let arguments = [
+        "routes",
+        "test",
+        "--offline",
+        route,
+        "-t",
+        topic,
+        "--payload",
+        "message",
+    ];
+    let output = run_gateway(folder.path(), &arguments, "");
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
+}
+
+#[test]
+fn influxdb_recipe_shows_its_line() {
+    let payload = br#"{"temp": 21.5, "motor": {"state": "running"}}"#;
+    let result = test_recipe(
+        "Write readings to InfluxDB",
+        "readings",
+        "plant/press-7",
+        payload,
+    );
+    let point = r#"readings,device=press-7 motor_state="running",temp=21.5 "#;
+    assert!(
+        result["payload"].as_str().unwrap().starts_with(point),
+        "{result}"
+    );
+}
+
+#[test]
+fn sparkplug_recipe_gives_each_named_metric_a_topic() {
+    let payload = sparkplug::payload(&[
+        (Some("Motor/Speed"), 1450.5),
+        (Some("Broken"), f32::NAN),
+        (Some("Motor/#"), 1.0),
+        (None, 1.0),
+    ]);
+    let topic = "spBv1.0/plant/DDATA/line-1/press-7";
+    let result = test_recipe(
+        "Sparkplug B to plain MQTT topics",
+        "sparkplug",
+        topic,
+        &payload,
+    );
+    let parts = &result["parts"];
+    assert_eq!(
+        parts[0]["name"], "metrics/plant/line-1/press-7/Motor/Speed",
+        "{result}"
+    );
+    assert_eq!(
+        parts[0]["payload"],
+        r#"{"float_value":1450.5,"name":"Motor/Speed"}"#
+    );
+    assert_eq!(
+        parts[1]["payload"],
+        r#"{"float_value":null,"name":"Broken"}"#
+    );
+    assert_eq!(parts[2]["result"], "refused");
+    assert_eq!(parts[3]["result"], "dead-lettered");
 }

@@ -113,7 +113,7 @@ fn cookbook_recipes_produce_what_they_state() {
         );
         assert_eq!(envelope.payload, between(recipe, "` as `", "`"));
     });
-    assert_eq!(recipes.count(), 3);
+    assert_eq!(recipes.count(), 4);
 }
 
 #[test]
