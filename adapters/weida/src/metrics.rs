@@ -137,7 +137,8 @@ impl BindingMetrics {
                     stats.refused_at_limit
                 }),
                 total(metrics::LISTENER_REFUSED, HANDSHAKE_FAILED, |stats| {
-                    stats.handshakes_failed
+                    // After an outage, a site abandons all its attempts but one.
+                    stats.handshakes_failed - stats.handshakes_abandoned
                 }),
                 closed("idle", |stats| stats.closed_idle),
                 closed("peer", |stats| stats.closed_by_peer),

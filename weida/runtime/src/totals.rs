@@ -115,6 +115,8 @@ pub struct BindingStats {
     pub refused_at_limit: u64,
     /// Attempts whose handshake failed, for example because the client was not trusted.
     pub handshakes_failed: u64,
+    /// Those of the failed attempts that timed out, or that the client gave up without an error.
+    pub handshakes_abandoned: u64,
     /// Connections closed by the idle timeout.
     pub closed_idle: u64,
     /// Connections closed by the peer.

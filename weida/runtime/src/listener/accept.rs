@@ -159,7 +159,12 @@ async fn serve(
     let (quic, hello) = match result {
         Ok(result) => result,
         Err(error) => {
-            binding.stats.lock().handshakes_failed += 1;
+            let mut stats = binding.stats.lock();
+            stats.handshakes_failed += 1;
+            if is_abandoned(&error) {
+                stats.handshakes_abandoned += 1;
+            }
+            drop(stats);
             tracing::debug!(binding = %binding.local_addr, %error, "handshake failed");
             return;
         }
@@ -248,6 +253,18 @@ async fn serve(
         access.end();
     }
     drop((permit, peer_permit));
+}
+
+/// Returns whether a handshake has ended without either side objecting to the other.
+fn is_abandoned(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::TimedOut | ConnectionError::ApplicationClosed(_) => true,
+        // An application's close has this code during the handshake (RFC 9000 §10.2.3).
+        ConnectionError::ConnectionClosed(close) => {
+            close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR
+        }
+        _ => false,
+    }
 }
 
 /// Waits until the handshake is evicted, which is never without a permit.

@@ -508,6 +508,7 @@ async fn incomplete_handshake_times_out() {
         result = peer.connect(&url) => panic!("the client gave up first: {result:?}"),
         () = wait_until(|| server.binding.stats().handshakes_failed == 1) => {}
     }
+    assert_eq!(server.binding.stats().handshakes_abandoned, 1);
 }
 
 /// When all handshake slots are in use, the oldest handshake is evicted.

@@ -77,6 +77,7 @@ async fn binding_counts_rejected_connections() {
     let result = with_timeout(second.peer(Trust::by_address()).connect(&url)).await;
     assert!(result.is_err());
     wait_until(|| binding.stats().handshakes_failed == 1).await;
+    assert_eq!(binding.stats().handshakes_abandoned, 0);
     assert_eq!(binding.stats().accepted, 0);
 }
 
