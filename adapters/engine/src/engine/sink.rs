@@ -216,6 +216,30 @@ impl Completer {
         engine.update(|shared, now| shared.core.retry_now(now));
     }
 
+    /// Like [`retry_now`](Self::retry_now), but only for these [keys](Delivery::key). The route is
+    /// locked while `keys` is iterated.
+    pub fn retry_keys_now(&self, keys: impl IntoIterator<Item = u64>) {
+        self.ends.engine().update(|shared, now| {
+            for key in keys {
+                shared.core.retry_key_now(key, now);
+            }
+        });
+    }
+
+    /// Returns how many messages wait, in memory or in the spool, because a delivery with this
+    /// [key](Delivery::key) has failed.
+    #[must_use]
+    pub fn waiting(&self, key: u64) -> u64 {
+        self.ends.engine().lock().core.waiting(key)
+    }
+
+    /// Reports that the destination has received a further part of the messages in flight, so that
+    /// the status does not show a slow line as blocked.
+    pub fn report_progress(&self) {
+        let now = Instant::now();
+        self.ends.engine().lock().core.record_sink_progress(now);
+    }
+
     /// Reports whether any consumer could take messages now. If so, messages that wait for a
     /// different consumer move to the spool, so that they do not fill the source's flow control
     /// window.

@@ -175,6 +175,37 @@ async fn full_route_follows_its_overflow_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_message_is_blocked_only_without_progress() {
+    let mut route = Route::new(|_| {});
+    route.send("a", [1]);
+    assert_eq!(numbers(&route.take_within(SECOND).await), [1]);
+    route.send("a", [2]);
+    for _ in 0..10 {
+        route.sink.report_progress();
+        sleep(5 * SECOND).await;
+        assert_eq!(route.state(), RouteState::Flowing);
+    }
+    sleep(10 * SECOND).await;
+    assert_eq!(route.state(), RouteState::Blocked);
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_for_one_key_retries_no_other() {
+    let mut route = Route::new(|settings| settings.backoff = (60 * SECOND, 60 * SECOND));
+    route.send("a", [1]);
+    route.send("b", [2]);
+    let refused = route.take_within(SECOND).await;
+    let full = Outcome::Refused(Refusal::QueueFull);
+    route
+        .sink
+        .complete(refused.iter().map(|delivery| (delivery.id, full.clone())));
+    route.send("a", [3]);
+    assert_eq!(route.sink.waiting(refused[0].key), 2);
+    route.sink.retry_keys_now([refused[1].key]);
+    assert_eq!(numbers(&route.take_within(SECOND).await), [2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn blocked_sources_are_admitted_round_robin() {
     let mut route = route_with_capacity_two(Overflow::Block);
     route.send("a", 1..=5);

@@ -327,6 +327,22 @@ impl RouteCore {
         self.shorten_waits(Duration::ZERO, now);
     }
 
+    /// Ends the backoff of one key.
+    pub(crate) fn retry_key_now(&mut self, key: u64, now: Instant) {
+        if let Some(state) = self.keys.states.get_mut(&key)
+            && let Some(wait) = &mut state.wait
+        {
+            wait.until = wait.until.min(now);
+            self.refresh_key(key, now);
+        }
+    }
+
+    /// See [`Completer::waiting`](crate::Completer::waiting).
+    pub(crate) fn waiting(&self, key: u64) -> u64 {
+        let state = self.keys.states.get(&key);
+        state.map_or(0, |state| (state.queue.len() + state.skipped.len()) as u64)
+    }
+
     /// Ends the backoff of every key at most `delay` after its last failure.
     pub(super) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
         let keys: Vec<u64> = self.keys.states.keys().copied().collect();

@@ -45,6 +45,8 @@ impl Status {
 pub(super) struct Activity {
     last_input: Option<Instant>,
     last_delivery: Option<Instant>,
+    /// When the destination last received a part of a message.
+    last_sink_progress: Option<Instant>,
     last_failure: Option<(Instant, Reason)>,
     lag: Option<Lag>,
 }
@@ -188,11 +190,16 @@ impl RouteCore {
     /// Returns where messages stand still although nothing has failed.
     fn stall(&self, now: Instant) -> Option<Status> {
         let active_at = self.clock.active_at;
-        if active_at + self.settings.unresponsive_after <= now && !self.window.is_empty() {
+        let progress = self.activity.last_sink_progress;
+        let is_still = progress.is_none_or(|at| at + RECENT <= now);
+        if is_still
+            && active_at + self.settings.unresponsive_after <= now
+            && !self.window.is_empty()
+        {
             let reason = "the destination has not acknowledged the messages in flight";
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
-        if active_at + SINK_IDLE <= now && self.has_deliveries(now) {
+        if is_still && active_at + SINK_IDLE <= now && self.has_deliveries(now) {
             let reason = "the destination is not accepting messages";
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
@@ -222,6 +229,11 @@ impl RouteCore {
     /// Records that a part of a message has arrived.
     pub(crate) const fn record_progress(&mut self, now: Instant) {
         self.activity.record_input(now);
+    }
+
+    /// Records that the destination has received a part of a message.
+    pub(crate) const fn record_sink_progress(&mut self, now: Instant) {
+        self.activity.last_sink_progress = Some(now);
     }
 
     /// Records how many messages wait at the source of the configuration `epoch`.
