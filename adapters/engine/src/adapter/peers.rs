@@ -54,7 +54,7 @@ pub struct SiteInfo {
     pub bytes_received: u64,
     /// The messages that wait at the site, as it last reported.
     pub site_backlog: u64,
-    /// The messages that wait for it in this gateway's queues.
+    /// The messages that wait for it in this gateway's queues, or for room in them.
     pub hub_backlog: u64,
 }
 

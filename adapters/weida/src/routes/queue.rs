@@ -24,7 +24,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{BoxFuture, ComponentContext, Outcome, RouteId, RouteTable};
+use weida_engine::{BoxFuture, Completer, ComponentContext, Outcome, RouteId, RouteTable};
 
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
@@ -45,6 +45,8 @@ pub(super) struct QueueLease {
     pub(super) queue: Arc<Queue>,
     /// The site that the queue is for, or that has consumed it first.
     pub(super) site: Mutex<Option<Fingerprint>>,
+    /// The ordering keys whose messages wait in their routes, because the queue has refused one.
+    refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
@@ -58,6 +60,27 @@ impl QueueLease {
         } else {
             Outcome::Accepted
         }
+    }
+
+    fn record_refusal(&self, route: &WeidaRoute, sink: &Completer, key: u64) {
+        let mut refused = self.refused.lock();
+        let entry = refused.entry(route.id().clone());
+        let (_, keys) = entry.or_insert_with(|| (sink.clone(), HashSet::new()));
+        keys.insert(key);
+    }
+
+    /// Returns how many messages wait in routes for room, and forgets the keys that have none.
+    fn count_waiting(&self) -> u64 {
+        let mut total = 0;
+        self.refused.lock().retain(|_, (route, keys)| {
+            keys.retain(|key| {
+                let waiting = route.waiting(*key);
+                total += waiting;
+                waiting > 0
+            });
+            !keys.is_empty()
+        });
+        total
     }
 }
 
@@ -289,16 +312,17 @@ impl ActiveQueues {
         self.served.clear();
     }
 
-    /// Returns the number of messages that wait for each site.
+    /// Returns the number of messages that wait for each site. Call this every second.
     pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
         let mut backlogs = HashMap::new();
         for ServedQueue { lease, .. } in &self.served {
+            let waiting = lease.count_waiting();
             if lease.queue.kind() == QueueKind::Subscriptions {
                 for subscription in lease.queue.subscriptions() {
                     *backlogs.entry(subscription.owner).or_default() += subscription.stats.messages;
                 }
             } else if let Some(site) = *lease.site.lock() {
-                *backlogs.entry(site).or_default() += lease.queue.stats().messages;
+                *backlogs.entry(site).or_default() += lease.queue.stats().messages + waiting;
             }
         }
         backlogs
@@ -324,6 +348,7 @@ impl ActiveQueues {
         let lease = Arc::new(QueueLease {
             queue: Arc::clone(&queue),
             site: Mutex::default(),
+            refused: Mutex::default(),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),
             _running: stop.clone().drop_guard(),

@@ -63,7 +63,7 @@ impl QueueSink {
                 () = uncommitted.ready() => self.confirm(&mut uncommitted),
                 Some(path) = room.changes.next() => {
                     room.paths.remove(&path);
-                    self.sink.retry_now();
+                    self.retry(&path);
                 }
                 taken = self.sink.recv_many(&mut batch, max), if !is_closed => {
                     is_closed = taken.is_none();
@@ -71,6 +71,15 @@ impl QueueSink {
                     tokio::task::coop::consume_budget().await;
                 }
             }
+        }
+    }
+
+    /// Offers the messages that the queue at `path` has refused again, and no others.
+    fn retry(&self, path: &str) {
+        if let Some(lease) = self.queues.load().get(path)
+            && let Some((_, keys)) = lease.refused.lock().get(self.route.id())
+        {
+            self.sink.retry_keys_now(keys.iter().copied());
         }
     }
 
@@ -133,12 +142,14 @@ impl QueueSink {
             match queue.offer(envelope) {
                 Ok(commit) => uncommitted.push(commit, (delivery.id, lease.stored())),
                 Err(error) => {
+                    self.refuse(queue.path(), delivery.id, error);
+                    // A message that was spooled waits for a subscription whatever the route says.
+                    lease.record_refusal(&self.route, &self.sink, delivery.key);
                     if error != OfferError::SubscriptionGone
                         && (error != OfferError::NoSubscription || retries_unroutable)
                     {
                         blocked.push((delivery.key, error));
                     }
-                    self.refuse(queue.path(), delivery.id, error);
                 }
             }
         }
