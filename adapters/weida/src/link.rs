@@ -7,7 +7,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `fields`, `frame`, `message` | Encode and decode frames and messages |
-//! | `block` | Compresses frames |
+//! | `block`, `compressors` | Compress frames |
 //! | `outbox`, `inbox`, `clock` | Turn messages into frames and back, without I/O |
 //! | `stream` | Reads and writes the frames of one stream |
 //! | `sender`, `receiver` | The two ends of a stream: windows, outcomes and replies |
@@ -15,6 +15,7 @@
 
 mod block;
 mod clock;
+mod compressors;
 pub(crate) mod dialer;
 mod fields;
 pub(crate) mod frame;

@@ -1,10 +1,13 @@
 //! Packs frames into blocks. The compressed blocks of a stream form one DEFLATE stream (RFC 1951),
 //! so that a message costs little more than its difference from earlier ones.
 
+use std::sync::Arc;
+
 use bytes::{Buf, Bytes, BytesMut};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 use zlib_rs::{Deflate, DeflateFlush, Inflate, InflateFlush};
 
+use super::compressors::{Compressors, Slot};
 use super::fields::{Fields, MAX_NUMBER_BYTES, Malformed, PutFields};
 
 /// The largest block, before and after inflation.
@@ -23,15 +26,15 @@ const WINDOW_BITS: u8 = 15;
 const SAMPLE_BYTES: usize = 32 << 10;
 const SKIP_BYTES: usize = 256 << 10;
 
-/// Limits the streams that keep their compressor, which takes 350 kB. The others compress only
-/// blocks of at least [`MIN_ALONE_BYTES`], each by itself.
-static COMPRESSORS: Semaphore = Semaphore::const_new(64);
+/// A stream without one of these compresses only blocks of at least [`MIN_ALONE_BYTES`], each by
+/// itself.
+static COMPRESSORS: Compressors<Box<Deflate>> = Compressors::new(64);
 const MIN_ALONE_BYTES: usize = 512;
 
 /// The encoder for one direction of a stream.
 #[derive(Default)]
 pub(super) struct BlockEncoder {
-    compressor: Option<(Deflate, SemaphorePermit<'static>)>,
+    compressor: Arc<Slot<Box<Deflate>>>,
     sampled: usize,
     sampled_output: usize,
     to_skip: usize,
@@ -55,21 +58,24 @@ impl BlockEncoder {
             return None;
         }
         // A new compressor can continue the stream, because it refers to nothing before it.
-        let new = || Deflate::new(LEVEL, false, WINDOW_BITS);
-        if self.compressor.is_none()
-            && let Ok(permit) = COMPRESSORS.try_acquire()
-        {
-            self.compressor = Some((new(), permit));
+        let new = || Box::new(Deflate::new(LEVEL, false, WINDOW_BITS));
+        let now = Instant::now();
+        if self.compressor.lock().is_none() {
+            COMPRESSORS.fill(&self.compressor, now, new);
         }
-        let compressed = match &mut self.compressor {
-            Some((compressor, _)) => deflate(compressor, frames),
+        let compressed = match &mut *self.compressor.lock() {
+            Some((compressor, used_at)) => {
+                *used_at = now;
+                deflate(compressor, frames)
+            }
             None if frames.len() >= MIN_ALONE_BYTES => deflate(&mut new(), frames),
             None => None,
         };
         match &compressed {
             Some(compressed) => self.sample(frames.len(), compressed.len()),
             // The peer does not inflate these frames, so no later block may refer to them.
-            None => self.compressor = None,
+            None if self.compressor.lock().is_some() => self.compressor = Arc::default(),
+            None => {}
         }
         compressed
     }
