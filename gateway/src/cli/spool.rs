@@ -34,7 +34,7 @@ enum Command {
         #[arg(value_name = "ID")]
         #[arg(allow_hyphen_values = true)]
         name: String,
-        /// Name of the route that takes the messages.
+        /// Name of the route that takes the messages, or path of the queue.
         #[arg(long, value_name = "ROUTE")]
         to: String,
     },

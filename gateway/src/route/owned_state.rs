@@ -20,9 +20,14 @@ pub(crate) struct OwnedState {
 }
 
 impl OwnedState {
-    /// Returns whether the owner is a weida queue. A route's ID cannot contain a colon.
+    /// Returns whether the owner is a weida queue.
     pub(crate) fn is_queue(&self) -> bool {
-        self.route.contains(':')
+        Self::is_queue_id(&self.route)
+    }
+
+    /// Returns whether `id` is that of a weida queue. A route's ID cannot contain a colon.
+    pub(crate) fn is_queue_id(id: &str) -> bool {
+        id.contains(':')
     }
 
     /// Returns the change to the configuration that gives the state an owner.
@@ -46,7 +51,8 @@ impl OwnedState {
         let keep = self.how_to_keep();
         let mut text = format!("state without a route: {self}; to take it back, {keep}");
         if self.messages > 0 {
-            text += &format!(", or run `weida-gateway spool move {id} --to ROUTE`");
+            let target = if self.is_queue() { "/PATH" } else { "ROUTE" };
+            text += &format!(", or run `weida-gateway spool move {id} --to {target}`");
         }
         text += &format!("; to delete it, run `weida-gateway spool discard {id}`");
         if !self.source_state.is_empty() {

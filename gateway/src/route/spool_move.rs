@@ -12,9 +12,10 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 use weida_engine::StoreError;
 use weida_engine::engine::{SpoolContents, SpoolLock};
+use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 
 use super::{Orphan, OrphanError, RouteHandle, RouteShared};
-use crate::storage::RouteStorage;
+use crate::storage::{MoveTarget, RouteStorage};
 
 /// How long a route may take to write its messages in memory to its spool.
 const UNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,6 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A move that waits for its turn at the new route.
 pub(crate) struct SpoolMove {
     orphan: Orphan,
+    queue: Option<String>,
     /// Holds the new route back until the move has finished.
     lock: SpoolLock,
 }
@@ -47,7 +49,12 @@ impl MoveError {
 
 impl Orphan {
     /// Starts moving all messages to `target` in the background, and returns how many there are.
-    pub(crate) async fn start_move(self, target: &RouteHandle) -> Result<u64, OrphanError> {
+    /// With the path of a `queue` that `target` fills, they enter that queue as they are.
+    pub(crate) async fn start_move(
+        self,
+        target: &RouteHandle,
+        queue: Option<String>,
+    ) -> Result<u64, OrphanError> {
         if target.config.route.is_request {
             return Err(OrphanError::RequestRoute);
         }
@@ -55,11 +62,16 @@ impl Orphan {
         let permit = target.shared.moves.0.try_reserve();
         let permit = permit.map_err(|_| OrphanError::Busy)?;
         let storage = Arc::clone(&self.storage);
+        let record = MoveTarget {
+            route: target.id().to_string(),
+            queue: queue.clone(),
+        };
         storage
             .moves()
-            .start(self.route.engine.id().as_str(), target.id().as_str());
+            .start(self.route.engine.id().as_str(), record);
         permit.send(SpoolMove {
             orphan: self,
+            queue,
             lock: target.engine().lock_spool(),
         });
         // The move reports a store that fails.
@@ -72,12 +84,19 @@ impl RouteShared {
     /// Performs the moves to this route. Never returns.
     pub(super) async fn run_moves(&self, storage: &RouteStorage) {
         let mut moves = self.moves.1.lock().await;
-        while let Some(SpoolMove { orphan, lock }) = moves.recv().await {
+        while let Some(SpoolMove {
+            orphan,
+            queue,
+            lock,
+        }) = moves.recv().await
+        {
             // If this route is removed meanwhile, no command may work on its spool yet.
             let _exclusive = self.orphan_lock.lock().await;
             let old_id = orphan.route.engine.id().clone();
             // Giving up would let the new route's messages overtake the rest.
-            while let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
+            while let Err(error) =
+                Box::pin(self.prepend(storage, &orphan, queue.as_deref(), &lock)).await
+            {
                 warn!(code = "RTE017", route = %old_id, %error, "failed to move a spool");
                 if !error.is_temporary() {
                     break;
@@ -101,6 +120,7 @@ impl RouteShared {
         &self,
         storage: &RouteStorage,
         orphan: &Orphan,
+        queue: Option<&str>,
         lock: &SpoolLock,
     ) -> Result<(), MoveError> {
         let old = &orphan.route;
@@ -128,6 +148,13 @@ impl RouteShared {
                 else {
                     continue;
                 };
+                if let Some(queue) = queue {
+                    let headers = &mut envelope.headers;
+                    headers.retain(|name, _| name != QUEUE_HEADER && name != SUBSCRIPTION_HEADER);
+                    if headers.push(QUEUE_HEADER, queue).is_err() {
+                        continue;
+                    }
+                }
                 let apply = |filter: &dyn weida_engine::engine::RouteFilter| {
                     filter.apply(&mut envelope, Some(old.engine.id())).is_ok()
                 };

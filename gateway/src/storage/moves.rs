@@ -5,15 +5,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use weida_engine::store::{Batch, record};
 use weida_engine::{Store, StoreError};
 
 /// The key of the row, whose value is [`Targets`].
 const KEY: Bytes = Bytes::from_static(b"!moves");
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
-/// The ID of the route that takes the messages, by the ID that has them.
-type Targets = BTreeMap<String, String>;
+/// The target of each move, by the ID that has the messages.
+type Targets = BTreeMap<String, MoveTarget>;
+
+/// The place to which messages are moved.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct MoveTarget {
+    /// The ID of the route that takes the messages.
+    pub(crate) route: String,
+    /// The path of the queue to which the route passes them unchanged.
+    pub(crate) queue: Option<String>,
+}
 
 /// The moves that have started and not finished.
 #[derive(Debug)]
@@ -41,8 +51,8 @@ impl PendingMoves {
         self.targets.lock().clone()
     }
 
-    pub(crate) fn start(&self, from: &str, to: &str) {
-        self.targets.lock().insert(from.to_owned(), to.to_owned());
+    pub(crate) fn start(&self, from: &str, to: MoveTarget) {
+        self.targets.lock().insert(from.to_owned(), to);
     }
 
     pub(crate) fn finish(&self, from: &str) {
@@ -52,12 +62,14 @@ impl PendingMoves {
     /// Returns whether messages are being moved from or to the route `id`.
     pub(crate) fn involves(&self, id: &str) -> bool {
         let targets = self.targets.lock();
-        targets.iter().any(|(from, to)| from == id || to == id)
+        targets
+            .iter()
+            .any(|(from, to)| from == id || to.route == id)
     }
 
     /// Returns the ID of the route to which the messages of `from` are being moved.
     pub(crate) fn target(&self, from: &str) -> Option<String> {
-        self.targets.lock().get(from).cloned()
+        self.targets.lock().get(from).map(|to| to.route.clone())
     }
 
     /// Writes the record if it has changed.

@@ -18,7 +18,7 @@ use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::monitor::GatewayState;
 use crate::route::registry::RouteRegistry;
-use crate::route::{Orphan, OrphanError, OwnedState};
+use crate::route::{Orphan, OrphanError, OwnedState, RouteHandle};
 use crate::storage::{MessageRow, RouteStorage};
 
 /// The selection of a list.
@@ -80,7 +80,7 @@ impl ExportedMessage {
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct MoveQuery {
-    /// Name of a running route.
+    /// Name of a running route, or path of a queue.
     to: Option<String>,
 }
 
@@ -211,7 +211,7 @@ pub(in crate::admin) async fn move_spool(
     let Some(to) = &query.to else {
         return Err(Problem::malformed("missing route: add `?to=NAME`"));
     };
-    let target = find(state, to)?;
+    let (target, queue) = find_target(state, name, to)?;
     let registry = registry(state, name)?;
     if registry.move_target(name).as_deref() == Some(target.id().as_str()) {
         let mut orphans = registry.owned_state(false).into_iter();
@@ -221,9 +221,42 @@ pub(in crate::admin) async fn move_spool(
         return Ok(usize::try_from(left).unwrap_or(usize::MAX));
     }
     let orphan = open(state, name)?;
-    let started = orphan.start_move(&target).await;
+    let started = orphan.start_move(&target, queue).await;
     let messages = started.map_err(|error| problem(name, &error))?;
     Ok(usize::try_from(messages).unwrap_or(usize::MAX))
+}
+
+/// Returns the route that takes the messages of `name`, and the path if `to` is a queue.
+fn find_target(
+    state: &GatewayState,
+    name: &str,
+    to: &str,
+) -> Result<(Arc<RouteHandle>, Option<String>), Problem> {
+    let queues = state.queues().all();
+    let mut queues = queues
+        .iter()
+        .filter_map(|queue| queue.describe().into_iter().next());
+    if to.starts_with('/') {
+        let queue = queues.find(|queue| queue.path == to);
+        let route = queue.and_then(|queue| queue.routes.into_iter().next());
+        let route = route.ok_or_else(|| Problem::unknown("queue", to))?;
+        return Ok((find(state, &route)?, Some(to.to_owned())));
+    }
+    let target = find(state, to)?;
+    let queue = queues.find(|queue| queue.routes.iter().any(|route| route == to));
+    match queue {
+        Some(queue) if OwnedState::is_queue_id(name) => {
+            // The messages no longer have the topic by which the route selects a peer.
+            if target.config().to.section.text("weida") != Some(&queue.path) {
+                return Err(Problem::malformed(format!(
+                    "the route {to:?} has a queue for each peer; name one, such as {:?}",
+                    queue.path
+                )));
+            }
+            Ok((target, Some(queue.path)))
+        }
+        Some(_) | None => Ok((target, None)),
+    }
 }
 
 /// Permanently deletes the messages and positions. Objects at brokers stay, but are no longer listed.

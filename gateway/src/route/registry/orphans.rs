@@ -131,9 +131,9 @@ impl RouteRegistry {
         for (from, to) in moves.all() {
             let from = RouteId::new(&from);
             if routes.get(&from).is_none()
-                && let Some(target) = routes.get(&RouteId::new(&to))
+                && let Some(target) = routes.get(&RouteId::new(&to.route))
                 && let Ok(orphan) = self.orphan(from.as_str())
-                && orphan.start_move(target).await.is_ok()
+                && orphan.start_move(target, to.queue).await.is_ok()
             {
                 continue;
             }

@@ -37,7 +37,10 @@ async fn moved_messages_precede_those_in_memory_and_in_the_spool() {
             new.sink.set_state(ConnectionState::Connected);
         }
         new.send("t", 4..=7).await;
-        assert_eq!(old.orphan().unwrap().start_move(&new.handle).await, Ok(3));
+        assert_eq!(
+            old.orphan().unwrap().start_move(&new.handle, None).await,
+            Ok(3)
+        );
         new.send("t", [8]).await;
         let delivered = new.complete_all(Outcome::Receipt).await;
         assert_eq!(delivered, [1, 2, 3, 4, 5, 6, 7, 8], "{keys}");
@@ -53,7 +56,11 @@ async fn message_in_flight_is_sent_again_after_the_moved_ones() {
     new.sink.set_state(ConnectionState::Connected);
     new.send("t", [4]).await;
     assert_eq!(new.sink.recv_many(&mut Vec::new(), 1).await, Some(1));
-    old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+    old.orphan()
+        .unwrap()
+        .start_move(&new.handle, None)
+        .await
+        .unwrap();
     assert_eq!(new.complete_all(Outcome::Receipt).await, [1, 2, 3, 4]);
 }
 
@@ -63,7 +70,11 @@ async fn move_waits_for_room_on_a_full_disk() {
     let (persistence, old) = orphaned_route(&disk).await;
     let mut new = TestRoute::new(&persistence, "new", "");
     disk.set_full(true);
-    old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+    old.orphan()
+        .unwrap()
+        .start_move(&new.handle, None)
+        .await
+        .unwrap();
     new.send("t", [4]).await;
     assert_eq!(new.complete_all(Outcome::Receipt).await, [0; 0]);
     disk.set_full(false);
@@ -93,7 +104,7 @@ async fn move_keeps_the_order_after_a_crash_at_any_write() {
         let mut new = TestRoute::new(&persistence, "new", SPILL);
         spool_large(&mut new, [4, 5, 6]).await;
         let orphan = open_old(&persistence).orphan().unwrap();
-        orphan.start_move(&new.handle).await.unwrap();
+        orphan.start_move(&new.handle, None).await.unwrap();
         for _ in 0..steps {
             yield_now().await;
         }
@@ -104,7 +115,11 @@ async fn move_keeps_the_order_after_a_crash_at_any_write() {
         let old = open_old(&persistence);
         crashed_halfway |= matches!(old.stored_messages(), 1 | 2);
         if persistence.moves().target("old").is_some() {
-            old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+            old.orphan()
+                .unwrap()
+                .start_move(&new.handle, None)
+                .await
+                .unwrap();
         }
         let delivered = new.complete_all(Outcome::Receipt).await;
         assert_eq!(delivered, [1, 2, 3, 4, 5, 6], "after {steps} steps");
@@ -117,7 +132,11 @@ async fn orphan_keeps_the_messages_that_the_new_route_excludes() {
     let (persistence, old) = orphaned_route(&FaultyStore::new()).await;
     let keys = r#"when = '!string(payload).startsWith("\u0002")'"#;
     let mut new = TestRoute::new(&persistence, "new", keys);
-    old.orphan().unwrap().start_move(&new.handle).await.unwrap();
+    old.orphan()
+        .unwrap()
+        .start_move(&new.handle, None)
+        .await
+        .unwrap();
     assert_eq!(new.complete_all(Outcome::Receipt).await, [1, 3]);
     assert_eq!(old.stored_messages(), 1);
     assert_eq!(persistence.moves().target("old"), None);
