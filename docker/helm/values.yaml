@@ -15,6 +15,7 @@ secret: ""
 # Listener ports to expose. Names can have at most 15 characters.
 ports:
   - { name: weida, port: 7443, protocol: UDP }
+  - { name: weida-tcp, port: 7443, protocol: TCP }   # for sites whose network blocks UDP
   - { name: mqtt, port: 1883, protocol: TCP }
 service:
   type: ClusterIP

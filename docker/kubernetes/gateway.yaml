@@ -30,6 +30,10 @@ spec:
       port: 7443
       protocol: UDP
       targetPort: weida
+    - name: weida-tcp
+      port: 7443
+      protocol: TCP
+      targetPort: weida-tcp
     - name: mqtt
       port: 1883
       protocol: TCP
@@ -81,6 +85,7 @@ spec:
             capabilities: { drop: [ALL] }
           ports:
             - { name: weida, containerPort: 7443, protocol: UDP }
+            - { name: weida-tcp, containerPort: 7443, protocol: TCP }
             - { name: mqtt, containerPort: 1883, protocol: TCP }
             - { name: admin, containerPort: 7480, protocol: TCP }
           # Exec probes allow the admin address to stay on loopback.
