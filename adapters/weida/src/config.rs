@@ -49,7 +49,7 @@ pub(crate) struct SourceConfig {
     /// queue or hub. `"$sites"` gives a message whenever a site comes online or is gone.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
-    /// the rest. The default is `"#"`.
+    /// the rest. The default is `"#"`. With `reply`, requests on other topics are rejected.
     pub(crate) topic: Option<OneOrMany<String>>,
     /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
     pub(crate) pattern: Option<SourcePattern>,
@@ -178,7 +178,7 @@ impl SourceConfig {
 
     pub(crate) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
         let Some(topics) = &self.topic else { return };
-        if matches!(self.pattern(), SourcePattern::Pull | SourcePattern::Reply) {
+        if self.pattern() == SourcePattern::Pull {
             return report!(out, error "E031" at section.key("topic"),
                 "`topic` has no effect: peers choose what they send to a path";
                 help: "remove `topic`, and give each kind of message its own path");

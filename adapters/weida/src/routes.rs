@@ -207,7 +207,7 @@ impl ActiveRoutes {
         self.remotes.hubs()
     }
 
-    /// Returns the number of messages that wait in queues for each site.
+    /// Returns the number of messages that wait for each site, in its queues or in routes.
     pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
         self.queues.backlogs()
     }
@@ -281,7 +281,9 @@ impl ActiveRoutes {
                 let plain = plain.run(context.runtime.clone(), context.client_tls(), stop.clone());
                 tasks.push(Box::pin(context.phases.track(plain)));
             }
-            tasks.push(Box::pin(LinkSource::new(route, config, remote).run(stop)));
+            tasks.push(Box::pin(
+                LinkSource::new(route, config, remote).run(stop, context.stop_sources.clone()),
+            ));
         }
     }
 

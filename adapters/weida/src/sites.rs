@@ -1,7 +1,7 @@
 //! The gateways that connect to this one: their names, and whether they are online.
 //!
 //! A key is a *site* if it has a `[[peer]]` entry, or if an ACL rule names it and it has once
-//! connected as a gateway. The store keeps when each was last seen.
+//! connected as a gateway. The store keeps when each was last seen, and whether it was gone.
 
 mod metrics;
 
@@ -12,13 +12,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 use weida::{ConnectionId, Fingerprint, RawConnection, codes};
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{DeniedPeer, SiteInfo};
-use weida_engine::config::NamedPeer;
+use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
 use weida_engine::store::{Batch, record};
@@ -26,16 +27,20 @@ use weida_engine::{Envelope, Store};
 
 use self::metrics::SiteMetrics;
 use crate::link::dialer::transport;
+use crate::runtime::link_timeout;
 
 /// An offline site is *gone* this long after its last packet, or after the gateway's start.
 const GONE_AFTER: Duration = Duration::from_mins(1);
+
+/// It also gets this long to reconnect from when it can know that it has to.
+const RECONNECT_TIME: Duration = Duration::from_secs(30);
 
 /// The number of denials that are shown, and for how long.
 const MAX_DENIALS: usize = 16;
 const DENIAL_LIFETIME: Duration = Duration::from_mins(2);
 
 const KEY: Bytes = Bytes::from_static(b"!sites");
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The least time between two writes to the store, and the most while a site is online.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,6 +66,7 @@ struct State {
 
 struct Site {
     last_seen: Option<SystemTime>,
+    keep_alive: Duration,
     gone_at: Instant,
     /// Whether it is online or gone. It is `None` until either is known.
     is_present: Option<bool>,
@@ -70,11 +76,20 @@ struct Site {
     metrics: Option<SiteMetrics>,
 }
 
+/// A site in the store.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct SavedSite {
+    /// In seconds since 1970.
+    last_seen: u64,
+    keep_alive_seconds: u64,
+    is_gone: bool,
+}
+
 struct Link {
     connection: RawConnection,
     instance: u64,
     successor: Arc<Notify>,
-    timeout: Duration,
+    keep_alive: Duration,
     last_packet: Instant,
     bytes_sent: u64,
     bytes_received: u64,
@@ -103,6 +118,7 @@ impl Sites {
         for key in keys {
             state.sites.entry(key).or_insert_with(|| Site {
                 last_seen: None,
+                keep_alive: Duration::ZERO,
                 gone_at: Instant::now() + GONE_AFTER,
                 is_present: None,
                 bytes_sent: 0,
@@ -132,7 +148,7 @@ impl Sites {
         &self,
         connection: &RawConnection,
         instance: u64,
-        timeout: Duration,
+        keep_alive: Duration,
     ) -> Arc<Notify> {
         let mut state = self.state.lock();
         for (id, old) in &state.links {
@@ -149,7 +165,7 @@ impl Sites {
             connection: connection.clone(),
             instance,
             successor: Arc::default(),
-            timeout,
+            keep_alive: keep_alive.min(LinkSettings::MAX_KEEP_ALIVE),
             last_packet: Instant::now(),
             bytes_sent: 0,
             bytes_received: 0,
@@ -257,18 +273,20 @@ impl Sites {
     pub(crate) async fn keep_in(&self, store: &dyn Store) {
         // A row that cannot be read is ignored, because the sites connect again.
         let row = store.get(KEY).await.ok().flatten();
-        let mut saved: BTreeMap<String, u64> = row
+        let mut saved: BTreeMap<String, SavedSite> = row
             .and_then(|row| record::decode(&KEY, VERSION, &row).ok())
             .unwrap_or_default();
         for (key, site) in &mut self.state.lock().sites {
-            let stored = saved
-                .get(&key.to_string())
-                .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(*seconds)));
-            site.last_seen = site.last_seen.or(stored);
+            if let Some(saved) = saved.get(&key.to_string())
+                && site.last_seen.is_none()
+            {
+                site.restore(saved, Instant::now());
+            }
         }
+        self.changed.send_replace(());
         let mut changes = self.changes();
         loop {
-            let current = self.last_seen();
+            let current = self.to_saved();
             if current != saved {
                 let batch = Batch::new()
                     .put(KEY, record::encode(&KEY, VERSION, &current))
@@ -283,15 +301,36 @@ impl Sites {
         }
     }
 
-    fn last_seen(&self) -> BTreeMap<String, u64> {
-        let seconds =
-            |site: &Site| Some(site.last_seen?.duration_since(UNIX_EPOCH).ok()?.as_secs());
+    fn to_saved(&self) -> BTreeMap<String, SavedSite> {
         let state = self.state.lock();
         state
             .sites
             .iter()
-            .filter_map(|(key, site)| Some((key.to_string(), seconds(site)?)))
+            .filter_map(|(key, site)| Some((key.to_string(), site.to_saved()?)))
             .collect()
+    }
+}
+
+impl Site {
+    fn to_saved(&self) -> Option<SavedSite> {
+        Some(SavedSite {
+            last_seen: self.last_seen?.duration_since(UNIX_EPOCH).ok()?.as_secs(),
+            keep_alive_seconds: self.keep_alive.as_secs(),
+            is_gone: self.is_present == Some(false),
+        })
+    }
+
+    fn restore(&mut self, saved: &SavedSite, now: Instant) {
+        self.last_seen = UNIX_EPOCH.checked_add(Duration::from_secs(saved.last_seen));
+        self.keep_alive =
+            Duration::from_secs(saved.keep_alive_seconds).min(LinkSettings::MAX_KEEP_ALIVE);
+        if saved.is_gone {
+            self.is_present = Some(false);
+            self.gone_at = now;
+        } else {
+            // An idle site learns of a crash only from the answer to its next keep-alive.
+            self.gone_at = self.gone_at.max(now + self.keep_alive + RECONNECT_TIME);
+        }
     }
 }
 
@@ -309,7 +348,7 @@ impl State {
                 stats.rx.bytes - std::mem::replace(&mut link.bytes_received, stats.rx.bytes);
             if received > 0 {
                 link.last_packet = now;
-            } else if now - link.last_packet > link.timeout {
+            } else if now - link.last_packet > link_timeout(link.keep_alive) {
                 // QUIC's own timer starts again with the first packet that the hub sends.
                 connection.close(codes::SHUTDOWN, "idle timeout");
             }
@@ -323,6 +362,11 @@ impl State {
                     site.last_seen = Some(SystemTime::now());
                     site.gone_at = now + GONE_AFTER;
                 }
+                // With a long keep-alive, the last packet of a healthy site can be minutes old.
+                if is_open && now - link.last_packet <= link.keep_alive {
+                    site.gone_at = site.gone_at.max(now + RECONNECT_TIME);
+                }
+                site.keep_alive = link.keep_alive;
                 if is_open && online.get(&key).is_none_or(|other| other.id() < *id) {
                     online.insert(key, connection.clone());
                 }
@@ -330,5 +374,55 @@ impl State {
             is_open
         });
         online
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::MemoryStore;
+
+    use super::*;
+
+    const KEEP_ALIVE: Duration = Duration::from_mins(5);
+
+    /// Starts a hub with one site, and runs it until it has read the store and written its changes.
+    async fn start(store: &MemoryStore, edit: impl FnOnce(&mut Site)) -> Sites {
+        let sites = Sites::default();
+        let peer = NamedPeer {
+            name: "s7".into(),
+            key: Fingerprint::from_bytes([7; 32]),
+            groups: Vec::new(),
+        };
+        sites.configure(&[peer], &[]);
+        edit(sites.state.lock().sites.values_mut().next().unwrap());
+        save(&sites, store).await;
+        sites
+    }
+
+    async fn save(sites: &Sites, store: &MemoryStore) {
+        let _: Result<(), _> = timeout(Duration::from_secs(1), sites.keep_in(store)).await;
+    }
+
+    fn is_gone(sites: &Sites) -> bool {
+        sites.sample(&HashMap::new(), &MetricsScope::default())[0].gone
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restart_neither_invents_nor_forgets_that_a_site_is_gone() {
+        let store = MemoryStore::new(64, 1 << 16);
+        start(&store, |site| {
+            site.last_seen = Some(SystemTime::now());
+            site.keep_alive = KEEP_ALIVE;
+        })
+        .await;
+
+        let sites = start(&store, |_| {}).await;
+        sleep(KEEP_ALIVE).await;
+        assert!(!is_gone(&sites));
+        sleep(RECONNECT_TIME).await;
+        assert!(is_gone(&sites));
+        save(&sites, &store).await;
+
+        assert!(is_gone(&start(&store, |_| {}).await));
     }
 }

@@ -254,15 +254,20 @@ fn render_links(status: &Value, mut line: impl FnMut(&str, &str)) {
             ),
             None => "never seen".to_owned(),
         };
+        // The backlog of a site that is offline has grown since its last report.
+        let there = if site["online"] == true {
+            format!("{} there and ", site["site_backlog"])
+        } else {
+            String::new()
+        };
         let size = |key: &str| approximate_size(site[key].as_u64().unwrap_or_default());
         line(
             "site",
             &format!(
-                "{} {state}, received {}, sent {}, backlog {} there and {} here",
+                "{} {state}, received {}, sent {}, backlog {there}{} here",
                 sanitize(&site["name"]),
                 size("bytes_received"),
                 size("bytes_sent"),
-                site["site_backlog"],
                 site["hub_backlog"]
             ),
         );
@@ -271,7 +276,8 @@ fn render_links(status: &Value, mut line: impl FnMut(&str, &str)) {
         line(
             "denied",
             &format!(
-                "peer:{} has no ACL rule with {} = [\"{}\"]",
+                "peer:{} has no ACL rule with {} = [\"{}\"], by key or by the `groups` of a \
+                 [[peer]]",
                 sanitize(&denied["key"]),
                 sanitize(&denied["operation"]),
                 sanitize(&denied["path"])

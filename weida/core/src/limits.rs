@@ -133,7 +133,8 @@ impl Default for Limits {
 /// A QUIC congestion controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Congestion {
-    /// RFC 9438, loss-based.
+    /// RFC 9438, loss-based. As in TCP Westwood+, a loss does not shrink the window below what the
+    /// line has just carried without a queue.
     #[default]
     Cubic,
     /// RFC 9002 section 7, loss-based and conservative.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use weida_core::{GuaranteeSet, Limits, Result};
 
 use crate::network::Network;
+use crate::quic_config::Handshake;
 use crate::reconnect::{OutboxFull, ReconnectPolicy};
 use crate::resolver::{Discovery, SharedResolver};
 
@@ -151,4 +152,6 @@ pub struct DialOptions {
     pub keep_alive: Duration,
     /// Replaces [`Limits::idle_timeout`].
     pub idle_timeout: Duration,
+    /// How often the first packet is sent.
+    pub handshake: Handshake,
 }

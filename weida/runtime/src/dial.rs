@@ -15,7 +15,7 @@ use crate::dispatch::{ConnectionRegistry, EndpointTable, ServedConnection};
 use crate::link::inproc::{self, InprocLink, LinkLimits};
 use crate::link::{CloseCause, Link, unix, varint};
 use crate::network::NetworkSocket;
-use crate::quic_config;
+use crate::quic_config::{self, Handshake};
 use crate::resolver::{Lookup, race_addresses};
 use crate::shared::RuntimeShared;
 use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams, TrustCheck};
@@ -121,7 +121,11 @@ impl Connector {
             Address::Quic(addr) => {
                 let config = &self.shared().config;
                 let dial = || {
-                    let transport = quic_config::client(&config.limits, config.prompt_receipts);
+                    let transport = quic_config::client(
+                        &config.limits,
+                        config.prompt_receipts,
+                        Handshake::Repeated,
+                    );
                     self.dial_quic(addr, &target.tls, previous_key, transport, None)
                 };
                 match dial().await {

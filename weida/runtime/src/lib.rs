@@ -186,6 +186,7 @@ pub mod net {
     pub use crate::network::Network;
     #[cfg(feature = "test-util")]
     pub use crate::network::{SimLink, SimNet, SimStats};
+    pub use crate::quic_config::Handshake;
     pub use crate::resolver::{
         Discovery, MAX_OUTSTANDING_LOOKUPS, Resolved, Resolver, SharedResolver, SystemResolver,
     };

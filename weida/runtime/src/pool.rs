@@ -91,11 +91,22 @@ impl ConnectionPool {
         target: &DialTarget,
         previous_key: Option<Fingerprint>,
     ) -> Result<Lease, DialFailure> {
+        let dial = || self.connector.dial(target, previous_key);
+        self.lease_with(target, previous_key, dial).await
+    }
+
+    /// Like [`lease`](Self::lease), but gets a new connection from `dial`.
+    pub(crate) async fn lease_with<F: Future<Output = Result<ServedConnection, DialFailure>>>(
+        self: &Arc<Self>,
+        target: &DialTarget,
+        previous_key: Option<Fingerprint>,
+        dial: impl FnOnce() -> F,
+    ) -> Result<Lease, DialFailure> {
         let tls_version = TlsVersion::current(&target.tls);
         if let Some(lease) = self.reuse(target, tls_version, previous_key) {
             return Ok(lease);
         }
-        let connection = self.connector.dial(target, previous_key).await?;
+        let connection = dial().await?;
         let peer = connection.peer();
         let mut entries = self.entries.lock();
         if let Some(winner) = entries.get(target)

@@ -1,5 +1,7 @@
 //! QUIC transport parameters.
 
+pub(crate) mod congestion;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +11,32 @@ use quinn::{
 };
 use weida_core::{Congestion, Limits};
 
+use self::congestion::CubicWestwoodFactory;
 use crate::reset::ResetKey;
 
+/// quinn repeats a packet after three round trips, and assumes this one until the peer answers.
+const SINGLE_PACKET_RTT: Duration = Duration::from_secs(5);
+
+/// How a connection attempt treats a peer that does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Handshake {
+    /// Sends two more packets of 1,200 bytes after 1, 3 and 7 seconds, and so on (RFC 9002 §6.2).
+    Repeated,
+    /// Sends no further packet for 15 seconds. This is for a caller that probes a dead line with
+    /// attempts of its own.
+    SinglePacket,
+}
+
 /// Builds the transport configuration of a dialed connection.
-pub(crate) fn client(limits: &Limits, prompt_receipts: bool) -> Arc<TransportConfig> {
+pub(crate) fn client(
+    limits: &Limits,
+    prompt_receipts: bool,
+    handshake: Handshake,
+) -> Arc<TransportConfig> {
     let mut config = transport(limits);
+    if handshake == Handshake::SinglePacket {
+        config.initial_rtt(SINGLE_PACKET_RTT);
+    }
     config.keep_alive_interval(Some(limits.keep_alive));
     config.ack_frequency_config(prompt_receipts.then(ack_every_packet));
     Arc::new(config)
@@ -111,7 +134,7 @@ fn transport(limits: &Limits) -> TransportConfig {
         Congestion::Cubic => {
             let mut cubic = CubicConfig::default();
             cubic.initial_window(INITIAL_WINDOW_BYTES);
-            config.congestion_controller_factory(Arc::new(cubic));
+            config.congestion_controller_factory(Arc::new(CubicWestwoodFactory(Arc::new(cubic))));
         }
         Congestion::NewReno => {
             let mut new_reno = NewRenoConfig::default();

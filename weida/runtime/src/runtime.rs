@@ -19,6 +19,7 @@ use crate::endpoint::{
 use crate::exec::{Exec, OwnedRuntime};
 use crate::guard::RuntimeGuard;
 use crate::listener::Listener;
+use crate::quic_config::Handshake;
 use crate::shared::RuntimeShared;
 use crate::stream::{Peer, RawConnection};
 use crate::tls::ClientTls;
@@ -178,6 +179,28 @@ impl Runtime {
         options: &DialOptions,
     ) -> Result<RawConnection> {
         RawConnection::dial(&self.guard, addr, tls, options, None).await
+    }
+
+    /// Like [`dial`](Self::dial), but returns the connection that endpoints use for `addr` and
+    /// `tls`, and opens it if necessary. The caller can so find out what the peer is before it
+    /// chooses an endpoint.
+    ///
+    /// The connection closes when nothing has used it for [`Limits::idle_timeout`](crate::Limits).
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Peer::connect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future aborts the attempt.
+    pub async fn dial_shared(
+        &self,
+        addr: &EndpointAddr,
+        tls: &ClientTls,
+        handshake: Handshake,
+    ) -> Result<RawConnection> {
+        RawConnection::dial_shared(&self.guard, addr, tls, handshake).await
     }
 
     /// Like [`dial`](Self::dial), but sends the QUIC packets over `stream`, whose other end is in

@@ -2,7 +2,8 @@
 //!
 //! QUIC survives a short outage or a new address by itself. In a longer outage its probes become
 //! rare, so the site dials again beside a silent connection, and keeps the one that answers first.
-//! If UDP gets no answer, the packets travel over TCP until it does.
+//! If UDP gets no answer, the packets travel over TCP until it does. Each route then moves to the
+//! new connection when it has finished with the old one.
 
 use std::future::pending;
 use std::pin::pin;
@@ -18,7 +19,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
-use weida::{ClientTls, DialOptions, EndpointAddr, Fingerprint, RawConnection, Runtime, codes};
+use weida::{
+    ClientTls, DialOptions, EndpointAddr, Fingerprint, Handshake, RawConnection, Runtime, codes,
+};
 use weida_core::DEFAULT_PORT;
 use weida_engine::config::LinkSettings;
 use weida_engine::{Backoff, BoxFuture, Reason};
@@ -29,9 +32,12 @@ use super::remote::{Linked, Remote, RemoteShared, RemoteState};
 use super::stream::LinkStream;
 use crate::runtime::{RuntimeContext, link_timeout};
 
-/// The time between attempts grows from the first value to the second during half an hour. QUIC
-/// repeats an attempt's packet after 1 s and 3 s, so at first the line is probed every 2 s.
-const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after the first attempt, which repeats its packet after 1 s and 3 s.
+const FIRST_ATTEMPT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Each further attempt sends one packet. After five minutes, the time between them begins to grow
+/// from the first value to the second.
+const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_ATTEMPT_INTERVAL: Duration = Duration::from_secs(30);
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(14);
@@ -54,18 +60,28 @@ const LOST_AFTER: Duration = Duration::from_secs(28);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the routes may take to finish their streams on a connection that is replaced.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A smaller change of the backlog is not worth a packet.
 const BACKLOG_STEP: u64 = 20;
 
+/// The timers of a connection. QUIC fixes them before the peer has said whether it is a gateway.
+#[derive(Clone, Copy)]
+enum Timers {
+    /// Those of the runtime's endpoints, which can take the connection over.
+    Plain,
+    Link,
+}
+
 /// The task that dials one remote peer.
 pub(crate) struct Dialer {
     runtime: Runtime,
     tls: ClientTls,
+    /// The address without a path.
     address: EndpointAddr,
+    first_route: EndpointAddr,
     settings: LinkSettings,
     own_key: Fingerprint,
     instance: u64,
@@ -73,10 +89,10 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Returns the peer at `address`, and the task that dials it.
+    /// Returns the peer at the URL of a route, and the task that dials it.
     pub(crate) fn start(
         context: &RuntimeContext,
-        address: EndpointAddr,
+        url: EndpointAddr,
     ) -> (Remote, BoxFuture<'static, ()>) {
         let shared = Arc::new(RemoteShared {
             state: watch::Sender::new(RemoteState::Down(None)),
@@ -92,7 +108,8 @@ impl Dialer {
         let dialer = Self {
             runtime: context.runtime.clone(),
             tls: context.client_tls(),
-            address,
+            address: without_path(&url),
+            first_route: url,
             settings: context.link.clone(),
             own_key: context.key,
             instance: rand::random(),
@@ -117,29 +134,23 @@ impl Dialer {
     async fn run(&self) {
         let mut backoff = Backoff::new(
             Duration::from_millis(100),
-            MIN_ATTEMPT_INTERVAL,
+            FIRST_ATTEMPT_INTERVAL,
             Backoff::JITTER,
         );
-        let mut replacement = None;
+        let mut replacement = self.identify_peer().await;
         loop {
             let connection = match replacement.take() {
                 Some(connection) => connection,
-                None => self.connect().await,
+                None => self.connect(Timers::Link).await,
             };
             if !connection.has_capability() {
                 connection.close(codes::SHUTDOWN, "unused");
-                self.shared.state.send_replace(RemoteState::Plain);
-                let mut states = self.shared.state.subscribe();
-                drop(
-                    states
-                        .wait_for(|state| !matches!(state, RemoteState::Plain))
-                        .await,
-                );
+                self.wait_while_plain().await;
                 continue;
             }
             let since = Instant::now();
             replacement = self.serve(connection).await;
-            if since.elapsed() >= MIN_ATTEMPT_INTERVAL {
+            if since.elapsed() >= FIRST_ATTEMPT_INTERVAL {
                 backoff.reset();
             }
             if replacement.is_none() {
@@ -147,6 +158,34 @@ impl Dialer {
                 sleep(delay).await;
             }
         }
+    }
+
+    /// Waits until the peer is known to be a gateway. Returns the connection if it suits a link.
+    async fn identify_peer(&self) -> Option<RawConnection> {
+        let connection = self.connect(Timers::Plain).await;
+        // Only gateways serve TCP, so a tunnel always has the timers of a link.
+        if connection.is_tunneled() {
+            return Some(connection);
+        }
+        if connection.has_capability() {
+            connection.close(codes::SHUTDOWN, "unused");
+        } else {
+            // The first route finds the connection in the runtime's pool.
+            drop(connection);
+            self.wait_while_plain().await;
+        }
+        None
+    }
+
+    /// Leaves the peer to the routes, until one of them finds a gateway there.
+    async fn wait_while_plain(&self) {
+        self.shared.state.send_replace(RemoteState::Plain);
+        let mut states = self.shared.state.subscribe();
+        drop(
+            states
+                .wait_for(|state| !matches!(state, RemoteState::Plain))
+                .await,
+        );
     }
 
     /// Offers a connection to the routes until it ends, and returns its replacement if it has one.
@@ -160,17 +199,29 @@ impl Dialer {
             streams: Arc::default(),
         });
         let connection = &linked.connection;
-        self.shared
+        let previous = self
+            .shared
             .state
             .send_replace(RemoteState::Linked(Arc::clone(&linked)));
+        let previous = match previous {
+            RemoteState::Linked(previous) => Some(Retired(previous)),
+            RemoteState::Down(_) | RemoteState::Plain => None,
+        };
+        let control = async {
+            // The control stream makes the hub close the previous connection.
+            if let Some(previous) = previous {
+                previous.finish().await;
+            }
+            self.control(connection).await;
+        };
         let replaced = tokio::select! {
             biased;
             cause = connection.closed() => Err(cause.to_string()),
-            () = self.control(connection) => Err(connection.closed().await.to_string()),
+            () = control => Err(connection.closed().await.to_string()),
             next = self.replace_when_silent(connection) => {
                 next.ok_or_else(|| "it does not answer".to_owned())
             }
-            next = self.return_to_udp(&linked), if connection.is_tunneled() => Ok(next),
+            next = self.return_to_udp(), if connection.is_tunneled() => return Some(next),
         };
         connection.close(codes::SHUTDOWN, "replaced");
         if let Err(cause) = &replaced {
@@ -244,7 +295,7 @@ impl Dialer {
             tokio::select! {
                 biased;
                 () = answered => {}
-                next = self.connect() => {
+                next = self.connect(Timers::Link) => {
                     // Keeping the old connection saves sending its messages a second time.
                     if !has_answered() {
                         return Some(next);
@@ -256,26 +307,27 @@ impl Dialer {
         }
     }
 
-    async fn return_to_udp(&self, linked: &Linked) -> RawConnection {
-        let mut backoff = Backoff::new(MIN_ATTEMPT_INTERVAL, MAX_UDP_INTERVAL, Backoff::JITTER);
+    async fn return_to_udp(&self) -> RawConnection {
+        let mut backoff = Backoff::new(FIRST_ATTEMPT_INTERVAL, MAX_UDP_INTERVAL, Backoff::JITTER);
         loop {
             let delay = backoff.next(&mut rand::rng());
             sleep(delay).await;
-            if let Ok(Ok(next)) = timeout(TCP_DELAY, self.dial_udp()).await {
-                linked.retiring.cancel();
-                linked.routes.close();
-                let _: Result<(), _> = timeout(RETIRE_TIMEOUT, linked.routes.wait()).await;
-                return next;
+            let dial = self.dial_udp(Timers::Link, Handshake::Repeated);
+            match timeout(TCP_DELAY, dial).await {
+                Ok(Ok(next)) if next.has_capability() => return next,
+                Ok(Ok(next)) => next.close(codes::SHUTDOWN, "unused"),
+                Ok(Err(_)) | Err(_) => {}
             }
         }
     }
 
     /// Starts overlapping attempts until one succeeds.
-    async fn connect(&self) -> RawConnection {
+    async fn connect(&self, timers: Timers) -> RawConnection {
         let since = Instant::now();
         let mut backoff = Backoff::default();
         let mut attempts = FuturesUnordered::new();
-        let mut next_at = since;
+        attempts.push(self.attempt(timers, Handshake::Repeated));
+        let mut next_at = since + FIRST_ATTEMPT_INTERVAL;
         loop {
             tokio::select! {
                 Some(result) = attempts.next() => match result {
@@ -289,8 +341,8 @@ impl Dialer {
                     }
                 },
                 () = sleep_until(next_at) => {
-                    attempts.push(self.attempt());
-                    let interval = (since.elapsed() / 60).min(MAX_ATTEMPT_INTERVAL);
+                    attempts.push(self.attempt(timers, Handshake::SinglePacket));
+                    let interval = (since.elapsed() / 100).min(MAX_ATTEMPT_INTERVAL);
                     next_at = Instant::now() + interval.max(MIN_ATTEMPT_INTERVAL);
                 }
             }
@@ -298,9 +350,9 @@ impl Dialer {
     }
 
     /// Dials over UDP, and over TCP too if that takes long. The error is the text for the status.
-    async fn attempt(&self) -> Result<RawConnection, Reason> {
+    async fn attempt(&self, timers: Timers, handshake: Handshake) -> Result<RawConnection, Reason> {
         let udp = async {
-            timeout(ATTEMPT_TIMEOUT, self.dial_udp())
+            timeout(ATTEMPT_TIMEOUT, self.dial_udp(timers, handshake))
                 .await
                 .unwrap_or_else(|_| Err("no answer over UDP".into()))
         };
@@ -327,11 +379,24 @@ impl Dialer {
         }
     }
 
-    async fn dial_udp(&self) -> Result<RawConnection, Reason> {
-        let dialed = self
-            .runtime
-            .dial(&self.address, &self.tls, &self.options())
-            .await;
+    async fn dial_udp(
+        &self,
+        timers: Timers,
+        handshake: Handshake,
+    ) -> Result<RawConnection, Reason> {
+        let runtime = &self.runtime;
+        let dialed = match timers {
+            Timers::Plain => {
+                runtime
+                    .dial_shared(&self.first_route, &self.tls, handshake)
+                    .await
+            }
+            Timers::Link => {
+                runtime
+                    .dial(&self.address, &self.tls, &self.options(handshake))
+                    .await
+            }
+        };
         dialed.map_err(|error| self.describe(&error))
     }
 
@@ -342,16 +407,22 @@ impl Dialer {
             .map_err(|error| error.to_string().replace("the broker", "the port"))?;
         let dialed = self
             .runtime
-            .dial_tunnel(&self.address, &self.tls, &self.options(), socket)
+            .dial_tunnel(
+                &self.address,
+                &self.tls,
+                &self.options(Handshake::Repeated),
+                socket,
+            )
             .await;
         dialed.map_err(|error| self.describe(&error))
     }
 
-    fn options(&self) -> DialOptions {
+    fn options(&self, handshake: Handshake) -> DialOptions {
         let keep_alive = self.settings.keep_alive.get();
         DialOptions {
             keep_alive,
             idle_timeout: link_timeout(keep_alive),
+            handshake,
         }
     }
 
@@ -378,6 +449,37 @@ impl Dialer {
                 }
                 RemoteState::Down(_) | RemoteState::Plain | RemoteState::Linked(_) => false,
             });
+    }
+}
+
+/// Returns the address that all routes to one peer have in common.
+pub(crate) fn without_path(url: &EndpointAddr) -> EndpointAddr {
+    EndpointAddr {
+        path: "/".to_owned(),
+        ..url.clone()
+    }
+}
+
+/// A connection that has been replaced. Dropping this closes it.
+struct Retired(Arc<Linked>);
+
+impl Retired {
+    /// Waits until the routes have finished their streams.
+    async fn finish(self) {
+        let linked = &self.0;
+        linked.retiring.cancel();
+        linked.routes.close();
+        tokio::select! {
+            () = linked.routes.wait() => {}
+            _ = linked.connection.closed() => {}
+            () = sleep(RETIRE_TIMEOUT) => {}
+        }
+    }
+}
+
+impl Drop for Retired {
+    fn drop(&mut self) {
+        self.0.connection.close(codes::SHUTDOWN, "replaced");
     }
 }
 

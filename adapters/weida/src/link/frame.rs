@@ -31,6 +31,7 @@ const ACCEPT: u8 = 12;
 const CLOSE: u8 = 13;
 const BACKLOG: u8 = 14;
 const RELOADED: u8 = 15;
+const RETIRE: u8 = 16;
 
 /// The levels, by their code.
 const LEVELS: [Level; 5] = [
@@ -82,6 +83,8 @@ pub(crate) enum Frame {
     Backlog(u64),
     /// The hub has a new configuration, so a refused stream is worth another attempt.
     Reloaded,
+    /// The hub sends no further request, and closes the stream after the last reply.
+    Retire,
 }
 
 /// The level that a message has reached, or the code with which it was refused.
@@ -113,8 +116,8 @@ pub(crate) enum Purpose {
     Push { on_receipt: bool },
     /// Sends requests.
     Request,
-    /// Receives published messages.
-    Subscribe,
+    /// Receives published messages. The stream continues where an open one with this `id` ends.
+    Subscribe { id: u64 },
     /// Receives the messages of a queue, or of the durable subscription `name`.
     Consume {
         name: String,
@@ -164,6 +167,7 @@ impl Frame {
             Self::Close(code) => put_numbers(out, CLOSE, &[*code]),
             Self::Backlog(messages) => put_numbers(out, BACKLOG, &[*messages]),
             Self::Reloaded => out.push(RELOADED),
+            Self::Retire => out.push(RETIRE),
         }
     }
 
@@ -214,6 +218,7 @@ impl Frame {
             CLOSE => Self::Close(fields.number()?),
             BACKLOG => Self::Backlog(fields.number()?),
             RELOADED => Self::Reloaded,
+            RETIRE => Self::Retire,
             _ => return Err(Malformed),
         };
         let length = block.len() - fields.0.len();
@@ -237,7 +242,7 @@ impl Purpose {
         match self {
             Self::Control { .. } => RefusedOp::Connect,
             Self::Push { .. } | Self::Request => RefusedOp::Publish,
-            Self::Subscribe | Self::Consume { .. } | Self::Reply => RefusedOp::Subscribe,
+            Self::Subscribe { .. } | Self::Consume { .. } | Self::Reply => RefusedOp::Subscribe,
         }
     }
 
@@ -249,7 +254,7 @@ impl Purpose {
             } => put_numbers(out, 0, &[*instance, *keep_alive]),
             Self::Push { on_receipt } => put_numbers(out, 1, &[u64::from(*on_receipt)]),
             Self::Request => out.push(2),
-            Self::Subscribe => out.push(3),
+            Self::Subscribe { id } => put_numbers(out, 3, &[*id]),
             Self::Consume {
                 name,
                 filter,
@@ -274,7 +279,9 @@ impl Purpose {
                 on_receipt: fields.number()? != 0,
             },
             2 => Self::Request,
-            3 => Self::Subscribe,
+            3 => Self::Subscribe {
+                id: fields.number()?,
+            },
             4 => Self::Consume {
                 prefetch: fields.number()?,
                 is_standby: fields.number()? != 0,

@@ -73,6 +73,11 @@ impl<T> Outbox<T> {
         self.bytes
     }
 
+    /// Returns whether a message has begun, but not ended.
+    pub(super) const fn has_incomplete(&self) -> bool {
+        !self.incomplete.is_empty()
+    }
+
     /// Returns whether another message could be part of the next block.
     pub(super) const fn has_room(&self) -> bool {
         self.ready_bytes < CHUNK_BYTES

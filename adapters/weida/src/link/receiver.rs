@@ -95,6 +95,8 @@ pub(crate) struct PeerShare {
 pub(crate) enum ReceiverEvent {
     /// See [`Frame::HasState`].
     HasState,
+    /// See [`Frame::Retire`].
+    Retire,
     /// The target has become suspended.
     Suspended,
     /// The receiver was stopped with this code, and has reported all results.
@@ -189,6 +191,7 @@ impl LinkReceiver {
                 has_progressed = true;
                 match frame? {
                     Frame::HasState => return Poll::Ready(Ok(ReceiverEvent::HasState)),
+                    Frame::Retire => return Poll::Ready(Ok(ReceiverEvent::Retire)),
                     frame => {
                         if let Some(arrived) =
                             self.inbox.receive(frame, target.max_message_bytes(), now)?

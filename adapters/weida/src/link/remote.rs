@@ -184,13 +184,17 @@ impl Opener {
                     report(ConnectionState::Reconnecting(NOT_CONNECTED.into()))
                 }
                 RemoteState::Down(Some(reason)) => report(self.down(&reason)),
-                RemoteState::Linked(linked) if linked.retiring.is_cancelled() => {}
                 RemoteState::Linked(linked) => {
                     let id = linked.connection.id();
                     if self.last_connection.replace(id) != Some(id) {
                         stats.record_connect();
                         self.backoff.reset();
                     }
+                    // The connection must stay open while the hub answers.
+                    let lease = ConnectionLease {
+                        retiring: linked.retiring.clone(),
+                        _route: linked.routes.token(),
+                    };
                     match LinkStream::open(&linked.connection, &frames).await {
                         Ok(stream) => {
                             self.opened_at = Some(Instant::now());
@@ -198,10 +202,6 @@ impl Opener {
                             let share = PeerShare {
                                 streams: Arc::clone(&linked.streams),
                                 large_messages: Arc::new(Semaphore::new(1)),
-                            };
-                            let lease = ConnectionLease {
-                                retiring: linked.retiring.clone(),
-                                _route: linked.routes.token(),
                             };
                             return Some((stream, share, lease));
                         }

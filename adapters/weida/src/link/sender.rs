@@ -19,6 +19,10 @@ use super::stream::{LinkStream, StreamEnd};
 /// The window until the receiver announces one, and the least that it announces.
 pub(super) const MIN_WINDOW_BYTES: u64 = 32 << 10;
 
+/// Bounds the time between blocks that are not full, which is an eighth of the round trip.
+const MIN_BLOCK_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_BLOCK_INTERVAL: Duration = Duration::from_millis(25);
+
 /// The settings of a [`LinkSender`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SendOptions {
@@ -33,6 +37,8 @@ pub(crate) struct SendOptions {
 pub(crate) enum SenderEvent<T> {
     /// Messages have left the outbox.
     Sent,
+    /// The receiver has read a further part of a large message.
+    Progress,
     /// The receiver has finished with these messages.
     Settled(Vec<T>, Verdict),
     /// The first answer to a request comes with its token.
@@ -40,6 +46,8 @@ pub(crate) enum SenderEvent<T> {
     /// See [`Frame::Resync`].
     Resync(u64),
     Filters(Vec<Filter>),
+    /// See [`Frame::Retire`].
+    Retire,
 }
 
 /// Sends messages, and keeps a token for each one that waits for its result.
@@ -54,13 +62,19 @@ pub(crate) struct LinkSender<T> {
     limit: u64,
     /// Runs while the outbox waits for more messages.
     delay: Option<Pin<Box<Sleep>>>,
+    block_interval: Duration,
+    next_block_at: Instant,
+    next_block: Pin<Box<Sleep>>,
+    /// The value of `stream.written` after the last block that left a message incomplete.
+    last_chunk_end: u64,
 }
 
 impl<T> LinkSender<T> {
     pub(crate) fn new(stream: LinkStream, options: SendOptions) -> Self {
         let now = Instant::now();
+        let latency = stream.latency();
         let mut sender = Self {
-            replies: Inbox::new(now, stream.latency()),
+            replies: Inbox::new(now, latency),
             stream,
             options,
             outbox: Outbox::new(now),
@@ -68,6 +82,10 @@ impl<T> LinkSender<T> {
             next_number: 0,
             limit: MIN_WINDOW_BYTES,
             delay: None,
+            block_interval: (latency / 4).clamp(MIN_BLOCK_INTERVAL, MAX_BLOCK_INTERVAL),
+            next_block_at: now,
+            next_block: Box::pin(sleep(Duration::ZERO)),
+            last_chunk_end: 0,
         };
         sender.send_clock();
         sender
@@ -161,16 +179,36 @@ impl<T> LinkSender<T> {
         if self.outbox.is_empty() || self.stream.written >= self.limit {
             return Poll::Pending;
         }
+        let now = Instant::now();
+        if now < self.next_block_at && self.should_gather() {
+            if self.next_block.deadline() != self.next_block_at {
+                self.next_block.as_mut().reset(self.next_block_at);
+            }
+            ready!(self.next_block.as_mut().poll(cx));
+        }
         ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
         let mut block = Vec::with_capacity(self.outbox.bytes().min(CHUNK_BYTES) + 64);
-        self.outbox.fill(&mut block, Instant::now(), |token| {
+        self.outbox.fill(&mut block, now, |token| {
             if let Some(token) = token {
                 self.unsettled.insert(self.next_number, token);
             }
             self.next_number += 1;
         });
         self.stream.send_block(&block, self.options.compress);
+        self.next_block_at = now + self.block_interval;
+        if self.outbox.has_incomplete() {
+            self.last_chunk_end = self.stream.written;
+        }
         Poll::Ready(())
+    }
+
+    /// Returns whether the next block should wait briefly for more messages.
+    ///
+    /// A block costs a packet, a reply and a flush of the compressor, whatever its size. As in
+    /// Nagle's algorithm (RFC 896), a source that waits for each result is never delayed.
+    fn should_gather(&self) -> bool {
+        let carries_requests = self.options.max_reply_bytes.is_some();
+        !carries_requests && !self.unsettled.is_empty() && self.outbox.bytes() < CHUNK_BYTES
     }
 
     fn handle(&mut self, frame: Frame) -> Result<Option<SenderEvent<T>>, Malformed> {
@@ -200,10 +238,13 @@ impl<T> LinkSender<T> {
                     .map_or(0, |stats| stats.path.cwnd);
                 let useful = congestion_window.saturating_mul(3).max(MIN_WINDOW_BYTES);
                 self.limit = read.saturating_add(size.min(useful));
-                None
+                (1..=self.last_chunk_end)
+                    .contains(&read)
+                    .then_some(SenderEvent::Progress)
             }
             Frame::Resync(token) => Some(SenderEvent::Resync(token)),
             Frame::Filters(filters) => Some(SenderEvent::Filters(filters)),
+            Frame::Retire => Some(SenderEvent::Retire),
             frame => self.receive_reply(frame)?,
         })
     }

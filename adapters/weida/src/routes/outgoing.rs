@@ -19,7 +19,7 @@ use super::source::demand::FilterDemand;
 use super::source::{SubscribeSource, SubscribedRoute};
 use crate::client::{ClientEndpoint, LinkState, keep_connected};
 use crate::config::{SinkConfig, SinkPattern};
-use crate::link::dialer::{Dialer, transport};
+use crate::link::dialer::{Dialer, transport, without_path};
 use crate::link::remote::{Opener, Remote};
 use crate::listener::Listener;
 use crate::runtime::RuntimeContext;
@@ -49,13 +49,13 @@ impl Remotes {
         context: &RuntimeContext,
         tasks: &mut Tasks,
     ) -> Arc<Remote> {
-        let mut address = EndpointAddr::parse(url).expect("the configuration has only valid URLs");
-        "/".clone_into(&mut address.path);
+        let url = EndpointAddr::parse(url).expect("the configuration has only valid URLs");
+        let address = without_path(&url);
         self.0.retain(|_, remote| remote.strong_count() > 0);
         if let Some(remote) = self.0.get(&address).and_then(Weak::upgrade) {
             return remote;
         }
-        let (remote, task) = Dialer::start(context, address.clone());
+        let (remote, task) = Dialer::start(context, url);
         let remote = Arc::new(remote);
         self.0.insert(address, Arc::downgrade(&remote));
         tasks.push(task);
@@ -331,7 +331,9 @@ impl Subscription {
             Opener::new(Arc::clone(&self.remote), url),
             Arc::clone(&self.demand),
         );
-        starter.tasks.push(Box::pin(source.run(stop)));
+        starter.tasks.push(Box::pin(
+            source.run(stop, starter.context.stop_sources.clone()),
+        ));
     }
 
     /// Updates the subscribed filters after `routes` has changed, stops the previous source task,

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use weida_engine::adapter::{DeliveryReports, RouteSpec, RouteStats};
 use weida_engine::engine::RouteSettings;
-use weida_engine::{ComponentContext, Envelope, RouteId, RouteTableError, SourceHandle, WEIDA};
+use weida_engine::{
+    AckTag, ComponentContext, DropCause, Envelope, RouteId, RouteTableError, SourceHandle, WEIDA,
+};
 
 use crate::sites::Sites;
 
@@ -63,6 +65,17 @@ impl WeidaRoute {
             self.stats.record_respelled();
         }
         self.sites.add_name(envelope);
+    }
+
+    /// Passes a message to the route, unless it is a request outside the filters of `from`.
+    pub(crate) fn push(&self, source: &mut SourceHandle, tag: Option<AckTag>, envelope: Envelope) {
+        let filters = &self.spec.route.filters;
+        let matches = |filter: &String| weida::filter::matches(envelope.topic.as_str(), filter);
+        if self.spec.route.is_request && !filters.iter().any(matches) {
+            let reason = "the topic of the request does not match `from.topic`";
+            return source.reject(tag, envelope, DropCause::BadName, reason);
+        }
+        source.push(tag, envelope);
     }
 
     /// Returns whether both are configurations of the same running route.

@@ -31,7 +31,7 @@ bind = 'ADDRESS'
 [[acl]]
 principals = ['group:sites']
 publish = ['/up']
-subscribe = ['/down/{peer}']
+subscribe = ['/down/{peer}', '/news']
 [[route]]
 name = 'up'
 from = { weida = '/up' }
@@ -40,6 +40,10 @@ to = { listener = 'mqtt', topic = '{peer}/{topic}' }
 name = 'down'
 from = { listener = 'mqtt', topic = 'commands/+' }
 to = { weida = '/down/{1}', pattern = 'queue', topic = 'cmd', max_messages = 10 }
+[[route]]
+name = 'news'
+from = { listener = 'mqtt', topic = 'news' }
+to = { weida = '/news' }
 [[route]]
 name = 'presence'
 from = { weida = '$sites' }
@@ -119,7 +123,7 @@ async fn site_keeps_its_messages_while_its_key_has_no_entry() {
     expect_status(&site, &refusal).await;
     expect_status(&hub, r#""path":"/up""#).await;
     let rule = format!(
-        r#"{} has no ACL rule with publish = ["/up"]"#,
+        r#"{} has no ACL rule with publish = ["/up"], by key or by the `groups` of a [[peer]]"#,
         site.fingerprint
     );
     assert!(
@@ -187,7 +191,7 @@ async fn full_queue_and_unknown_name_hold_up_no_other_site() {
     assert_eq!(commands.acknowledge_next("cmd").await, "close");
     hub.wait_for_page("/api/v1/deadletters", "commands/nobody", TIMEOUT)
         .await;
-    hub.wait_for_page("/api/v1/sites", r#""hub_backlog":10"#, TIMEOUT)
+    hub.wait_for_page("/api/v1/sites", r#""hub_backlog":3000"#, TIMEOUT)
         .await;
     assert_eq!(
         hub.get("deadletters").await["items"]
@@ -196,6 +200,32 @@ async fn full_queue_and_unknown_name_hold_up_no_other_site() {
             .len(),
         1
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queue_of_a_renamed_site_moves_as_the_alarm_says() {
+    let (hub, address) = start_hub().await;
+    for command in ["open", "close"] {
+        send(&hub, "commands/absent", command).await;
+    }
+    let site = start_site(&hub, address, "").await;
+    let mut commands = subscriber(&site, "cmd").await;
+    hub.edit(
+        &format!("sha256:{}", "00112233445566778899aabbccddeeff".repeat(2)),
+        &site.fingerprint,
+    );
+    hub.reload_with("'absent'", "'s7'").await;
+    expect_status(&hub, "spool move queue:/down/absent --to /PATH").await;
+
+    let refused = hub
+        .command("spool move queue:/down/absent --to down")
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("/down/s7"));
+    hub.stdout_of("spool move queue:/down/absent --to /down/s7");
+    assert_eq!(commands.acknowledge_next("cmd").await, "open");
+    assert_eq!(commands.acknowledge_next("cmd").await, "close");
+    weida_testkit::wait_until(|| hub.stdout_of("spool list").is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -217,6 +247,8 @@ async fn site_that_is_gone_raises_an_alarm_and_an_event_after_a_restart_of_the_h
         .await;
     assert!(hub.has_alarm("site_offline", "s7").await);
     assert!(!hub.has_alarm("site_offline", "absent").await);
+    let status = hub.command("status").output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&status).contains("backlog 0 here"));
     let mut events = subscriber(&hub, "presence/#").await;
     while !events
         .acknowledge_next("presence/s7")
@@ -251,7 +283,7 @@ async fn reconnection_over_tcp_resends_no_retained_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn site_uses_its_proxy_until_udp_works() {
+async fn site_uses_its_proxy_until_udp_works_and_misses_nothing() {
     let (hub, address) = start_hub().await;
     let relay = UdpRelay::start(address, 1).await.unwrap();
     relay.cut();
@@ -270,13 +302,52 @@ async fn site_uses_its_proxy_until_udp_works() {
         let _: Result<_, _> = copy_bidirectional(&mut client, &mut server).await;
         head
     });
-    let site = start_site(&hub, relay.addr(), &link).await;
+    let subscription = "[[route]]\nname = 'news'\nfrom.weida = 'HUB/news'\nto.listener = 'mqtt'\n";
+    let site = start_site(&hub, relay.addr(), &[subscription, &link].concat()).await;
+    let mut news = subscriber(&site, "news").await;
     enroll(&hub, &site).await;
     expect_both_directions(&hub, &site).await;
     expect_status(&hub, r#""transport":"tcp""#).await;
+    hub.wait_for_page("/api/v1/peers", r#""subscriptions":1"#, TIMEOUT)
+        .await;
 
+    // Each round trip over UDP is long enough for several messages to be published.
+    relay.faults(|faults| faults.delay = Duration::from_millis(50));
     relay.restore();
-    expect_status(&hub, r#""transport":"udp""#).await;
+    let mut published = 0;
+    let publishing = async {
+        let mut publisher = Client::connect(hub.mqtt_port, "publisher").await;
+        loop {
+            published += 1;
+            publisher
+                .send(&publish("news", 1, published.to_string().as_bytes()))
+                .await;
+            publisher.expect_bytes(&puback(1)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let receiving = async {
+        let mut expected = 1..;
+        let mut next = async || {
+            let expected = expected.next().unwrap().to_string();
+            assert_eq!(news.acknowledge_next("news").await, expected);
+        };
+        while !hub
+            .get("status")
+            .await
+            .to_string()
+            .contains(r#""transport":"udp""#)
+        {
+            next().await;
+        }
+        for _ in 0..50 {
+            next().await;
+        }
+    };
+    tokio::select! {
+        () = publishing => {}
+        () = receiving => {}
+    }
     expect_both_directions(&hub, &site).await;
     let head = tokio::time::timeout(TIMEOUT, tunnel.join_all())
         .await

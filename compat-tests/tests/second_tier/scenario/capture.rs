@@ -60,9 +60,6 @@ fn count(bytes: &[u8], part: &[u8]) -> usize {
 async fn capture_wire_bytes(add_client_headers: bool) -> [Vec<u8>; 2] {
     let server = RawServer::bind();
     let gateway = Gateway::run(&configuration(&server.url("/readings"), add_client_headers)).await;
-    // The first connection only finds out that the peer is not a gateway.
-    let probe = server.accept().await.unwrap();
-    probe.write_stream(HELLO).await;
     let peer = server.accept().await.unwrap();
     peer.write_stream(HELLO).await;
     let hello = peer.read_stream().await;

@@ -111,6 +111,8 @@ impl<'a> RouteLoader<'a> {
             sink.confirms == Level::Stored || source.is_queue && source.can_retain_undeliverable;
         if from.adapter == to.adapter
             && !has_queue
+            // A requester cannot reach a replier that is behind NAT.
+            && !is_request
             && let Some(key) = to.adapter.end_key
         {
             report!(out, error "E031" at section.key("to"),

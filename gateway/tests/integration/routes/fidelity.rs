@@ -5,12 +5,14 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use weida::Acknowledgement;
-use weida_engine::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
+use weida_engine::{
+    DropCause, Envelope, HeaderType, Headers, Outcome, Reply, ReplyQueues, ReplySender, ReplyStream,
+};
 
 use crate::routes::chain::{assert_received_in_order, hub_route, numbered, site_route};
-use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
+use crate::routes::harness::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
 use crate::routes::reports::read_and_report;
 
 fn headers(count: usize, value_bytes: usize) -> Headers {
@@ -158,6 +160,124 @@ async fn hub_sends_requests_over_the_connection_of_a_site() {
     ))
     .await;
     assert_requests_unchanged(&hub, &site).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn later_replies_survive_a_reload_at_either_end() {
+    let requests = |address: &str, timeout: u64| {
+        format!(
+            "[[route]]\nname = 'r'\ntimeout = '{timeout}s'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+             to = {{ weida = '{address}', pattern = 'request' }}{ANY_PEER}"
+        )
+    };
+    let replies = |address: &str, timeout: u64| {
+        format!(
+            "[[route]]\nname = 'r'\ntimeout = '{timeout}s'\nto.listener = 'mqtt'
+             from = {{ weida = '{address}', pattern = 'reply' }}{ANY_PEER}"
+        )
+    };
+    for is_hub_asking in [true, false] {
+        let (mut requester, mut responder, to, from);
+        if is_hub_asking {
+            to = "/r".to_owned();
+            requester = TestTopology::start(&requests(&to, 100)).await;
+            from = requester.url("/r");
+            responder = TestTopology::start(&replies(&from, 100)).await;
+        } else {
+            from = "/r".to_owned();
+            responder = TestTopology::start(&replies(&from, 100)).await;
+            to = responder.url("/r");
+            requester = TestTopology::start(&requests(&to, 100)).await;
+        }
+        let mut sink = responder.sink("r");
+        let mut open = vec![open_request(&requester, &mut sink).await];
+        requester.reload(&requests(&to, 101)).await;
+        open.push(open_request(&requester, &mut sink).await);
+        responder.reload(&replies(&from, 101)).await;
+        sink = responder.sink("r");
+        open.push(open_request(&requester, &mut sink).await);
+        for (index, (sender, replies)) in open.into_iter().enumerate() {
+            let is_sent = sender.send(Reply::default());
+            drop(sender);
+            let count = with_timeout("the later replies", replies.count()).await;
+            assert!(
+                is_sent && count == 1,
+                "request {index}, hub asks: {is_hub_asking}"
+            );
+        }
+    }
+}
+
+/// Repeats a request until it has its first reply, and returns both ends of its later replies.
+async fn open_request(requester: &TestTopology, sink: &mut TestSink) -> (ReplySender, ReplyStream) {
+    let mut request = samples()[0].1.clone();
+    request.accepts_several_replies = true;
+    let ask = async {
+        loop {
+            request.received_at = tokio::time::Instant::now();
+            if let Outcome::Reply(first) = requester.send("r", request.clone()).await {
+                return first.more.take().unwrap();
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let answer = async {
+        let mut first = Reply::default();
+        let sender = ReplyQueues::default().open(&mut first);
+        sink.next().await.settle(Outcome::Reply(Box::new(first)));
+        sender
+    };
+    with_timeout("the first reply", async { tokio::join!(answer, ask) }).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn program_asks_the_site_that_its_topic_names() {
+    let hub_routes = |peer: &str| {
+        format!(
+            "[[route]]\nname = 'r'\nfrom = {{ weida = '/ask', pattern = 'reply', topic = '*.meter.#' }}
+             to = {{ weida = '/ask/{{1}}', pattern = 'request', topic = '{{rest}}' }}\n{peer}{ANY_PEER}"
+        )
+    };
+    let mut hub = TestTopology::start(&hub_routes("")).await;
+    let site = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ weida = '{}', pattern = 'reply' }}
+         to.listener = 'mqtt'",
+        hub.url("/ask/s7")
+    ))
+    .await;
+    let mut sink = site.sink("r");
+    let entry = format!("[[peer]]\nname = 's7'\nkey = '{}'", site.key);
+    hub.reload(&hub_routes(&entry)).await;
+    let program = Peer::new();
+    let requester = program.runtime.requester(program.client_tls(&hub));
+    requester.connect(&hub.url("/ask")).await.unwrap();
+    let ask =
+        |topic| requester.request_with(weida::TransferMeta::default().with_topic(topic), b"?");
+    let asked = async {
+        loop {
+            match ask("s7.meter.power").await {
+                Ok(reply) => return reply.collect(16).await.unwrap(),
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let answer = async {
+        let request = sink.next().await;
+        assert_eq!(request.envelope.topic.as_str(), "power");
+        request.settle(Outcome::Reply(Box::new(Reply {
+            payload: "22".into(),
+            ..Reply::default()
+        })));
+    };
+    let (reply, ()) = with_timeout("the reply", async { tokio::join!(asked, answer) }).await;
+    assert_eq!(reply, b"22");
+    let unknown = with_timeout("the failure", ask("s8.meter.power")).await;
+    assert!(matches!(unknown, Err(weida::Error::NoReply)), "{unknown:?}");
+    let excluded = with_timeout("the failure", ask("s7.valve.open")).await;
+    assert!(
+        matches!(excluded, Err(weida::Error::Rejected)),
+        "{excluded:?}"
+    );
 }
 
 async fn assert_requests_unchanged(requester: &TestTopology, responder: &TestTopology) {

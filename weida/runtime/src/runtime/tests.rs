@@ -3,12 +3,13 @@
 use std::any::Any;
 use std::time::Duration;
 
-use quinn::congestion::{Bbr, Controller, Cubic, NewReno};
+use quinn::congestion::{Bbr, Controller, NewReno};
 use tempfile::TempDir;
 use weida_core::{Congestion, Limits};
 
 use super::*;
 use crate::link::Link;
+use crate::quic_config::congestion::CubicWestwood;
 use crate::{Identity, Trust, UnixAddr};
 
 /// Two runtimes connected over QUIC, in process and over a Unix socket.
@@ -91,7 +92,7 @@ async fn configured_congestion_controller_is_used() {
     let is_expected = |controller: Box<dyn Controller>, expected: Congestion| {
         let controller = controller.into_any();
         match expected {
-            Congestion::Cubic => controller.is::<Cubic>(),
+            Congestion::Cubic => controller.is::<CubicWestwood>(),
             Congestion::NewReno => controller.is::<NewReno>(),
             Congestion::Bbr => controller.is::<Bbr>(),
         }

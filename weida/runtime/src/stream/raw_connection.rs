@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use weida_core::{EndpointAddr, Error, LossCause, PeerIdentity, Result, codes};
+use weida_core::{Address, EndpointAddr, Error, LossCause, PeerIdentity, Result, codes};
 
 use crate::access::AcceptedConnection;
 use crate::config::DialOptions;
 use crate::connection::{Connection, ConnectionId};
 use crate::cursor::RequestedReport;
-use crate::dial::TUNNEL_PEER;
+use crate::dial::{DialTarget, TUNNEL_PEER};
 use crate::guard::RuntimeGuard;
 use crate::network::TunnelSocket;
 use crate::quic_config;
+use crate::quic_config::Handshake;
 use crate::stats::TransportStats;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
@@ -22,8 +23,9 @@ const TUNNEL_LINGER: Duration = Duration::from_secs(1);
 
 /// One connection, which can carry requests to any path of its peer.
 ///
-/// Unlike the connections of endpoints, it is neither pooled nor reestablished. It stays open until
-/// it is [closed](Self::close) or lost. Clones refer to the same connection.
+/// Unlike the connections of endpoints, it is not reestablished. Unless it is
+/// [shared](crate::Runtime::dial_shared), it stays open until it is [closed](Self::close) or lost.
+/// Clones refer to the same connection.
 #[derive(Clone, Debug)]
 pub struct RawConnection {
     connection: Connection,
@@ -44,7 +46,7 @@ impl RawConnection {
             idle_timeout: options.idle_timeout,
             ..runtime.shared.config.limits.clone()
         };
-        let transport = quic_config::client(&limits, false);
+        let transport = quic_config::client(&limits, false, options.handshake);
         let connection = runtime
             .pool
             .connector
@@ -53,6 +55,28 @@ impl RawConnection {
         Ok(Self {
             connection: Connection::clone(&connection),
             is_tunneled: tunnel.is_some(),
+        })
+    }
+
+    pub(crate) async fn dial_shared(
+        runtime: &RuntimeGuard,
+        addr: &EndpointAddr,
+        tls: &ClientTls,
+        handshake: Handshake,
+    ) -> Result<Self> {
+        runtime.shared.check_open()?;
+        let config = &runtime.shared.config;
+        let transport = quic_config::client(&config.limits, config.prompt_receipts, handshake);
+        let target = DialTarget {
+            addr: Address::Quic(addr.clone()),
+            tls: tls.clone(),
+        };
+        let pool = &runtime.pool;
+        let dial = || pool.connector.dial_quic(addr, tls, None, transport, None);
+        let lease = pool.lease_with(&target, None, dial).await?;
+        Ok(Self {
+            connection: Connection::clone(lease.connection()),
+            is_tunneled: false,
         })
     }
 

@@ -1,11 +1,13 @@
 //! Sends a route's messages or requests on one link stream, and completes their deliveries.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tracing::debug;
+use weida::codes;
 use weida_engine::{
     AckOn, Completer, Delivery, DeliveryId, Level, Outcome, Refusal, Reply, ReplyQueues,
     ReplySender,
@@ -36,13 +38,21 @@ struct Pending {
     is_at_most_once: bool,
 }
 
+/// A frame of the peer that the owner of the [`Deliveries`] has to act on.
+pub(super) enum Notice {
+    /// See [`Frame::Resync`].
+    Resync(u64),
+    /// See [`Frame::Retire`].
+    Retire,
+}
+
 /// The deliveries of one route on one stream.
-pub(super) struct Deliveries<'a> {
+pub(super) struct Deliveries {
     sender: LinkSender<Pending>,
-    route: &'a WeidaRoute,
-    sink: &'a Completer,
+    route: Arc<WeidaRoute>,
+    sink: Completer,
     /// The URL or path, for the reasons of failures.
-    destination: &'a str,
+    destination: String,
     ack_on: AckOn,
     buffer: BytesMut,
     reply_queues: ReplyQueues,
@@ -51,12 +61,12 @@ pub(super) struct Deliveries<'a> {
     sweep: Interval,
 }
 
-impl<'a> Deliveries<'a> {
+impl Deliveries {
     pub(super) fn new(
         stream: LinkStream,
-        route: &'a WeidaRoute,
-        config: &'a SinkConfig,
-        sink: &'a Completer,
+        route: &Arc<WeidaRoute>,
+        config: &SinkConfig,
+        sink: &Completer,
     ) -> Self {
         let options = SendOptions {
             compress: config.compresses(),
@@ -71,9 +81,9 @@ impl<'a> Deliveries<'a> {
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             sender: LinkSender::new(stream, options),
-            route,
-            sink,
-            destination: &config.weida,
+            route: Arc::clone(route),
+            sink: sink.clone(),
+            destination: config.weida.clone(),
             ack_on: route.spec().sink_route().ack_on,
             buffer: BytesMut::new(),
             reply_queues: ReplyQueues::default(),
@@ -105,6 +115,11 @@ impl<'a> Deliveries<'a> {
 
     pub(super) fn is_idle(&self) -> bool {
         self.sender.is_idle()
+    }
+
+    /// Returns whether a request that has its first reply may get more.
+    pub(super) fn awaits_later_replies(&self) -> bool {
+        !self.answered.is_empty()
     }
 
     pub(super) fn send(&mut self, frame: &Frame) {
@@ -139,11 +154,11 @@ impl<'a> Deliveries<'a> {
         self.sender.push(message, Some(pending));
     }
 
-    /// Handles the next event. Returns the token if it is a request for the source's state.
+    /// Handles the next event.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub(super) async fn advance(&mut self) -> Result<Option<u64>, StreamEnd> {
+    pub(super) async fn advance(&mut self) -> Result<Option<Notice>, StreamEnd> {
         let has_requests = self.is_request() && !(self.is_idle() && self.answered.is_empty());
         tokio::select! {
             biased;
@@ -151,7 +166,9 @@ impl<'a> Deliveries<'a> {
             event = self.sender.next() => match event? {
                 SenderEvent::Settled(messages, verdict) => self.settle(messages, verdict),
                 SenderEvent::Answered(answer, request) => self.answer(answer, request),
-                SenderEvent::Resync(token) => return Ok(Some(token)),
+                SenderEvent::Resync(token) => return Ok(Some(Notice::Resync(token))),
+                SenderEvent::Retire => return Ok(Some(Notice::Retire)),
+                SenderEvent::Progress => self.sink.report_progress(),
                 SenderEvent::Sent | SenderEvent::Filters(_) => {}
             },
         }
@@ -230,7 +247,7 @@ impl<'a> Deliveries<'a> {
                     && !replies.send(*reply)
                 {
                     debug!(
-                        url = self.destination,
+                        url = self.destination.as_str(),
                         "additional reply dropped: the requester is too slow"
                     );
                 }
@@ -252,14 +269,23 @@ impl<'a> Deliveries<'a> {
                     Outcome::Indeterminate,
                     "the peer did not reply in time".into(),
                 );
-                failure.complete(self.sink, request.id, self.destination);
+                failure.complete(&self.sink, request.id, &self.destination);
             }
             self.sink.is_pending(request.id)
         });
     }
 
     fn fail(&self, id: DeliveryId, failure: SendFailure) {
-        failure.complete(self.sink, id, self.destination);
+        failure.complete(&self.sink, id, &self.destination);
+    }
+
+    /// Passes on the later replies until their requests end or time out, and closes the stream.
+    pub(super) async fn finish_after_replies(mut self) {
+        let mut end = None;
+        while end.is_none() && self.awaits_later_replies() {
+            end = self.advance().await.err();
+        }
+        self.finish(end, codes::NO_ERROR).await;
     }
 
     /// Returns the unfinished deliveries to the route, and closes the stream. `end` is `None` if

@@ -5,17 +5,18 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::Fuse;
+use futures_util::future::{Fuse, FusedFuture};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
+use tokio_util::task::TaskTracker;
 use weida::codes;
 use weida_engine::{Completer, ConnectionState, Delivery, Outcome, Refusal, SinkHandle, Untrusted};
 
-use super::deliveries::Deliveries;
+use super::deliveries::{Deliveries, Notice};
 use crate::config::SinkConfig;
 use crate::errors::SendFailure;
-use crate::link::frame::RefusalCode;
+use crate::link::frame::{Frame, RefusalCode};
 use crate::link::stream::LinkStream;
 use crate::peer_path::PeerPath;
 use crate::routes::route::WeidaRoute;
@@ -39,6 +40,8 @@ pub(crate) struct Responders {
     /// The streams at each path. The newest gets the requests, because an older one is usually
     /// dead.
     streams: Mutex<HashMap<String, Vec<mpsc::Sender<Delivery>>>>,
+    /// Also counts the streams that get no further request.
+    serving: TaskTracker,
 }
 
 impl Responders {
@@ -48,6 +51,7 @@ impl Responders {
             config,
             sink: sink.completer(),
             streams: Mutex::default(),
+            serving: TaskTracker::new(),
         })
     }
 
@@ -65,10 +69,8 @@ impl Responders {
             }
             tokio::task::coop::consume_budget().await;
         }
-        let streams: Vec<_> = self.streams.lock().values().flatten().cloned().collect();
-        for stream in streams {
-            stream.closed().await;
-        }
+        self.serving.close();
+        self.serving.wait().await;
     }
 
     fn dispatch(
@@ -95,6 +97,7 @@ impl Responders {
         path: &str,
         revoked: impl Future<Output = RefusalCode>,
     ) {
+        let _serving = self.serving.token();
         let (queue, mut queued) = mpsc::channel(MAX_QUEUED);
         self.streams
             .lock()
@@ -104,20 +107,29 @@ impl Responders {
         stream.accept();
         let mut deliveries = Deliveries::new(stream, &self.route, &self.config, &self.sink);
         let mut revoked = pin!(revoked.fuse());
-        let mut code = None;
+        let mut code = codes::RESTARTING;
         let mut overdue = pin!(Fuse::terminated());
         let shares = if path == self.config.weida { 1 } else { SHARES };
         let max_pending = self.route.spec().max_in_flight.div_ceil(shares);
         let end = loop {
-            // After a reload, the requests in flight still get their replies.
-            if code.is_some_and(|code| code != codes::RESTARTING || deliveries.is_idle()) {
-                break None;
+            // After a reload at either end, the requests in flight still get all their replies.
+            if queued.is_closed() {
+                if queued.is_empty() && deliveries.is_idle() && !deliveries.awaits_later_replies() {
+                    break None;
+                }
+                if overdue.is_terminated() {
+                    overdue.set(sleep(deliveries.close_timeout()).fuse());
+                }
             }
             tokio::select! {
                 biased;
                 reason = &mut revoked => {
-                    code = Some(reason);
-                    overdue.set(sleep(deliveries.close_timeout()).fuse());
+                    code = reason;
+                    if code != codes::RESTARTING {
+                        break None;
+                    }
+                    deliveries.send(&Frame::Retire);
+                    self.remove(path, &mut queued);
                 }
                 () = &mut overdue => break None,
                 Some(delivery) = queued.recv() => {
@@ -127,19 +139,27 @@ impl Responders {
                         busy().complete(&self.sink, delivery.id, path);
                     }
                 }
-                advanced = deliveries.advance() => if let Err(end) = advanced {
-                    break Some(end);
+                advanced = deliveries.advance() => match advanced {
+                    Ok(Some(Notice::Retire)) => self.remove(path, &mut queued),
+                    Ok(Some(Notice::Resync(_)) | None) => {}
+                    Err(end) => break Some(end),
                 },
             }
         };
-        queued.close();
-        if let Some(streams) = self.streams.lock().get_mut(path) {
-            streams.retain(|stream| !stream.is_closed());
-        }
+        self.remove(path, &mut queued);
         while let Ok(delivery) = queued.try_recv() {
             self.sink.complete([(delivery.id, Outcome::Unavailable)]);
         }
-        deliveries.finish(end, code.unwrap_or_default()).await;
+        deliveries.finish(end, code).await;
+    }
+
+    /// Stops passing requests to a stream.
+    fn remove(&self, path: &str, queued: &mut mpsc::Receiver<Delivery>) {
+        let mut streams = self.streams.lock();
+        queued.close();
+        if let Some(streams) = streams.get_mut(path) {
+            streams.retain(|stream| !stream.is_closed());
+        }
     }
 }
 

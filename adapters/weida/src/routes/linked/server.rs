@@ -33,7 +33,7 @@ use crate::listener::Listener;
 use crate::listener::acl::{ListenerAcl, Principal};
 use crate::routes::queue::ServedQueue;
 use crate::routes::resync::next_request;
-use crate::runtime::{RuntimeContext, link_timeout};
+use crate::runtime::RuntimeContext;
 use crate::sites::Sites;
 
 /// The most streams of one peer, and of those the most at one path.
@@ -160,7 +160,7 @@ impl LinkServer {
             let successor = self.sites.connect(
                 stream.connection(),
                 instance,
-                link_timeout(Duration::from_millis(keep_alive)),
+                Duration::from_millis(keep_alive),
             );
             return self.control(stream, &successor).await;
         }
@@ -324,10 +324,10 @@ impl Grant<'_> {
                     subscribers,
                     compress,
                 },
-                Purpose::Subscribe,
+                Purpose::Subscribe { id },
             ) => {
                 subscribers
-                    .serve(stream, *compress, self.revoked(&service))
+                    .serve(stream, id, *compress, self.revoked(&service))
                     .await
             }
             (Service::Requests(responders, key), Purpose::Reply) => {
@@ -378,7 +378,7 @@ impl Grant<'_> {
                     Ok(ReceiverEvent::HasState) => {
                         resync.get_or_insert_with(|| target.source.resync_requests());
                     }
-                    Ok(ReceiverEvent::Suspended) => {}
+                    Ok(ReceiverEvent::Retire | ReceiverEvent::Suspended) => {}
                     Ok(ReceiverEvent::Stopped(code)) => return receiver.stream.close(code).await,
                     Err(_) => return,
                 },
@@ -406,7 +406,7 @@ impl Grant<'_> {
                 }
                 event = receiver.next(&mut target) => match event {
                     Ok(ReceiverEvent::Stopped(code)) => return receiver.stream.close(code).await,
-                    Ok(ReceiverEvent::HasState | ReceiverEvent::Suspended) => {}
+                    Ok(_) => {}
                     Err(_) => return,
                 },
             }

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::Fuse;
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weida::codes;
 use weida_engine::{AckOn, Route, SinkHandle};
 
-use super::deliveries::Deliveries;
+use super::deliveries::{Deliveries, Notice};
 use crate::config::SinkConfig;
 use crate::link::frame::{Frame, Purpose};
-use crate::link::remote::{Opener, Remote};
+use crate::link::remote::{ConnectionLease, Opener, Remote};
 use crate::link::stream::LinkStream;
 use crate::routes::resync::forward_requests;
 use crate::routes::route::WeidaRoute;
@@ -30,6 +31,8 @@ pub(crate) struct LinkSink {
     /// The hub's last request for the source's state, and the route's dropped messages at that
     /// time. While both stay the same, the hub has that state or gets every change of it.
     synced: Option<(u64, u64)>,
+    /// Earlier streams that only wait for later replies.
+    finishing: JoinSet<()>,
 }
 
 impl LinkSink {
@@ -54,6 +57,7 @@ impl LinkSink {
             purpose,
             draining,
             synced: None,
+            finishing: JoinSet::new(),
         }
     }
 
@@ -82,7 +86,7 @@ impl LinkSink {
                 let Some((stream, _share, lease)) = opened else {
                     return;
                 };
-                self.send(stream, sink, &lease.retiring, &resync).await;
+                self.send(stream, sink, lease, &resync).await;
             }
         };
         tokio::select! {
@@ -91,20 +95,21 @@ impl LinkSink {
             () = forward_requests(&resync, &completer) => {}
         }
         sink.set_has_own_window(false);
+        while self.finishing.join_next().await.is_some() {}
     }
 
     async fn send(
         &mut self,
         stream: LinkStream,
         sink: &mut SinkHandle,
-        retiring: &CancellationToken,
+        lease: ConnectionLease,
         resync: &Notify,
     ) {
         let completer = sink.completer();
         let mut deliveries = Deliveries::new(stream, &self.route, &self.config, &completer);
         let mut has_state = pin!(completer.stateful_source().fuse());
         let mut draining = pin!(self.draining.cancelled().fuse());
-        let mut retiring = pin!(retiring.cancelled().fuse());
+        let mut retiring = pin!(lease.retiring.clone().cancelled_owned().fuse());
         let mut overdue = pin!(Fuse::terminated());
         let mut is_taking = true;
         let mut batch = Vec::new();
@@ -129,13 +134,13 @@ impl LinkSink {
                     }
                 }
                 advanced = deliveries.advance() => match advanced {
-                    Ok(Some(token)) => {
+                    Ok(Some(Notice::Resync(token))) => {
                         let request = (token, completer.counters().dropped.total());
                         if self.synced.replace(request) != Some(request) {
                             resync.notify_one();
                         }
                     }
-                    Ok(None) => {}
+                    Ok(Some(Notice::Retire) | None) => {}
                     Err(end) => break Some(end),
                 },
                 () = &mut has_state => deliveries.send(&Frame::HasState),
@@ -143,6 +148,14 @@ impl LinkSink {
                 () = &mut overdue => break None,
             }
         };
+        if end.is_none() && deliveries.is_idle() && deliveries.awaits_later_replies() {
+            while self.finishing.try_join_next().is_some() {}
+            self.finishing.spawn(async move {
+                deliveries.finish_after_replies().await;
+                drop(lease);
+            });
+            return;
+        }
         if let Some(end) = end {
             completer.set_state(self.opener.describe(end, &self.purpose));
         }

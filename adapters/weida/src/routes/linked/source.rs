@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::codes;
 use weida_engine::{Backoff, ConnectionState};
@@ -19,6 +20,16 @@ use crate::link::stream::StreamEnd;
 use crate::routes::resync::next_request;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::demand::FilterDemand;
+
+/// The reason why a route leaves a stream that is still open.
+enum Leave {
+    /// The hub has all results. The stream is closed with this code.
+    Close(RefusalCode),
+    /// The stream of a subscriber continues until the hub has accepted the next one.
+    Resubscribe,
+    /// The stream continues beside the next one, until its requests have all their replies.
+    FinishReplies,
+}
 
 /// Feeds a route from a hub, on one stream after the other.
 pub(crate) struct LinkSource {
@@ -40,7 +51,7 @@ impl LinkSource {
         Self {
             routes,
             opener,
-            purpose: Purpose::Subscribe,
+            purpose: Purpose::Subscribe { id: rand::random() },
             demand: Some(demand),
         }
     }
@@ -66,38 +77,50 @@ impl LinkSource {
         }
     }
 
-    /// Runs until `stop` is cancelled, and the hub has the results of all messages.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    /// Runs until `stop` is cancelled, and the hub has the results of all messages. `draining` is
+    /// cancelled too if the reason is a shutdown.
+    pub(crate) async fn run(mut self, stop: CancellationToken, draining: CancellationToken) {
         let _queue = match &self.purpose {
             Purpose::Consume { name, .. } => {
                 Some(self.opener.remote.lock_queue(&self.opener.path, name).await)
             }
             _ => None,
         };
+        let mut previous: Option<(LinkReceiver, ConnectionLease)> = None;
+        let mut finishing = JoinSet::new();
         loop {
             let mut target = RouteTarget::new(Arc::clone(&self.routes.borrow_and_update()));
             let mut routes = self.routes.clone();
             let opened = tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
+                () = stop.cancelled() => break,
                 Ok(()) = routes.changed() => continue,
                 opened = self.open(&mut target) => opened,
             };
             let Some((mut receiver, lease)) = opened else {
                 continue;
             };
-            // A subscriber would miss what is published while the other routes finish, so it stays
-            // until the connection closes.
-            let lease = self.demand.is_none().then_some(lease);
-            let retiring = lease
-                .as_ref()
-                .map(|lease| lease.retiring.clone())
-                .unwrap_or_default();
+            if let Some((previous, _lease)) = previous.take() {
+                stop.run_until_cancelled(read_to_end(previous, &mut target))
+                    .await;
+            }
             match self
-                .receive(&mut receiver, &mut target, &stop, &retiring)
+                .receive(
+                    &mut receiver,
+                    &mut target,
+                    &stop,
+                    &draining,
+                    &lease.retiring,
+                )
                 .await
             {
-                Ok(code) => receiver.stream.close(code).await,
+                Ok(Leave::Close(code)) => receiver.stream.close(code).await,
+                Ok(Leave::Resubscribe) => previous = Some((receiver, lease)),
+                Ok(Leave::FinishReplies) => {
+                    while finishing.try_join_next().is_some() {}
+                    finishing.spawn(finish_replies(receiver, target, lease));
+                    continue;
+                }
                 Err(end) => {
                     target
                         .route
@@ -114,11 +137,12 @@ impl LinkSource {
                 target.source.acks(&mut Vec::new()).await;
             }
         }
+        draining.run_until_cancelled(finishing.join_all()).await;
     }
 
     async fn open(&mut self, target: &mut RouteTarget) -> Option<(LinkReceiver, ConnectionLease)> {
         let confirm = match self.purpose {
-            Purpose::Subscribe => Confirm::State,
+            Purpose::Subscribe { .. } => Confirm::State,
             Purpose::Reply => Confirm::Reply,
             _ => Confirm::Outcome,
         };
@@ -158,14 +182,16 @@ impl LinkSource {
         Some(Frame::Filters(self.demand.as_ref()?.filters_of(route.id())))
     }
 
-    /// Returns the code with which to close the stream, unless it has ended.
+    /// Receives until the route leaves the stream, or the stream ends.
     async fn receive(
         &mut self,
         receiver: &mut LinkReceiver,
         target: &mut RouteTarget,
         stop: &CancellationToken,
+        draining: &CancellationToken,
         retiring: &CancellationToken,
-    ) -> Result<RefusalCode, StreamEnd> {
+    ) -> Result<Leave, StreamEnd> {
+        let is_replier = self.purpose == Purpose::Reply;
         let is_consumer = matches!(self.purpose, Purpose::Consume { .. });
         let mut stopped = pin!(stop.cancelled().fuse());
         let mut retiring = pin!(retiring.cancelled().fuse());
@@ -184,12 +210,19 @@ impl LinkSource {
             tokio::select! {
                 biased;
                 () = &mut stopped => {
+                    if is_replier && !draining.is_cancelled() {
+                        return Ok(Leave::FinishReplies);
+                    }
                     receiver.stop(codes::SHUTDOWN);
                     if is_consumer {
                         target.recall();
                     }
                 }
-                () = &mut retiring => receiver.stop(codes::NO_ERROR),
+                () = &mut retiring, if receiver.is_reading() => match self.purpose {
+                    Purpose::Subscribe { .. } => return Ok(Leave::Resubscribe),
+                    Purpose::Reply => return Ok(Leave::FinishReplies),
+                    _ => receiver.stop(codes::NO_ERROR),
+                },
                 Ok(()) = self.routes.changed() => {
                     target.update(Arc::clone(&self.routes.borrow()));
                     target.route.source().set_state(ConnectionState::Connected);
@@ -206,14 +239,35 @@ impl LinkSource {
                     receiver.stream.send(&Frame::Resync(token));
                 }
                 event = receiver.next(target) => match event? {
-                    ReceiverEvent::Stopped(code) => return Ok(code),
+                    ReceiverEvent::Stopped(code) => return Ok(Leave::Close(code)),
+                    ReceiverEvent::Retire if is_replier && receiver.is_reading() => {
+                        return Ok(Leave::FinishReplies);
+                    }
                     ReceiverEvent::Suspended if is_consumer => {
                         receiver.stop(codes::NO_ERROR);
                         target.recall();
                     }
-                    ReceiverEvent::Suspended | ReceiverEvent::HasState => {}
+                    ReceiverEvent::Suspended | ReceiverEvent::HasState | ReceiverEvent::Retire => {}
                 },
             }
         }
     }
+}
+
+/// Receives until the hub closes the stream.
+async fn read_to_end(mut receiver: LinkReceiver, target: &mut RouteTarget) {
+    while receiver.next(target).await.is_ok() {}
+}
+
+/// Answers the requests that the hub has already sent on a stream.
+async fn finish_replies(
+    mut receiver: LinkReceiver,
+    mut target: RouteTarget,
+    _lease: ConnectionLease,
+) {
+    let Some(requests) = target.route.settings().requests else {
+        return;
+    };
+    receiver.stream.send(&Frame::Retire);
+    let _: Result<(), _> = timeout(requests.timeout, read_to_end(receiver, &mut target)).await;
 }

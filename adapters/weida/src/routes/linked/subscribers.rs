@@ -11,7 +11,8 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
-use weida::ConnectionId;
+use tokio_util::sync::CancellationToken;
+use weida::{ConnectionId, PeerIdentity, codes};
 use weida_core::Filter;
 use weida_engine::adapter::TopicDrops;
 use weida_engine::{Delivery, Resent};
@@ -29,6 +30,9 @@ const MAX_BYTES: usize = 8 << 20;
 
 /// How long a stopping hub keeps sending what is queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a stream may take to send what was published before its successor opened.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The subscribers of a path. They stay across reloads.
 #[derive(Debug, Default)]
@@ -50,6 +54,9 @@ struct Published {
 #[derive(Debug)]
 struct Subscriber {
     connection: ConnectionId,
+    /// The peer, and the number that it gives to the successive streams of one route.
+    id: (Option<PeerIdentity>, u64),
+    replaced: CancellationToken,
     filters: Mutex<Vec<Filter>>,
     queue: mpsc::Sender<Arc<Published>>,
     queued_bytes: AtomicUsize,
@@ -148,6 +155,7 @@ impl Subscribers {
     pub(super) async fn serve(
         &self,
         mut stream: LinkStream,
+        id: u64,
         compress: bool,
         revoked: impl Future<Output = RefusalCode>,
     ) {
@@ -162,12 +170,14 @@ impl Subscribers {
         let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
         let subscriber = Arc::new(Subscriber {
             connection: stream.connection().id(),
+            id: (stream.connection().peer(), id),
+            replaced: CancellationToken::new(),
             filters: Mutex::new(filters),
             queue,
             queued_bytes: AtomicUsize::new(0),
             resync: Mutex::default(),
         });
-        self.list.lock().push(Arc::clone(&subscriber));
+        self.add(Arc::clone(&subscriber));
         stream.accept();
         let mut sender = LinkSender::new(
             stream,
@@ -179,6 +189,7 @@ impl Subscribers {
         let code = tokio::select! {
             biased;
             code = revoked => Some(code),
+            () = subscriber.replaced.cancelled() => Some(codes::NO_ERROR),
             () = self.send(&subscriber, &mut queued, &mut sender) => None,
         };
         self.list
@@ -187,13 +198,25 @@ impl Subscribers {
         let Some(code) = code else { return };
         if code != NOT_AUTHORIZED {
             queued.close();
-            let _: Result<(), _> = timeout(
-                FLUSH_TIMEOUT,
-                self.send(&subscriber, &mut queued, &mut sender),
-            )
-            .await;
+            let limit = if subscriber.replaced.is_cancelled() {
+                HANDOVER_TIMEOUT
+            } else {
+                FLUSH_TIMEOUT
+            };
+            let flush = self.send(&subscriber, &mut queued, &mut sender);
+            let _: Result<(), _> = timeout(limit, flush).await;
+            self.dropped.fetch_add(queued.len() as u64, Relaxed);
         }
         sender.stream.close(code).await;
+    }
+
+    /// Adds a subscriber in place of its predecessor, so that each message goes to one of the two.
+    fn add(&self, subscriber: Arc<Subscriber>) {
+        let mut list = self.list.lock();
+        for old in list.extract_if(.., |old| old.id == subscriber.id) {
+            old.replaced.cancel();
+        }
+        list.push(subscriber);
     }
 
     fn push(

@@ -81,7 +81,7 @@ impl Target for RouteTarget {
             self.retired.push(std::mem::replace(&mut self.source, next));
         }
         self.route.admit(&mut envelope);
-        self.source.push(tag, envelope);
+        self.route.push(&mut self.source, tag, envelope);
     }
 
     fn reject(&mut self, error: ReadError, lost: Option<Envelope>) {

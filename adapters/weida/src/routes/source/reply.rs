@@ -131,7 +131,8 @@ impl ReplySource {
         self.route.admit(&mut envelope);
         pending.last_tag += 1;
         pending.requests.insert(pending.last_tag, request);
-        self.source.push(Some(pending.last_tag), envelope);
+        self.route
+            .push(&mut self.source, Some(pending.last_tag), envelope);
     }
 }
 

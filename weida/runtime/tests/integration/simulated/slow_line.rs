@@ -1,10 +1,10 @@
-//! A backlog on a line of 64 kbit/s.
+//! Lines that are slow, lose packets or are dead.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use weida::{RuntimeConfig, SimLink, Trust};
+use weida::{ClientTls, EndpointAddr, Handshake, RuntimeConfig, SimLink, TransferMeta, Trust};
 
 use super::fixture::Fixture;
 
@@ -31,7 +31,8 @@ async fn earlier_transfers_finish_first_and_a_small_one_overtakes() {
             pusher.send(&[0; SIZE]).await.unwrap();
         }
         sleep(Duration::from_secs(1)).await;
-        pusher.send(b"alarm").await.unwrap();
+        let alarm = TransferMeta::default().with_topic("alarm");
+        pusher.send_with(alarm, b"alarm").await.unwrap();
     };
     let receive = async {
         let mut reads = JoinSet::new();
@@ -56,4 +57,64 @@ async fn earlier_transfers_finish_first_and_a_small_one_overtakes() {
     let early = Vec::from_iter(arrivals.iter().filter(|(_, seconds)| *seconds < 20));
     assert!(early.len() >= COUNT / 4, "{arrivals:?}");
     assert!(early.iter().any(|(size, _)| *size < SIZE), "{arrivals:?}");
+}
+
+/// Sends 4 MB over a line of 5 Mbit/s and 80 ms. Returns the share of the line that they have used,
+/// and the share of the packets that were lost.
+async fn use_of_a_cellular_line(seed: u64, loss: f64, queue_bytes: u64) -> (f64, f64) {
+    const SIZE: usize = 4_000_000;
+    const RATE: u64 = 625_000;
+
+    let fixture = Fixture::start(seed).await;
+    let puller = fixture.listener().puller("/push").unwrap();
+    let (runtime, _) = fixture.client();
+    let pusher = runtime.pusher(Trust::by_address());
+    fixture.net.set_link(SimLink {
+        latency: Duration::from_millis(40),
+        bytes_per_second: Some(RATE),
+        loss,
+        queue_bytes,
+        mtu: 1472,
+        ..SimLink::default()
+    });
+    pusher.connect(&fixture.url("/push")).await.unwrap();
+    let start = Instant::now();
+    let payload = vec![0; SIZE];
+    let receive = async { puller.recv().await.unwrap().collect(SIZE).await };
+    let (sent, received) = tokio::join!(pusher.send(&payload), receive);
+    sent.unwrap();
+    assert_eq!(received.unwrap().len(), SIZE);
+    let path = pusher.connection_stats()[0].transport.unwrap().path;
+    let used = SIZE as f64 / RATE as f64 / start.elapsed().as_secs_f64();
+    (used, path.lost_packets as f64 / path.sent_packets as f64)
+}
+
+#[tokio::test(start_paused = true)]
+async fn random_loss_is_not_taken_for_congestion() {
+    // At this loss, the average window of CUBIC alone is about a third of the line (RFC 9438 §5.1).
+    let (used, _) = use_of_a_cellular_line(2, 0.015, 150_000).await;
+    assert!(used > 0.5, "{used}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn line_with_a_short_queue_is_not_flooded() {
+    let (used, lost) = use_of_a_cellular_line(1, 0.0, 15_000).await;
+    assert!(used > 0.55, "{used}");
+    assert!(lost < 0.03, "{lost}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempt_can_probe_a_dead_line_with_one_packet() {
+    for (handshake, packets) in [(Handshake::Repeated, 7), (Handshake::SinglePacket, 1)] {
+        let fixture = Fixture::start(1).await;
+        let (runtime, ip) = fixture.client();
+        fixture.partition(ip);
+        let address = EndpointAddr::parse(&fixture.url("/push")).unwrap();
+        let tls = ClientTls::new(Trust::by_address());
+        tokio::select! {
+            dialed = runtime.dial_shared(&address, &tls, handshake) => panic!("{dialed:?}"),
+            () = sleep(Duration::from_secs(14)) => {}
+        }
+        assert_eq!(fixture.net.stats().sent, packets, "{handshake:?}");
+    }
 }
