@@ -26,6 +26,8 @@ LABEL org.opencontainers.image.title="weida-gateway" \
 # Includes /var/lib/weida-gateway (writable by any user) and /etc/weida-gateway (configuration).
 COPY --from=binary /image/ /
 VOLUME /var/lib/weida-gateway
+# `run`, `bridge` and `quickstart` keep their state here by default.
+ENV STATE_DIRECTORY=/var/lib/weida-gateway
 # `init` writes the configuration here and names WEIDA_GATEWAY_IMAGE in the commands it prints.
 WORKDIR /etc/weida-gateway
 ARG IMAGE=weida-gateway:local

@@ -59,6 +59,7 @@ use self::problem::Problem;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::monitor::GatewayState;
+use crate::storage::log::is_full_or_read_only;
 
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
@@ -98,17 +99,13 @@ pub enum AdminError {
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The server certificates cannot be loaded.
-    #[error("invalid TLS configuration for the admin API")]
-    Tls(#[from] weida_net::TlsError),
 }
 
 impl AdminServer {
     /// Binds the configured sockets and starts the server thread.
     ///
     /// # Errors
-    /// Fails if a socket cannot be bound, the certificates are invalid or the thread cannot be
-    /// spawned.
+    /// Fails if a socket cannot be bound, or the thread cannot be spawned.
     pub fn start(
         config: &config::AdminConfig,
         state: Arc<GatewayState>,
@@ -128,7 +125,9 @@ impl AdminServer {
         let socket = config.socket.as_ref().map(SocketFile::bind).transpose();
         let socket = match (socket, &config.socket) {
             (Ok(socket), _) => socket.map(|(listener, file)| (listener, Some(file))),
-            (Err(error), Some(socket_config)) if socket_config.required => {
+            (Err(error), Some(socket_config))
+                if socket_config.required && !is_full_or_read_only(&error) =>
+            {
                 let path = socket_config.path.clone();
                 return Err(AdminError::Socket {
                     path,
@@ -145,8 +144,9 @@ impl AdminServer {
             }
         };
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
-        let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
-        let access = AccessControl::new(config, certificates.transpose()?);
+        let tls = config.tls.as_ref();
+        let certificates = tls.map(|tls| ServerTls::load_or_refuse(tls, &[]));
+        let access = AccessControl::new(config, certificates);
         let router = router(&access, state, config.dashboard);
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();

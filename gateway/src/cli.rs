@@ -27,6 +27,7 @@ mod retire;
 mod route_test;
 mod routes;
 mod run;
+mod serving;
 mod sessions;
 mod spool;
 mod status;
@@ -45,8 +46,8 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 pub use self::exit::Exit;
 use crate::config::{
-    Config, ConfigInput, DEFAULT_FILE, LogFormat, Telemetry, admin_location, load_offline,
-    parse_log_filter,
+    Config, ConfigInput, DEFAULT_FILE, IMAGE_VARIABLE, LogFormat, Telemetry, admin_location,
+    load_offline, parse_log_filter,
 };
 use crate::registry;
 use crate::telemetry::logging;
@@ -57,8 +58,6 @@ const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
 const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
 /// The default data directory of `quickstart`.
 const QUICKSTART_DATA_DIR: &str = "weida-gateway-data";
-/// The environment variable that holds the name of the container image.
-const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
 
 #[derive(Debug, Parser)]
 #[command(
@@ -207,9 +206,13 @@ fn config_input(file: PathBuf) -> ConfigInput {
     ConfigInput::from_process(file, registry::adapters())
 }
 
-/// Returns the path of the configuration that `quickstart` writes to `folder`.
-fn generated_file(folder: &str) -> PathBuf {
-    Path::new(folder).join(DEFAULT_FILE)
+/// Returns the default data directory of `quickstart`.
+fn quickstart_dir() -> PathBuf {
+    let state = serving::state_directory();
+    state.map_or_else(
+        || QUICKSTART_DATA_DIR.into(),
+        |state| state.join("quickstart"),
+    )
 }
 
 /// Returns whether the admin socket of the configuration in `file` accepts a connection.
@@ -227,14 +230,18 @@ impl GlobalArgs {
     /// Returns the configuration file, or else the one that `quickstart` generates inside a
     /// container or below the working directory.
     fn file_or_demo(&self) -> PathBuf {
-        let [image, demo] = [IMAGE_DATA_DIR, QUICKSTART_DATA_DIR].map(generated_file);
+        let image = Path::new(IMAGE_DATA_DIR).join(DEFAULT_FILE);
+        let demo = quickstart_dir().join(DEFAULT_FILE);
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), image, demo])
     }
 
     /// Returns the configuration file of the gateway that admin commands talk to. A demo that runs
     /// below the working directory comes before an installed gateway.
     fn running_config_file(&self) -> PathBuf {
-        let demo = generated_file(QUICKSTART_DATA_DIR);
+        if let Some(file) = serving::announced().filter(|file| file.exists()) {
+            return self.find_file(&[file]);
+        }
+        let demo = quickstart_dir().join(DEFAULT_FILE);
         if is_running(&demo) {
             self.find_file(&[DEFAULT_FILE.into(), demo])
         } else {

@@ -13,6 +13,7 @@ mod budget;
 #[cfg(feature = "cluster")]
 mod cluster_table;
 mod instances;
+mod last_run;
 mod limits;
 mod load;
 mod machine;
@@ -33,14 +34,16 @@ use weida_engine::adapter::{AnyInstance, AnySpec, GatewaySettings};
 pub use weida_engine::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 use weida_login::CredentialConfig;
 
+pub(crate) use self::admin::IMAGE_VARIABLE;
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
 pub use self::cluster_table::{ClusterConfig, HostPort};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
-    credential_files, load, load_files, load_offline, load_text,
+    credential_files, load, load_files, load_for_start, load_offline, load_text,
 };
+pub(crate) use self::process::state_directory;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{
     DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,
@@ -90,6 +93,8 @@ pub struct Config {
     pub telemetry: Telemetry,
     /// `[telemetry.audit]`.
     pub audit: AuditSettings,
+    /// What the machine lacks, if [`load_for_start`] has accepted that.
+    pub unavailable: Vec<Diagnostic>,
     /// The input that the configuration was loaded from, and its values as written.
     pub loaded: Arc<ConfigSource>,
 }

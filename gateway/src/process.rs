@@ -2,9 +2,9 @@
 //!
 //! Startup locks the data directory, opens the store, loads the identity, starts the admin API
 //! (live, but not ready), and then starts the routes and components. An unreachable broker does not
-//! delay startup. A listener that cannot bind its address aborts it. In a cluster, the
-//! gateway joins after the admin API has started, and starts its routes and components when it takes
-//! over.
+//! delay startup. A listener that cannot bind its address aborts only the first start of a
+//! configuration. In a cluster, the gateway joins after the admin API has started, and starts its
+//! routes and components when it takes over.
 
 mod event_loop;
 mod files;
@@ -364,11 +364,12 @@ fn create_resources(
         FileSnapshot::default().scope(|| identity::load(settings).ok())
     };
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
+    let is_id_new = previous.is_none() && matches!(settings.key_file.try_exists(), Ok(false));
     let identity = identity::load_or_create(settings).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
     let data_dir = &config.gateway.data_dir;
     let first = previous.unwrap_or(fingerprint);
-    let id = identity::gateway_id(data_dir, first, previous.is_none()).map_err(storage_failure)?;
+    let id = identity::gateway_id(data_dir, first, is_id_new).map_err(storage_failure)?;
 
     let state = GatewayState::new(Arc::clone(&config.settings.name), fingerprint, metrics);
     state.set_audit(AuditLog::open(&config.audit).map_err(storage_failure)?);
@@ -394,6 +395,7 @@ fn create_resources(
         state,
         identity,
         gateway_id: id,
+        is_id_new,
         tracer,
         pressure,
         failed,

@@ -411,6 +411,11 @@ impl Engine {
         self.update(|shared, _| shared.core.set_memory_limit(messages));
     }
 
+    /// Passes each message in memory to `correct`, which may change its times.
+    pub fn correct_times(&self, correct: impl Fn(&mut Envelope)) {
+        self.update(|shared, _| shared.core.correct_times(&correct));
+    }
+
     /// [Suspends](SourceHandle::is_suspended) the sources for good. Unlike a paused route, this one
     /// delivers its spool and admits the messages that still arrive.
     pub fn retire(&self) {

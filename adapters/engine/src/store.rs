@@ -22,7 +22,7 @@ mod memory;
 pub mod record;
 
 pub use batch::{Batch, KeyRange, Write};
-pub use clock::{ClockReading, StoreClock, Uptime};
+pub use clock::{ClockReading, FirstStep, ProvisionalTime, StoreClock};
 pub use memory::MemoryStore;
 
 /// An ordered key-value store.
@@ -79,6 +79,11 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
 
     /// Returns the used space and the limits without waiting, or `None` if they are unknown.
     fn space(&self) -> Option<StoreSpace> {
+        None
+    }
+
+    /// Returns the I/O error because of which writes are failing, if they are.
+    fn write_error(&self) -> Option<String> {
         None
     }
 
@@ -218,6 +223,9 @@ pub enum StoreError {
         /// The space that must stay free, in bytes.
         min_free_bytes: u64,
     },
+    /// The disk is mounted read-only. Removals with a deferred sync last until the process ends.
+    #[error("store I/O error: the disk is read-only")]
+    ReadOnly,
     /// A row is damaged.
     #[error("the record with key {key:02x?} is damaged")]
     Corrupt {
@@ -245,9 +253,18 @@ impl StoreError {
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Full { .. } | Self::TooLarge { .. } | Self::DiskFull { .. } => "full",
-            Self::Closed | Self::Io(_) => "io",
+            Self::Closed | Self::Io(_) | Self::ReadOnly => "io",
             Self::Corrupt { .. } | Self::Version { .. } => "corrupt",
         }
+    }
+
+    /// Returns whether the store takes no such write for now, but can still be read and drained.
+    #[must_use]
+    pub const fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            Self::Full { .. } | Self::TooLarge { .. } | Self::DiskFull { .. } | Self::ReadOnly
+        )
     }
 
     /// Returns a copy of the error, for other waiters of the same sync.
@@ -280,6 +297,7 @@ impl StoreError {
                 min_free_bytes: *min_free_bytes,
             },
             Self::Closed => Self::Closed,
+            Self::ReadOnly => Self::ReadOnly,
             Self::Io(error) => Self::Io(io::Error::new(error.kind(), error.to_string())),
             Self::Corrupt { key } => Self::Corrupt { key: key.clone() },
             Self::Version {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 use weida_engine::ComponentContext;
 use weida_engine::adapter::ComponentError;
+use weida_engine::store::StoreClock;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
@@ -45,6 +46,7 @@ pub struct ServerTask {
     egress: Vec<Egress>,
     changes: mpsc::Receiver<ReloadTasks>,
     store: Option<(Arc<StoreWriter>, BodyRefCounts, StoreLease)>,
+    clock: StoreClock,
     drain: Duration,
 }
 
@@ -82,9 +84,7 @@ impl MqttServer {
             listeners.push(listener_task);
         }
         let store = stored.map(|(stored, lease)| {
-            restore(&contexts, stored.loaded, &|millis| {
-                stored.writer.to_instant(millis)
-            });
+            restore(&contexts, stored.loaded, &cx.process.clock);
             (stored.writer, stored.bodies, lease)
         });
         let task = ServerTask {
@@ -93,6 +93,7 @@ impl MqttServer {
             egress,
             changes,
             store,
+            clock: cx.process.clock.clone(),
             drain: config.drain_timeout,
         };
         Ok((Self(server), task))
@@ -169,6 +170,7 @@ impl ServerTask {
             egress,
             mut changes,
             store,
+            clock,
             drain,
         } = self;
         let sessions = &server.sessions;
@@ -209,6 +211,7 @@ impl ServerTask {
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;
+        let mut is_clock_settled = false;
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
         while !(stopping && listener_tasks.is_empty()) {
@@ -219,6 +222,10 @@ impl ServerTask {
                     deadline = Instant::now() + drain;
                     info!(sessions = sessions.len(), "stopping");
                     sessions.close_connections(DisconnectRequest::Shutdown);
+                }
+                () = clock.settled(), if !is_clock_settled => {
+                    is_clock_settled = true;
+                    sessions.correct_deadlines();
                 }
                 () = sessions.run_deadlines() => {}
                 Some(change) = changes.recv(), if !stopping => {

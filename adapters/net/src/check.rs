@@ -11,7 +11,7 @@ use weida_engine::config::{
 };
 use weida_engine::report;
 
-use crate::expiry::not_after;
+use crate::expiry::{not_after, not_before};
 use crate::pin::Pin;
 use crate::tls::{certified_key, parse_pem};
 use crate::{BrokerUrl, Proxy, UrlError, UrlSyntax};
@@ -202,8 +202,8 @@ fn check_identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnos
     key_pair(chain, section.value("cert_file"), key, key_location, out);
 }
 
-/// Checks that a file has PEM certificates and that the first one has not expired. Returns them
-/// unless the file is unreadable or malformed.
+/// Checks that a file has PEM certificates and warns about the dates of the first one. Returns
+/// them unless the file is unreadable or malformed.
 pub fn certificates(
     path: &Path,
     location: Location,
@@ -215,12 +215,21 @@ pub fn certificates(
     let path = path.display();
     let Some(expiry) = not_after(chain.first()?) else {
         let message = format!("the first certificate in {path} is malformed");
-        out.error("E025", location, message, RENEW);
+        out.unavailable("E025", location, message, RENEW);
         return None;
     };
-    let date = humantime::format_rfc3339_seconds(expiry).to_string();
-    match expiry.duration_since(SystemTime::now()) {
-        Err(_) => report!(out, error "E027" at location,
+    let now = SystemTime::now();
+    let format = |time| humantime::format_rfc3339_seconds(time).to_string();
+    if let Some(start) = not_before(chain.first()?).filter(|start| *start > now) {
+        report!(out, warning "W011" at location,
+            "the certificate in {path} is not valid before {}, and the system clock shows {}",
+            format(start), format(now.max(SystemTime::UNIX_EPOCH));
+            help: "check the system clock");
+        return Some(chain);
+    }
+    let date = format(expiry);
+    match expiry.duration_since(now) {
+        Err(_) => report!(out, warning "W011" at location,
             "the certificate in {path} expired on {date:.10}"; help: "{RENEW}"),
         Ok(left) if left < EXPIRY_WARNING => {
             let days = left.as_secs() / DAY_SECONDS;
@@ -250,10 +259,10 @@ pub fn key_pair(
     let key = key.display();
     match certified_key(certificates, keys.swap_remove(0)) {
         Ok(_) => {}
-        Err(rustls::Error::InconsistentKeys(_)) => report!(out, error "E026" at key_location,
+        Err(rustls::Error::InconsistentKeys(_)) => report!(out, unavailable "E026" at key_location,
             "{key} is not the private key of the certificate in {chain}";
             help: "set `key_file` to the key that the certificate was issued for"),
-        Err(error) => report!(out, error "E025" at key_location,
+        Err(error) => report!(out, unavailable "E025" at key_location,
             "cannot use the key in {key}: {error}";
             help: "use an ECDSA (P-256 or P-384), Ed25519 or RSA key in PKCS#8 format"),
     }
@@ -267,10 +276,10 @@ fn pem<T: PemObject>(
     location: Location,
     out: &mut Diagnostics,
 ) -> Option<Vec<T>> {
-    let bytes = files::read(path, &location, out)?;
+    let bytes = files::read_if_available(path, &location, out)?;
     let report = |error: &crate::TlsError| {
         let help = format!("use a PEM file that has the line `-----BEGIN {label}-----`");
-        out.error("E025", location, error.to_string(), help);
+        out.unavailable("E025", location, error.to_string(), help);
     };
     parse_pem(&bytes, path, expected).inspect_err(report).ok()
 }

@@ -1,4 +1,4 @@
-//! Extracts the expiry time of an X.509 certificate, which rustls does not expose.
+//! Extracts the validity period of an X.509 certificate, which rustls does not expose.
 
 use std::time::SystemTime;
 
@@ -12,6 +12,11 @@ pub(crate) fn not_after(der: &[u8]) -> Option<SystemTime> {
     let (validity, _) = validity(der)?;
     let (_not_before, rest) = element(validity, *validity.first()?)?;
     time(rest)
+}
+
+/// Returns the `notBefore` field of a DER certificate.
+pub(crate) fn not_before(der: &[u8]) -> Option<SystemTime> {
+    time(validity(der)?.0)
 }
 
 /// Parses a `UTCTime` (`YYMMDDHHMMSSZ`) or a `GeneralizedTime` (`YYYYMMDDHHMMSSZ`).

@@ -52,6 +52,6 @@ pub use stream::Stream;
 #[cfg(feature = "test-util")]
 pub use tcp::set_host;
 pub use tcp::{configure_socket, connect_tcp, extend_backlog};
-pub use tls::{TlsError, certificate_expiry};
+pub use tls::{TlsError, authority_expiry, certificate_expiry, certificate_start};
 pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode};
 pub use websocket::WebSocket;

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use rustls::crypto::ring;
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256};
@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tracing::error;
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
 
 use crate::expiry::not_after;
@@ -46,9 +47,26 @@ struct ActiveTls {
     /// A digest of the client CAs, the revocation lists and `client_auth`. Open connections are
     /// verified again only if it changes.
     trust: [u8; 32],
+    /// Whether the files were unusable, so that every handshake fails.
+    is_refusing: bool,
 }
 
 impl ActiveTls {
+    fn refusing(alpn: Vec<Vec<u8>>) -> Self {
+        let mut server = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports the default versions")
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+        server.alpn_protocols = alpn;
+        Self {
+            config: Arc::new(server),
+            verifier: WebPkiClientVerifier::no_client_auth(),
+            trust: [0; 32],
+            is_refusing: true,
+        }
+    }
+
     fn load(config: &ServerTlsConfig, alpn: Vec<Vec<u8>>) -> Result<Self, TlsError> {
         let mut trust = Sha256::new();
         let verifier = match (config.client_auth(), &config.client_ca_file) {
@@ -83,6 +101,7 @@ impl ActiveTls {
             config: Arc::new(server),
             verifier,
             trust: trust.finalize().into(),
+            is_refusing: false,
         })
     }
 }
@@ -99,16 +118,33 @@ impl ServerTls {
         Ok(Self { active })
     }
 
+    /// Like [`load`](Self::load), but logs an unusable file. The server then refuses every client
+    /// until a reload finds usable files.
+    #[must_use]
+    pub fn load_or_refuse(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Self {
+        Self::load(config, alpn).unwrap_or_else(|error| {
+            error!(code = "LIF040", err = %error, "TLS files are unusable, rejecting all clients");
+            let alpn = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+            let active = Arc::new(watch::Sender::new(ActiveTls::refusing(alpn)));
+            Self { active }
+        })
+    }
+
     /// Reads the files of `config` for a reload. The ALPN protocols stay the same.
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable or invalid. The active certificates stay in use.
+    /// Fails if a file is unreadable or invalid, unless the server already refuses every client.
+    /// The active certificates stay in use.
     pub fn prepare_reload(&self, config: &ServerTlsConfig) -> Result<PreparedTls, TlsError> {
-        let alpn = self.active.borrow().config.alpn_protocols.clone();
+        let active = self.active.borrow().clone();
+        let next = match ActiveTls::load(config, active.config.alpn_protocols.clone()) {
+            Err(_) if active.is_refusing => active,
+            loaded => loaded?,
+        };
         Ok(PreparedTls {
             target: self.clone(),
-            next: ActiveTls::load(config, alpn)?,
+            next,
         })
     }
 
@@ -123,7 +159,11 @@ impl ServerTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let active = self.active.borrow().clone();
-        let stream = TlsAcceptor::from(active.config).accept(stream).await?;
+        if active.is_refusing {
+            return Err(io::Error::other("the listener's TLS files are unusable"));
+        }
+        let accepted = TlsAcceptor::from(active.config).accept(stream).await;
+        let stream = accepted.map_err(blame_clock)?;
         let (_, connection) = stream.get_ref();
         let chain: Arc<[_]> = connection.peer_certificates().unwrap_or_default().into();
         let client = TlsClient {
@@ -139,6 +179,16 @@ impl ServerTls {
             client.verify().map_err(denied)?;
         }
         Ok((stream, client))
+    }
+}
+
+/// Names the system clock in the error for a client certificate that is not valid yet.
+fn blame_clock(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
+        )) => io::Error::new(error.kind(), format!("{error}; check the system clock")),
+        _ => error,
     }
 }
 

@@ -23,7 +23,7 @@ use weida_engine::config::{Alpn, ClientTlsConfig, MIB, files};
 use self::verifier::BrokerVerifier;
 use crate::InvalidPin;
 use crate::certificate::public_key;
-use crate::expiry::not_after;
+use crate::expiry::{not_after, not_before};
 
 /// The reason why TLS could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -209,4 +209,17 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 #[must_use]
 pub fn certificate_expiry(path: &Path) -> Option<SystemTime> {
     not_after(read_certificates(path).ok()?.first()?)
+}
+
+/// Returns when the first certificate of a PEM file becomes valid, or `None` if the file is unusable.
+#[must_use]
+pub fn certificate_start(path: &Path) -> Option<SystemTime> {
+    not_before(read_certificates(path).ok()?.first()?)
+}
+
+/// Returns when the last of the authorities in a PEM file expires, or `None` if the file is unusable.
+#[must_use]
+pub fn authority_expiry(path: &Path) -> Option<SystemTime> {
+    let authorities = read_certificates(path).ok()?;
+    authorities.iter().filter_map(|der| not_after(der)).max()
 }

@@ -290,7 +290,8 @@ impl Sites {
             if current != saved {
                 let batch = Batch::new()
                     .put(KEY, record::encode(&KEY, VERSION, &current))
-                    .with_reserve();
+                    .with_reserve()
+                    .with_deferred_sync();
                 match async { store.batch(batch).await?.await }.await {
                     Ok(()) => saved = current,
                     Err(_) => changes.mark_changed(),

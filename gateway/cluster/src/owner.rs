@@ -215,7 +215,9 @@ impl Owner {
     async fn apply(&self, batch: Batch) -> Result<Result<(), StoreError>, ClusterError> {
         match self.member.copy.batch(batch).await {
             Ok(token) => Ok(Ok(token.await?)),
-            Err(error @ (StoreError::Closed | StoreError::Io(_))) => Err(error.into()),
+            Err(error @ (StoreError::Closed | StoreError::Io(_) | StoreError::ReadOnly)) => {
+                Err(error.into())
+            }
             Err(error) => Ok(Err(error)),
         }
     }

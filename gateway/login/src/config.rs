@@ -144,7 +144,7 @@ impl JwtConfig {
         }
         let location = section.value("key_file");
         if let Some(path) = &self.key_file
-            && let Some(bytes) = files::read(path, &location, out)
+            && let Some(bytes) = files::read_if_available(path, &location, out)
         {
             match KeySet::parse_file(&bytes) {
                 Ok(keys) if keys.is_empty() => report!(out, warning "W015" at location,
@@ -152,7 +152,8 @@ impl JwtConfig {
                     help: "add a public key for RSA, P-256, P-384 or Ed25519 signatures"),
                 Ok(keys) if keys.has_secret() => files::check_private(path, &location, out),
                 Ok(_) => {}
-                Err(error) => report!(out, error "E052" at location, "{}: {error}", path.display();
+                Err(error) => report!(out, unavailable "E052" at location,
+                    "{}: {error}", path.display();
                     help: "write the issuer's public key as PEM, or its JSON Web Key Set. For \
                            HS256, set `secret_file` instead"),
             }
@@ -181,17 +182,17 @@ fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
     let name = path.display();
     let location = section.value("file");
     if !files::is_in_snapshot(path) && !path.exists() {
-        return report!(out, error "E013" at location, "{name} does not exist";
+        return report!(out, unavailable "E013" at location, "{name} does not exist";
             help: "run `weida-gateway passwd --file {name} set NAME` to create it");
     }
     files::check_private(path, &location, out);
     match PasswordFile::read(path) {
         Ok(_) => {}
         Err(PasswdError::Read(error)) => {
-            report!(out, error "E013" at location, "cannot read {name}: {error}";
+            report!(out, unavailable "E013" at location, "cannot read {name}: {error}";
                 help: "give the path of a regular file of at most 1 GiB that the gateway may read");
         }
-        Err(error) => report!(out, error "E052" at location, "{name}: {error}";
+        Err(error) => report!(out, unavailable "E052" at location, "{name}: {error}";
             help: "delete that line, and add the user with `weida-gateway passwd set NAME`"),
     }
 }

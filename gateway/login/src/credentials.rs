@@ -30,6 +30,9 @@ const MAX_CACHED_TOKENS: usize = 32_768;
 /// How long a verified token is remembered. Its expiry and its key are checked at each login.
 const TOKEN_CACHE_TTL: Duration = Duration::from_hours(1);
 
+const NO_PASSWORDS: LoginError = LoginError::Unavailable("a password file is unusable");
+const NO_KEYS: LoginError = LoginError::Unavailable("the key file of a token issuer is unusable");
+
 /// The `[[credential]]` tables of the active configuration.
 #[derive(Default)]
 pub struct Credentials {
@@ -47,6 +50,10 @@ struct Sources {
     issuers: Vec<Issuer>,
     tokens: Cache<Identity>,
     callout: Option<Arc<Callout>>,
+    /// Whether a password file is unusable. It may have any user, so no password is checked.
+    lacks_passwords: bool,
+    /// Whether the key file of an issuer is unusable.
+    lacks_keys: bool,
 }
 
 /// Credentials that have been read but are not active yet. Dropping this changes nothing.
@@ -56,8 +63,27 @@ impl Credentials {
     /// Reads the files of the next configuration. This blocks.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or invalid.
+    /// Fails if a file is unreadable or invalid, unless the active credentials lack one too.
     pub fn prepare(&self, configs: &[CredentialConfig]) -> Result<PreparedCredentials, LoadError> {
+        self.read(configs, false)
+    }
+
+    /// Like [`prepare`](Self::prepare), but an unusable file only rejects the logins that need it.
+    ///
+    /// # Errors
+    /// Fails if a URL is invalid.
+    pub fn prepare_lenient(
+        &self,
+        configs: &[CredentialConfig],
+    ) -> Result<PreparedCredentials, LoadError> {
+        self.read(configs, true)
+    }
+
+    fn read(
+        &self,
+        configs: &[CredentialConfig],
+        is_lenient: bool,
+    ) -> Result<PreparedCredentials, LoadError> {
         let active = self.tenants.load_full();
         let none = Sources::default();
         let mut tenants = Tenants::new();
@@ -66,12 +92,24 @@ impl Credentials {
             let previous = active.get(&tenant).unwrap_or(&none);
             let sources = tenants.entry(tenant).or_default();
             if let Some(path) = &config.file {
-                let file =
-                    PasswordFile::read(path).map_err(|error| LoadError::file(path, error))?;
-                sources.files.push(file);
+                match PasswordFile::read(path) {
+                    Ok(file) => sources.files.push(file),
+                    Err(_) if is_lenient || previous.lacks_passwords => {
+                        sources.lacks_passwords = true;
+                    }
+                    Err(error) => return Err(LoadError::file(path, error)),
+                }
+            }
+            if sources.lacks_passwords {
+                sources.files.clear();
             }
             if let Some(jwt) = &config.jwt {
-                sources.issuers.push(Issuer::load(jwt, &previous.issuers)?);
+                match Issuer::load(jwt, &previous.issuers) {
+                    Err(LoadError::File { .. }) if is_lenient || previous.lacks_keys => {
+                        sources.lacks_keys = true;
+                    }
+                    loaded => sources.issuers.push(loaded?),
+                }
             }
             if let Some(http) = &config.http {
                 let kept = previous.callout.clone().filter(|old| old.config == *http);
@@ -149,9 +187,15 @@ impl Credentials {
         let sources = tenants.get(login.tenant.unwrap_or_default());
         let sources = sources.ok_or(LoginError::WRONG_PASSWORD)?;
         if is_for_issuer(login) {
-            return self.verify_token(sources, login).await;
+            return match self.verify_token(sources, login).await {
+                Err(LoginError::Denied(_)) if sources.lacks_keys => Err(NO_KEYS),
+                verified => verified,
+            };
         }
         let has = |method| login.methods.contains(&method);
+        if sources.lacks_passwords && has(AuthMethod::Password) {
+            return Err(NO_PASSWORDS);
+        }
         let hash = if has(AuthMethod::Password) {
             sources.hash(login.user)
         } else {
@@ -244,7 +288,8 @@ impl Authenticator for Credentials {
     fn contains(&self, tenant: Option<&str>, user: &str) -> bool {
         let tenants = self.tenants.load();
         let sources = tenants.get(tenant.unwrap_or_default());
-        sources.is_some_and(|sources| sources.hash(user).is_some())
+        // The stored sessions of a user must outlast an unusable file.
+        sources.is_some_and(|sources| sources.lacks_passwords || sources.hash(user).is_some())
     }
 }
 
@@ -255,6 +300,8 @@ impl Default for Sources {
             issuers: Vec::new(),
             tokens: Cache::new(MAX_CACHED_TOKENS),
             callout: None,
+            lacks_passwords: false,
+            lacks_keys: false,
         }
     }
 }

@@ -87,6 +87,8 @@ pub struct AccessControl {
     uid: u32,
     /// Set by [`Self::allow_local_dashboard`].
     local_dashboard: AtomicBool,
+    /// Set by [`Self::open_demo`].
+    is_open_demo: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -123,16 +125,25 @@ impl AccessControl {
             pending_actions: PendingActions::default(),
             uid: rustix::process::geteuid().as_raw(),
             local_dashboard: AtomicBool::new(false),
+            is_open_demo: AtomicBool::new(false),
         })
     }
 
     /// Lets a dashboard opened on this machine perform operator actions without a token. Only
     /// `quickstart --demo` calls this.
     ///
-    /// Has no effect while a token or client certificates are configured.
+    /// Has no effect while a token or client certificates are configured, and ends with a reload.
     #[cfg(any(test, feature = "demo"))]
     pub(crate) fn allow_local_dashboard(&self) {
         self.local_dashboard.store(true, Ordering::Relaxed);
+    }
+
+    /// Like [`allow_local_dashboard`](Self::allow_local_dashboard), but from any address and despite
+    /// a token, because a container sees its host as another machine. Only for a demo whose routes
+    /// reach nothing but the demo's own listeners.
+    #[cfg(feature = "demo")]
+    pub(crate) fn open_demo(&self) {
+        self.is_open_demo.store(true, Ordering::Relaxed);
     }
 
     /// Replaces the tokens and roles, effective from the next request. Streamed responses to
@@ -140,6 +151,12 @@ impl AccessControl {
     pub fn reload(&self, config: &config::AdminConfig) {
         self.settings
             .store(Arc::new(AuthSettings::from_config(config)));
+    }
+
+    /// Ends the demo's access without a token. Call this before a reload can add a real route.
+    pub(crate) fn end_demo(&self) {
+        self.local_dashboard.store(false, Ordering::Relaxed);
+        self.is_open_demo.store(false, Ordering::Relaxed);
     }
 
     /// Returns the server's TLS certificates.
@@ -318,11 +335,11 @@ impl AccessControl {
                 }
                 let auth_disabled =
                     settings.tokens.is_empty() && settings.certificate_role.is_none();
-                if auth_disabled
+                let is_open_demo = !has_token && self.is_open_demo.load(Ordering::Relaxed);
+                let is_local_demo = auth_disabled
                     && self.local_dashboard.load(Ordering::Relaxed)
-                    && address.ip().is_loopback()
-                    && is_local_dashboard_action(request)
-                {
+                    && address.ip().is_loopback();
+                if (is_open_demo || is_local_demo) && is_local_dashboard_action(request) {
                     let role = Role::Operate;
                     let principal = "local dashboard".to_owned();
                     return Caller {
@@ -332,7 +349,7 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let anonymous = auth_disabled.then(|| "anonymous".to_owned());
+                let anonymous = (auth_disabled || is_open_demo).then(|| "anonymous".to_owned());
                 if anonymous.is_some() && has_domain_host(request) {
                     return Err(AccessDenied::DomainHost);
                 }

@@ -79,6 +79,7 @@ fn state_for(config: &Config, stored: Option<&Persistence>) -> Arc<GatewayState>
 fn open_components(state: &GatewayState) -> (Arc<FakeState>, BrokerStatus) {
     let cx = MemoryRouteTable::new().context();
     let entry = |spec: &AnySpec| ComponentEntry {
+        failure: Arc::default(),
         name: spec.name().into(),
         adapter: spec.adapter.clone(),
         handle: spec.build(cx.clone()).now_or_never().unwrap().unwrap().0,

@@ -3,6 +3,7 @@
 mod diagnostics;
 mod progress;
 
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -23,9 +24,11 @@ use super::draft::{
     ALLOW_PLAINTEXT, Broker, ConfigDraft, Password, UrlArgument, is_incomplete, toml_entry,
     url_forms, without_login,
 };
+use super::ports::reachable;
 use super::run::{block_on, finish, runtime};
-use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, config_input, terminal};
-use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_text};
+use super::serving::{self, TOKEN_FILE};
+use super::{Exit, GlobalArgs, config_input, terminal};
+use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_for_start};
 use crate::process::Started;
 
 /// Timeout for verifying the route's queues, exchanges and streams at a broker. After it, the
@@ -79,11 +82,12 @@ pub(super) struct Arguments {
     /// Send passwords to other hosts without TLS.
     #[arg(long)]
     allow_plaintext_password: bool,
-    /// Directory for the bridge's state. Default: a subdirectory of `~/.local/state/weida-gateway`
-    /// that is derived from the arguments.
+    /// Directory for the bridge's state. Default: a subdirectory of `$STATE_DIRECTORY`, or else of
+    /// `~/.local/state/weida-gateway`, that is derived from the arguments.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Listen address for the dashboard and metrics. Default: a free port on 127.0.0.1.
+    /// Listen address for the dashboard and metrics. Other than on loopback, it needs the token in
+    /// the state directory. Default: a free port on 127.0.0.1, or on 0.0.0.0 in the image.
     #[arg(long, value_name = "ADDR")]
     admin: Option<SocketAddr>,
     /// Print the equivalent configuration file and exit.
@@ -163,13 +167,18 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         load(&draft, &input)?;
         return Ok(print(&draft));
     }
-    let admin = arguments
-        .admin
-        .unwrap_or_else(|| ([127, 0, 0, 1], 0).into());
+    // Several bridges and a gateway may share a network, even in containers.
+    let any_port = SocketAddr::new(serving::default_ip(), 0);
+    let admin = arguments.admin.unwrap_or(any_port);
     draft.gateway = vec![toml_entry("name", &name), toml_entry("data_dir", ".")];
     draft.admin = vec![toml_entry("bind", admin)];
+    if !admin.ip().is_loopback() {
+        serving::ensure_token(&dir).map_err(|error| write_error(&dir.join(TOKEN_FILE), &error))?;
+        draft.admin.push(toml_entry("token_file", TOKEN_FILE));
+    }
     let config = load(&draft, &input)?;
     save(&draft, &input, &dir)?;
+    serving::announce(&input.file);
     let mut telemetry = config.telemetry.clone();
     "warn".clone_into(&mut telemetry.level);
     global.start_logging(&telemetry)?;
@@ -349,8 +358,8 @@ fn state_dir() -> PathBuf {
             .map(PathBuf::from)
             .filter(|path| path.is_absolute())
     };
-    if std::env::var_os(IMAGE_VARIABLE).is_some() {
-        return IMAGE_DATA_DIR.into();
+    if let Some(state) = serving::state_directory() {
+        return absolute(&state);
     }
     let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
     state.map_or_else(
@@ -360,7 +369,7 @@ fn state_dir() -> PathBuf {
 }
 
 fn load(draft: &ConfigDraft, input: &ConfigInput) -> Result<Config, Exit> {
-    let (config, report) = match load_text(input, draft.to_string()) {
+    let (config, report) = match load_for_start(input, Some(draft.to_string())) {
         Ok((config, warnings)) => (Some(config), warnings),
         Err(errors) => (None, errors),
     };
@@ -400,14 +409,28 @@ fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), Exit
             input.file.display()
         )));
     }
-    let written = crate::storage::log::create_private_dir(dir)
-        .and_then(|()| std::fs::write(&input.file, format!("{HEADER}{draft}")));
-    written.map_err(|error| {
-        terminal::fail_with(format!(
-            "failed to write {}: {error}; choose another directory with --data-dir",
-            input.file.display()
-        ))
-    })
+    let text = format!("{HEADER}{draft}");
+    // The disk may be read-only by now.
+    if std::fs::read(&input.file).is_ok_and(|saved| saved == text.as_bytes()) {
+        return Ok(());
+    }
+    let write = || -> io::Result<()> {
+        crate::storage::log::create_private_dir(dir)?;
+        // An empty file after a power failure would not count as generated.
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(&input.file)?;
+        Ok(())
+    };
+    write().map_err(|error| write_error(&input.file, &error))
+}
+
+fn write_error(path: &Path, error: &io::Error) -> Exit {
+    terminal::fail_with(format!(
+        "failed to write {}: {error}; choose another directory with --data-dir",
+        path.display()
+    ))
 }
 
 /// Prints an error for each queue, exchange or stream that the route cannot use at its brokers, and
@@ -430,7 +453,8 @@ async fn verify_route(config: &Config) -> bool {
 }
 
 async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
-    if !verify_route(&config).await {
+    // A queue that this bridge has used before may come back.
+    if !verify_route(&config).await && !config.has_run_before() {
         return Exit::BrokerFailed;
     }
     let guarantees: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
@@ -438,6 +462,13 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,
         Err(error) => return terminal::fail(&error),
+    };
+    let token = match config.admin.token {
+        Some(_) => format!(
+            "  Token in   {}\n",
+            file.with_file_name(TOKEN_FILE).display()
+        ),
+        None => String::new(),
     };
     let stop = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
@@ -450,10 +481,10 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         Ok(started) = started => started,
     };
     terminal::out(format!(
-        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n  \
+        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n{token}  \
          Config     {}\n",
         guarantees.join("\n"),
-        started.admin,
+        reachable(started.admin),
         file.display()
     ));
     let mut progress = Progress::new(&started.state, draft);

@@ -23,11 +23,10 @@ use self::join::{Listeners, listener_flag, listener_help};
 use super::draft::{
     ConfigDraft, Password, UrlArgument, UrlError, toml_entry, url_forms, without_login,
 };
+use super::serving::TOKEN_FILE;
 use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
 use crate::config::DEFAULT_FILE;
 
-/// The name of the admin token's file, beside the configuration.
-const TOKEN_FILE: &str = "admin_token";
 const DEFAULT_ADMIN_PORT: u16 = 7480;
 
 #[derive(Debug, Args)]

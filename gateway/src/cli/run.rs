@@ -9,12 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
-use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{Exit, GlobalArgs, config_input, terminal};
-use crate::config::{Config, ConfigSource, Diagnostics, load, load_files};
+use super::{Exit, GlobalArgs, config_input, serving, terminal};
+use crate::config::{Config, ConfigSource, Diagnostics, load_files, load_for_start};
 use crate::process::sockets::Sockets;
 use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
 
@@ -36,10 +35,11 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         std::env::var_os(RESTARTED).and_then(|_| serde_json::from_reader(io::stdin().lock()).ok());
     let loaded = match files {
         Some((files, snapshot)) => load_files(&input, files, &snapshot, Diagnostics::default()),
-        None => load(&input),
+        None => load_for_start(&input, None),
     };
     let (config, report) = loaded.map_err(|errors| terminal::invalid(&errors))?;
     global.start_logging(&config.telemetry)?;
+    serving::announce(&input.file);
     for warning in report.iter() {
         tracing::warn!(
             code = warning.code, path = %warning.path, line = warning.line,
@@ -70,7 +70,7 @@ fn restart(
     environment: Vec<(OsString, OsString)>,
     active: &ConfigSource,
 ) -> io::Result<Infallible> {
-    let mut input = File::from(memfd_create("configuration", MemfdFlags::CLOEXEC)?);
+    let mut input = anonymous_file()?;
     input.write_all(&serde_json::to_vec(&(&active.files, &active.snapshot))?)?;
     input.rewind()?;
     // The file may have been deleted by an upgrade.
@@ -80,6 +80,17 @@ fn restart(
     command.env(RESTARTED, "1").stdin(input);
     // The inherited sockets have been closed.
     Err(command.env_remove("LISTEN_FDS").exec())
+}
+
+#[cfg(target_os = "linux")]
+fn anonymous_file() -> io::Result<File> {
+    use rustix::fs::{MemfdFlags, memfd_create};
+    Ok(memfd_create("configuration", MemfdFlags::CLOEXEC)?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn anonymous_file() -> io::Result<File> {
+    tempfile::tempfile()
 }
 
 /// Creates the async runtime.

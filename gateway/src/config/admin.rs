@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
 use weida_engine::config::{
-    Bind, ClientAuth, Diagnostics, FilePath, Secret, Section, ServerTlsConfig,
+    Bind, ClientAuth, Context, Diagnostics, FilePath, Secret, Section, ServerTlsConfig,
 };
 use weida_engine::report;
 
@@ -16,6 +16,8 @@ use super::{Role, parse_tokens};
 
 const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
+/// The environment variable that the container image sets to its own name.
+pub(crate) const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
 const MIN_TOKEN_BYTES: usize = 16;
 const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` \
     beside this file, and add `token_file = \"admin.token\"` to `[admin]`";
@@ -24,7 +26,8 @@ const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.toke
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct AdminTable {
-    /// The address to listen on. A non-loopback address requires a token or `client_ca_file`.
+    /// The address to listen on. A non-loopback address requires a token or `client_ca_file`. With
+    /// one of them, the default in the container image is `0.0.0.0:7480`.
     #[default(DEFAULT_ADDRESS.to_string())]
     bind: String,
     /// The bearer token, or `sha256:` and its digest, or lines of `ROLE:SHA-256` with the roles
@@ -91,11 +94,21 @@ pub struct AdminSocket {
     pub required: bool,
 }
 
-pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> AdminConfig {
+pub(super) fn read(
+    root: &Section,
+    data_dir: &Path,
+    context: &Context,
+    out: &mut Diagnostics,
+) -> AdminConfig {
     let section = root.section("admin");
     let table: AdminTable = section.parse(out).unwrap_or_default();
-    let bind = address(&section, out).unwrap_or(DEFAULT_ADDRESS);
-    if !section.has("token") && !section.has("client_ca_file") {
+    let mut bind = address(&section, out).unwrap_or(DEFAULT_ADDRESS);
+    let is_protected = section.has("token") || section.has("client_ca_file");
+    // A published port does not reach a container's loopback interface.
+    if is_protected && !section.has("bind") && context.variable(IMAGE_VARIABLE).is_some() {
+        bind.set_ip(Ipv4Addr::UNSPECIFIED.into());
+    }
+    if !is_protected {
         if !bind.ip().is_loopback() {
             let message = "other machines can reach the admin API, but it has no token";
             out.error("E060", section.value("bind"), message, ADD_TOKEN_HELP);

@@ -65,11 +65,12 @@ pub(super) fn read(
     let max_by_open_files = open_files.saturating_sub(RESERVED_FILE_DESCRIPTORS);
     if sessions > max_by_open_files && section.has("max_sessions") && out.error_count() == errors {
         let needed = sessions + RESERVED_FILE_DESCRIPTORS;
-        report!(out, error "E070" at section.value("max_sessions"),
+        report!(out, unavailable "E070" at section.value("max_sessions"),
             "{sessions} sessions need {needed} open files, but the limit is {open_files}";
             help: "set `max_sessions = {max_by_open_files}`, or raise the hard limit (`ulimit -Hn`, \
                    `LimitNOFILE=`)");
-    } else {
+    }
+    if out.error_count() == errors || !section.has("max_sessions") {
         limits.max_sessions = Count::new(sessions.min(max_by_open_files).max(1));
     }
     (
@@ -175,7 +176,7 @@ pub(super) fn apply_session_limits(
         };
         let sessions = listener.max_sessions.map_or(0, Count::get);
         if sessions > total {
-            report!(out, error "E070" at location,
+            report!(out, unavailable "E070" at location,
                 "this listener allows {sessions} sessions, but the process only {total}";
                 help: "set `max_sessions = {total}` here, or raise `max_sessions` in `[limits]`");
         }
@@ -284,7 +285,7 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     // Only an explicit `max_held_bytes` causes an error, because the default is sized for a large
     // machine.
     if sessions > 0 && max_held > memory && root.has("limits.max_held_bytes") {
-        report!(out, error "E071" at root.value("limits.max_held_bytes"),
+        report!(out, unavailable "E071" at root.value("limits.max_held_bytes"),
             "clients may hold {}, {available}", format_size(max_held);
             help: "lower `max_held_bytes`, or pass `--allow-overcommit`");
     } else if total > memory {

@@ -24,15 +24,15 @@ use super::{
 pub const DEFAULT_FILE: &str = "gateway.toml";
 
 /// Prefix of the environment variables that override configuration keys.
-const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
+pub(super) const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
 /// Maximum size of a configuration file. This is enough for a few thousand routes.
 const MAX_FILE_BYTES: u64 = MIB;
 /// Maximum number of files in `conf.d`.
 const MAX_FILES: usize = 256;
 
 /// The errors about secrets, certificates, other files and the size of the machine.
-const ENVIRONMENT_ERRORS: [&str; 10] = [
-    "E012", "E013", "E025", "E026", "E027", "E046", "E052", "E060", "E070", "E071",
+const ENVIRONMENT_ERRORS: [&str; 9] = [
+    "E012", "E013", "E025", "E026", "E046", "E052", "E060", "E070", "E071",
 ];
 
 const TABLES: [&str; 8] = [
@@ -98,6 +98,7 @@ impl ConfigInput {
         Context {
             folder: self.file.parent().map(Path::to_owned).unwrap_or_default(),
             allow_inline_secrets,
+            is_lenient: false,
             environment: self.environment.clone(),
             known_keys: Some(Arc::new(move || known_keys.clone())),
         }
@@ -138,6 +139,26 @@ pub fn load(input: &ConfigInput) -> Result<(Config, Diagnostics), Diagnostics> {
 /// Returns all diagnostics if one of them is an error.
 pub fn load_text(input: &ConfigInput, text: String) -> Result<(Config, Diagnostics), Diagnostics> {
     load_from(input, Some(text))
+}
+
+/// Like [`load`], or [`load_text`] with a `text`, for the start of the gateway. If this is the
+/// configuration that last ran, what is [unavailable](Diagnostics::unavailable) is only a warning.
+///
+/// # Errors
+///
+/// Returns all diagnostics if one of them is an error.
+pub fn load_for_start(
+    input: &ConfigInput,
+    text: Option<String>,
+) -> Result<(Config, Diagnostics), Diagnostics> {
+    load_from(input, text.clone()).or_else(|errors| {
+        let mut out = Diagnostics::lenient();
+        let files = read_files(input, text, &mut out);
+        match load_files(input, files, &FileSnapshot::default(), out) {
+            Ok((config, warnings)) if config.has_run_before() => Ok((config, warnings)),
+            Ok(_) | Err(_) => Err(errors),
+        }
+    })
 }
 
 /// Like [`load`], for a command that does not run the gateway. Secrets, certificates and other
@@ -196,7 +217,9 @@ pub fn load_files(
     if out.iter().any(is_unreadable) {
         return Err(out);
     }
-    let config = snapshot.scope(|| build(&root, input, files, &mut out));
+    let mut config = snapshot.scope(|| build(&root, input, files, &mut out));
+    let unavailable = out.iter().filter(|entry| entry.is_unavailable());
+    config.unavailable = unavailable.cloned().collect();
     (config.loaded.snapshot).copy_from(snapshot, |_| config.is_in_cluster());
     if out.has_errors() {
         Err(out)
@@ -208,8 +231,13 @@ pub fn load_files(
 /// Builds the configuration, which is meaningful only if no error is reported.
 fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
+    check_no_variables(&root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
-    let root = root.with_context(input.context(gateway.allow_inline_secrets));
+    let context = Context {
+        is_lenient: out.is_lenient(),
+        ..input.context(gateway.allow_inline_secrets)
+    };
+    let root = root.with_context(context.clone());
     let store = process::store(&root, &gateway.data_dir, out);
     let drain_timeout = gateway.component_drain_timeout();
     #[cfg(feature = "cluster")]
@@ -277,7 +305,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     }
 
     let config = Config {
-        admin: admin::read(&root, &gateway.data_dir, out),
+        admin: admin::read(&root, &gateway.data_dir, &context, out),
         gateway,
         settings,
         memory,
@@ -294,6 +322,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         cluster,
         telemetry,
         audit,
+        unavailable: Vec::new(),
         loaded: Arc::new(ConfigSource {
             input: input.clone(),
             settings: Settings::from_root(&root),
@@ -304,6 +333,21 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     };
     limits::check_memory(&config, out);
     config
+}
+
+/// Reports `${NAME}` in an address, where it would be taken as part of a host name or path.
+fn check_no_variables(root: &Section, out: &mut Diagnostics) {
+    for (location, value) in root.values() {
+        let key = location.path().rsplit('.').next().unwrap_or_default();
+        let is_address = matches!(key, "bind" | "proxy" | "endpoint") || key.ends_with("url");
+        if is_address && value.to_string().contains("${") {
+            let variable = location.path().replace('.', "__").replace('-', "_");
+            let variable = format!("{OVERRIDE_PREFIX}{}", variable.to_uppercase());
+            report!(out, error "E044" at location.clone().without_excerpt(),
+                "`{key}` contains `${{...}}`, but variables are not expanded";
+                help: "set the whole value with the environment variable {variable}");
+        }
+    }
 }
 
 /// Reports unknown top-level keys and tables with the wrong kind of brackets.
@@ -462,9 +506,11 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let is_known = |key| !out.has_errors() || root.has(key);
     let is_data_dir_known = is_known("gateway.data_dir");
     let is_bind_known = is_known("admin.bind");
-    let gateway = process::gateway(&root, &input.context(true), &mut Diagnostics::default());
+    let context = input.context(true);
+    let mut ignored = Diagnostics::default();
+    let gateway = process::gateway(&root, &context, &mut ignored);
     let section = root.section("admin");
-    let admin = admin::read(&root, &gateway.data_dir, &mut Diagnostics::default());
+    let admin = admin::read(&root, &gateway.data_dir, &context, &mut ignored);
     let socket = admin
         .socket
         .filter(|socket| socket.required || is_data_dir_known);

@@ -1,4 +1,4 @@
-//! Reads the memory and open-file limits that the operating system sets for this process.
+//! Reads the limits of memory, disk and open files that the operating system sets for this process.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -16,6 +16,15 @@ pub(super) fn memory() -> Option<u64> {
 /// Returns the hard limit on open files, to which the process raises its soft limit at startup.
 pub(super) fn open_file_limit() -> Option<u64> {
     read_column("/proc/self/limits", "Max open files", 1)
+}
+
+/// Returns the size of the disk that has `path`, or that will have it once it is created.
+pub(super) fn disk_size(path: &Path) -> Option<u64> {
+    let path = std::path::absolute(path).ok()?;
+    let mut folders = path.ancestors();
+    let disk = folders.find_map(|folder| rustix::fs::statvfs(folder).ok())?;
+    // Some network file systems report no size.
+    Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|size| *size > 0)
 }
 
 /// Finds the line of `file` that starts with `label`, and parses its whitespace-separated column

@@ -13,6 +13,7 @@ use weida_engine::config::{
 use weida_engine::report;
 use weida_net::check;
 
+use super::machine;
 use super::names::warn_unused;
 
 /// The folder in `data_dir` that holds the local copy of a cluster's store.
@@ -96,14 +97,19 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
         report!(out, error "E011" at section.value("data_dir"),
             "`data_dir` is empty"; help: "write `data_dir = \"data\"`, or remove the key");
     }
-    // systemd separates several state directories with colons.
-    let folders = context.variable("STATE_DIRECTORY");
-    let default = folders.as_deref().and_then(|list| list.split(':').next());
+    let default = state_directory(context);
     table.data_dir = match &table.written_data_dir {
         Some(folder) => folder.to_path_buf(),
-        None => root.resolve_path(default.unwrap_or("data")),
+        None => root.resolve_path(default.unwrap_or_else(|| "data".into())),
     };
     table
+}
+
+/// Returns the folder that systemd or the container image provides for state.
+pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
+    // systemd separates several state directories with colons.
+    let folders = context.variable("STATE_DIRECTORY")?;
+    folders.split(':').next().map(PathBuf::from)
 }
 
 /// The key that identifies this gateway to weida peers, and the peers that the gateway trusts.
@@ -159,18 +165,20 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct StoreTable {
-    /// Maximum size of the stored data. When the store is full, senders wait.
+    /// Maximum size of the stored data. When the store is full, senders wait. On a small disk, the
+    /// default is the size of the disk less `min_free_disk`.
     #[default(Size::new(2 * GIB))]
     max_bytes: Size<MIB, { 1024 * GIB }>,
-    /// The free disk space below which the store stops growing.
+    /// The free disk space below which the store stops growing. On a disk below 5 GiB, the default
+    /// is a tenth of the disk.
     #[default(Size::new(512 * MIB))]
     min_free_disk: Size<0, { 1024 * GIB }>,
     /// `log` is a folder of checksummed files. `memory` is lost when the process exits.
     engine: StoreEngine,
     /// The folder, relative to `data_dir`. The default is `store`.
     path: Option<String>,
-    /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
-    /// failure loses acknowledged messages.
+    /// `group` syncs concurrent writes to disk together, and `each` one by one. `off` syncs every
+    /// 30 s, so a power failure loses the messages that were acknowledged since.
     sync: SyncMode,
 }
 
@@ -214,7 +222,7 @@ pub enum SyncMode {
     Group,
     /// After each write.
     Each,
-    /// Never.
+    /// Every 30 s.
     Off,
 }
 
@@ -224,14 +232,24 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
     if table.engine == StoreEngine::Memory {
         warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
     }
-    let path = table.path.as_deref().unwrap_or("store");
+    let path = data_dir.join(table.path.as_deref().unwrap_or("store"));
+    let mut max_bytes = table.max_bytes.as_u64();
+    let mut min_free_disk = table.min_free_disk.as_u64();
+    if let Some(disk) = machine::disk_size(&path).filter(|_| table.engine == StoreEngine::Log) {
+        if !section.has("min_free_disk") {
+            min_free_disk = min_free_disk.min(disk / 10);
+        }
+        if !section.has("max_bytes") {
+            max_bytes = max_bytes.min(disk.saturating_sub(min_free_disk).max(disk / 2).max(MIB));
+        }
+    }
     StoreSettings {
         is_copy: false,
         engine: table.engine,
-        path: data_dir.join(path),
+        path,
         sync: table.sync,
         group_max_delay: GROUP_MAX_DELAY,
-        max_bytes: table.max_bytes.as_u64(),
-        min_free_disk: table.min_free_disk.as_u64(),
+        max_bytes,
+        min_free_disk,
     }
 }

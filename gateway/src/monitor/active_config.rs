@@ -1,12 +1,15 @@
 //! The active configuration, and the expiry of the certificates that it names.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use weida_engine::adapter::{AnyInstance, RoleKind};
+use weida_engine::config::TrustEntry;
 use weida_engine::metrics::{MetricsScope, TLS_CERTIFICATE_EXPIRY, label};
-use weida_net::certificate_expiry;
+use weida_net::{authority_expiry, certificate_expiry, certificate_start};
 
 use super::GatewayState;
 use crate::config::Config;
@@ -17,6 +20,8 @@ pub(super) struct ActiveConfig {
     pub(super) config: Option<Arc<Config>>,
     /// The expiry time of each certificate, with the subject that its alarm uses.
     pub(super) certificates: Vec<(Arc<str>, SystemTime)>,
+    /// Likewise, the time from which each of the gateway's own certificates is valid.
+    pub(super) certificate_starts: Vec<(Arc<str>, SystemTime)>,
     /// The expiry of the identity certificate, which is read only at startup.
     identity_expiry: Option<SystemTime>,
     /// Owns the expiry gauges, so that those of removed listeners disappear.
@@ -37,6 +42,45 @@ impl ActiveConfig {
     pub(super) fn listener(&self, name: &str) -> Option<&AnyInstance> {
         Some(&self.instances()[self.position(RoleKind::Listener, name)?])
     }
+}
+
+/// Returns the certificates that the gateway presents, with the subjects of their alarms.
+fn own_certificates(config: &Config) -> Vec<(String, &Path)> {
+    let mut files = Vec::new();
+    for instance in config.instances.iter() {
+        let name = &instance.name;
+        let server = instance
+            .listener()
+            .and_then(|listener| listener.tls.as_ref());
+        files.extend(server.map(|tls| (name.to_string(), &*tls.cert_file)));
+        let client = instance.broker().and_then(|broker| broker.tls.as_ref());
+        let file = client.and_then(|tls| tls.cert_file.as_deref());
+        files.extend(file.map(|file| (format!("broker.{name}"), file)));
+    }
+    let admin = config.admin.tls.as_ref();
+    files.extend(admin.map(|tls| ("admin".to_owned(), &*tls.cert_file)));
+    files
+}
+
+/// Returns the files with the authorities that verify clients, brokers and peers.
+fn authorities(config: &Config) -> BTreeSet<&Path> {
+    let mut files = BTreeSet::new();
+    for instance in config.instances.iter() {
+        let server = instance
+            .listener()
+            .and_then(|listener| listener.tls.as_ref());
+        files.extend(server.and_then(|tls| tls.client_ca_file.as_deref()));
+        let client = instance.broker().and_then(|broker| broker.tls.as_ref());
+        files.extend(client.and_then(|tls| tls.ca_file.as_deref()));
+    }
+    let admin = config.admin.tls.as_ref();
+    files.extend(admin.and_then(|tls| tls.client_ca_file.as_deref()));
+    for entry in &config.settings.identity.trust {
+        if let TrustEntry::Anchors(file) = entry {
+            files.insert(file.as_path());
+        }
+    }
+    files
 }
 
 impl GatewayState {
@@ -69,24 +113,37 @@ impl GatewayState {
                 scope
                     .float_gauge(&TLS_CERTIFICATE_EXPIRY)
                     .set(seconds.as_secs_f64());
-                add(name, Some(expiry));
             }
-            let client = instance.broker().and_then(|broker| broker.tls.as_ref());
-            let file = client.and_then(|tls| tls.cert_file.as_deref());
-            add(&format!("broker.{name}"), file.and_then(certificate_expiry));
         }
-        let admin = config.admin.tls.as_ref();
-        add(
-            "admin",
-            admin.and_then(|tls| certificate_expiry(&tls.cert_file)),
-        );
+        let mut certificate_starts = Vec::new();
+        for (subject, file) in own_certificates(config) {
+            add(&subject, certificate_expiry(file));
+            certificate_starts.extend(certificate_start(file).map(|at| (subject.into(), at)));
+        }
+        for file in authorities(config) {
+            add(&format!("ca:{}", file.display()), authority_expiry(file));
+        }
         add("identity", identity_expiry);
         self.active_config.store(Arc::new(ActiveConfig {
             config: Some(Arc::new(config.clone())),
             certificates,
+            certificate_starts,
             identity_expiry,
             _metrics: metrics,
         }));
+    }
+
+    /// Returns a file of `next` with an expired certificate whose predecessor is still valid.
+    pub(crate) fn expired_replacement<'a>(&self, next: &'a Config) -> Option<&'a Path> {
+        let now = SystemTime::now();
+        let active = self.active_config.load();
+        let mut files = own_certificates(next).into_iter();
+        let expired = files.find(|(subject, file)| {
+            let mut in_use = active.certificates.iter();
+            in_use.any(|(name, expiry)| **name == **subject && *expiry > now)
+                && certificate_expiry(file).is_some_and(|expiry| expiry <= now)
+        });
+        expired.map(|(_, file)| file)
     }
 
     /// Returns a number that changes with the secret and certificate files of a broker.

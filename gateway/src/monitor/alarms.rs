@@ -240,6 +240,22 @@ fn topology_alarms(
             ));
         }
     }
+    let starts = configured.certificate_starts.iter();
+    for (subject, _) in starts.filter(|(_, start)| *start > clock) {
+        let message = "certificate is not valid yet; check the system clock";
+        current.push(alarm("certificate_early", subject, message.to_owned()));
+    }
+    for lack in configured
+        .config
+        .iter()
+        .flat_map(|config| &config.unavailable)
+    {
+        current.push(alarm("unavailable", &lack.path, lack.message.clone()));
+    }
+    for component in state.components().iter() {
+        let failure = component.failure.get().cloned();
+        current.extend(failure.map(|cause| alarm("component_down", &component.name, cause)));
+    }
     if !state.is_persisting_sessions() {
         current.push(alarm(
             "sessions_not_kept",
@@ -320,6 +336,11 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         current.push(alarm("store_missing", "store", message.to_owned()));
     }
     if let Some(registry) = state.started_registry() {
+        let persistence = registry.persistence();
+        if let Some(cause) = persistence.and_then(|routes| routes.store().write_error()) {
+            let message = format!("I/O error while writing to the store: {cause}");
+            current.push(alarm("store_failing", "store", message));
+        }
         let problems = registry.process().shared::<Credentials>().key_problems();
         let problems = problems.into_iter();
         current.extend(problems.map(|(issuer, problem)| alarm("token_keys", &issuer, problem)));

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -27,6 +27,8 @@ pub struct ComponentEntry {
     pub handle: Arc<dyn AnyComponent>,
     /// The connection status. Only meaningful for a broker.
     pub status: BrokerStatus,
+    /// Why the component has failed to open, if it has.
+    pub failure: Arc<OnceLock<String>>,
 }
 
 impl ComponentEntry {

@@ -25,6 +25,10 @@ const DRAIN_AFTER_PANIC: Duration = Duration::from_secs(2);
 /// Time within which every broker must connect for the first time if `strict_start` is set.
 const STRICT_START_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The first delay before a part that failed at startup is tried again. At boot, a disk or a network
+/// interface is often just late. The delay doubles up to [`CHECK_INTERVAL`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
+
 /// The requested kind of shutdown.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ShutdownRequest {
@@ -69,7 +73,12 @@ pub(super) async fn run(
     let failed = gateway.failed.clone();
     let mut start = Instant::now();
     let mut ticks = interval(TICK);
-    let mut file_checks = interval_at(start + CHECK_INTERVAL, CHECK_INTERVAL);
+    let mut check_delay = if gateway.is_degraded() {
+        FIRST_RETRY_DELAY
+    } else {
+        CHECK_INTERVAL
+    };
+    let mut file_checks = interval_at(start + check_delay, CHECK_INTERVAL);
     file_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut counters = CounterWatch::default();
     let mut reload: Option<PendingReload> = None;
@@ -131,6 +140,10 @@ pub(super) async fn run(
                 }
             }
             _ = file_checks.tick(), if may_reload => {
+                if check_delay < CHECK_INTERVAL {
+                    check_delay = CHECK_INTERVAL.min(check_delay * 2);
+                    file_checks.reset_after(check_delay);
+                }
                 let check = || PendingReload::start(gateway, Trigger::Timer, Vec::new());
                 reload.get_or_insert_with(check);
             }

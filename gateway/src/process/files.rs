@@ -35,10 +35,11 @@ impl FileDigests {
                     .listener()
                     .and_then(|listener| listener.tls.as_ref()),
             );
-            // Each new connection rereads the client certificate. The file is still watched, so
-            // that its expiry alarm is updated.
+            // Each new connection rereads these files. They are still watched, so that their expiry
+            // alarms are updated.
             let client = instance.broker().and_then(|broker| broker.tls.as_ref());
             files.extend(client.and_then(|tls| tls.cert_file.as_deref()));
+            files.extend(client.and_then(|tls| tls.ca_file.as_deref()));
         }
         for tls in servers {
             files.extend([&*tls.cert_file, &*tls.key_file]);

@@ -18,8 +18,14 @@ const RESERVED_FILE_DESCRIPTORS: u64 = 64;
 pub(super) fn raise_open_files(config: &Config) {
     let required = config.settings.limits.max_sessions.as_u64() + RESERVED_FILE_DESCRIPTORS;
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    if limit.current != limit.maximum {
-        limit.current = limit.maximum;
+    let highest = if cfg!(target_os = "macos") {
+        // macOS rejects a limit above `OPEN_MAX`, although it reports no maximum.
+        limit.current.map(|current| current.max(10_240))
+    } else {
+        limit.maximum
+    };
+    if limit.current != highest {
+        limit.current = highest;
         let raised = rustix::process::setrlimit(rustix::process::Resource::Nofile, limit);
         if let Err(error) = raised {
             warn!(code = "LIF007", err = %error, "failed to raise the open file limit");
@@ -83,12 +89,14 @@ impl DataDir {
         };
         create_private_dir(folder).map_err(unusable)?;
         let path = folder.join("lock");
-        let lock = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path)
-            .map_err(unusable)?;
+        let mut options = File::options();
+        let lock = match options.create(true).truncate(false).write(true).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                File::open(&path).or(Err(error))
+            }
+            opened => opened,
+        };
+        let lock = lock.map_err(unusable)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { lock }),
             Err(TryLockError::WouldBlock) => Err(DataDirError::Locked { path }),

@@ -4,13 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use tracing::info;
+use tracing::{info, warn};
 use weida::Fingerprint;
 use weida_engine::GatewayId;
 use weida_engine::config::{IdentitySettings, MIB, files};
 use zeroize::Zeroizing;
 
-use crate::storage::log::create_private_dir;
+use crate::storage::log::{create_private_dir, is_full_or_read_only};
+use crate::telemetry::logging::error_chain;
 
 /// An error while creating or loading the identity.
 #[derive(Debug, thiserror::Error)]
@@ -206,7 +207,16 @@ pub fn load_or_create(config: &IdentitySettings) -> Result<weida::Identity, Iden
     }
     match create(&config.key_file) {
         Ok(_) => {}
-        Err(IdentityError::Exists { .. }) => activate_next_key(&config.key_file)?,
+        Err(IdentityError::Exists { .. }) => {
+            // A key that cannot be read must not be replaced.
+            check_readable(&config.key_file)?;
+            if let Err(error) = activate_next_key(&config.key_file) {
+                warn!(
+                    code = "LIF041", err = %error_chain(&error),
+                    "failed to switch to the rotated key, keeping the active one"
+                );
+            }
+        }
         Err(error) => return Err(error),
     }
     load(config)
@@ -307,7 +317,7 @@ pub(crate) fn gateway_id(
 /// Makes `id` the result of later calls of [`gateway_id`].
 ///
 /// # Errors
-/// Fails if the file cannot be written, unless the disk is full.
+/// Fails if the file cannot be written, unless the disk is full or read-only.
 pub(crate) fn save_gateway_id(data_dir: &Path, id: GatewayId) -> Result<(), IdentityError> {
     let path = data_dir.join(ID_FILE);
     let text = format!("{:016x}\n", u64::from_be_bytes(id.0));
@@ -316,9 +326,9 @@ pub(crate) fn save_gateway_id(data_dir: &Path, id: GatewayId) -> Result<(), Iden
         file.as_file().sync_all()?;
         Ok(file.persist(&path)?)
     });
-    // A full disk must not prevent the start. The next start tries again.
+    // Such a disk must not prevent the start. The next start tries again.
     match saved {
-        Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(IdentityError::Io {
+        Err(error) if !is_full_or_read_only(&error) => Err(IdentityError::Io {
             path,
             source: error,
         }),

@@ -13,9 +13,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
-use weida_engine::TaskScope;
 use weida_engine::config::files::FileSnapshot;
 use weida_engine::config::{Diagnostic, Diagnostics, Location};
+use weida_engine::{TaskScope, report};
 use weida_net::PreparedTls;
 
 use super::files::FileDigests;
@@ -94,13 +94,14 @@ struct Preparer {
     files: FileDigests,
     planner: Option<ReloadPlanner>,
     access: Arc<AccessControl>,
+    state: Arc<GatewayState>,
 }
 
 impl Preparer {
     fn run(self, trigger: Trigger) -> Preparation {
         let active = &self.config;
         let config = match trigger {
-            Trigger::Timer => Arc::clone(active),
+            Trigger::Timer => recovered(active).unwrap_or_else(|| Arc::clone(active)),
             Trigger::Request => match load(&active.loaded.input) {
                 Ok((config, _warnings)) => Arc::new(config),
                 Err(diagnostics) => return Err(diagnostics.entries().to_vec()),
@@ -116,10 +117,14 @@ impl Preparer {
             path == identity.key_file || Some(path) == identity.cert_file.as_deref()
         });
         if config.is_in_cluster() {
-            snapshot.scope(|| self.prepare(trigger, config, snapshot.clone()))
-        } else {
-            self.prepare(trigger, config, snapshot)
+            return snapshot.scope(|| self.prepare(trigger, config, snapshot.clone()));
         }
+        let next = self.prepare(trigger, Arc::clone(&config), snapshot)?;
+        if trigger == Trigger::Request {
+            // The second phase cannot fail, and must not block.
+            config.record_run();
+        }
+        Ok(next)
     }
 
     fn prepare(
@@ -134,6 +139,7 @@ impl Preparer {
         // Secrets that are read from files do not appear in `changes`, so compare them separately.
         let is_same = changes.is_empty()
             && files == self.files
+            && active.unavailable.len() == config.unavailable.len()
             && active.routes == config.routes
             && active.components == config.components
             && active.admin.token == config.admin.token
@@ -147,6 +153,7 @@ impl Preparer {
         if restart_errors.has_errors() {
             return Err(restart_errors.entries().to_vec());
         }
+        self.check_certificates(&config)?;
         // A takeover, or a restart after a lost lease, builds the components from these files.
         if trigger == Trigger::Timer && config.is_in_cluster() && files != self.files {
             let input = &config.loaded.input;
@@ -178,11 +185,50 @@ impl Preparer {
             admin_tls,
         })))
     }
+
+    /// Fails if `config` would replace a valid certificate with an expired one.
+    fn check_certificates(&self, config: &Config) -> Result<(), Vec<Diagnostic>> {
+        let Some(path) = self.state.expired_replacement(config) else {
+            return Ok(());
+        };
+        let mut out = Diagnostics::default();
+        report!(out, error "E027" at Location::default(),
+            "the certificate in {} has expired, and the one in use has not", path.display();
+            help: "replace the file with a newly issued certificate");
+        Err(out.entries().to_vec())
+    }
+}
+
+/// Loads the active configuration again, if it then lacks only a part of what it lacks now.
+fn recovered(active: &Config) -> Option<Arc<Config>> {
+    if active.unavailable.is_empty() {
+        return None;
+    }
+    let input = &active.loaded.input;
+    let texts = active.loaded.files.clone();
+    let loaded = load_files(
+        input,
+        texts,
+        &FileSnapshot::default(),
+        Diagnostics::lenient(),
+    );
+    let (config, _warnings) = loaded.ok()?;
+    let is_known = |new: &Diagnostic| active.unavailable.iter().any(|old| old.path == new.path);
+    let is_better = config.unavailable.len() < active.unavailable.len()
+        && config.unavailable.iter().all(is_known);
+    is_better.then(|| Arc::new(config))
 }
 
 impl Gateway {
     pub(super) const fn is_standby(&self) -> bool {
         self.topology.is_none()
+    }
+
+    /// Returns whether a part is out of service for lack of a file or an address.
+    pub(super) fn is_degraded(&self) -> bool {
+        let planner = self.topology.as_ref().map(Topology::planner);
+        !self.config.unavailable.is_empty()
+            || planner.is_some_and(|planner| planner.has_failed_components())
     }
 
     /// Frees the removed routes that are no longer in use. Do not call this during a reload.
@@ -211,6 +257,7 @@ impl Gateway {
             files: self.files.clone(),
             planner: self.topology.as_ref().map(Topology::planner),
             access: Arc::clone(&self.access),
+            state: Arc::clone(&self.state),
         };
         async move {
             let Ok(permit) = permit else {
@@ -264,6 +311,7 @@ impl Gateway {
 
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
+        self.access.end_demo();
         (config.loaded.snapshot).copy_from(&next.snapshot, |_| true);
         if let Some((topology, prepared)) = self.topology.as_mut().zip(next.topology) {
             topology.commit(prepared).await;

@@ -27,6 +27,8 @@ pub(crate) struct Resources {
     pub(crate) identity: Identity,
     /// The ID in the data folder.
     pub(crate) gateway_id: GatewayId,
+    /// Whether this process has created that ID.
+    pub(crate) is_id_new: bool,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) pressure: Pressure,
     /// Cancelled when the process must stop because a part of it has failed.
@@ -48,8 +50,11 @@ impl Resources {
         if let Some(store) = store.clone() {
             state.bans().open(store).await.map_err(storage_failure)?;
         }
+        let is_id_new = self.is_id_new && !config.is_in_cluster();
         let process = Arc::new(Process {
             gateway_id,
+            new_id_folder: is_id_new.then(|| config.gateway.data_dir.clone()),
+            clock: persistence.clock().clone(),
             store: store.clone(),
             pressure: self.pressure.clone(),
             security: Arc::clone(self.state.bans().security()),
@@ -68,6 +73,15 @@ impl Resources {
         };
         let source_states = cx.process.shared::<SourceStates>();
         let mut topology = Topology::new(&config, cx);
+        let clock = Arc::clone(&persistence);
+        let running = Arc::clone(&state);
+        topology.spawn_until_drain(|stop| async move {
+            let engines = || {
+                let routes = running.routes();
+                routes.iter().map(|route| route.engine().clone()).collect()
+            };
+            clock.track_clock(engines, stop).await;
+        });
         let planner = topology.planner();
         let planned = Arc::clone(&config);
         let prepared = spawn_blocking(move || planned.with_files(|| planner.prepare(&planned)));
@@ -81,9 +95,9 @@ impl Resources {
         prepared.open().await?;
         topology.commit(prepared).await;
         persistence.log_orphans(&config.disabled_routes);
-        topology.spawn_until_drain(|stop| async move {
-            let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
-        });
+        spawn_blocking(move || config.record_run())
+            .await
+            .map_err(fatal)?;
         if let Some(store) = store {
             topology.spawn_until_drain(|stop| async move {
                 let current = || state.preferred_addresses();

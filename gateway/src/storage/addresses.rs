@@ -53,7 +53,8 @@ async fn save(
 ) -> Result<(), StoreError> {
     if current != *stored {
         let value = record::encode(&KEY, VERSION, &current);
-        let batch = Batch::new().with_reserve().put(KEY, value);
+        let batch = Batch::new().with_reserve().with_deferred_sync();
+        let batch = batch.put(KEY, value);
         store.batch(batch).await?.await?;
         *stored = current;
     }

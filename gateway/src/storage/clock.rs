@@ -1,82 +1,134 @@
-//! Keeps a reading of the routes' clock in the store, so that the next start continues from it.
+//! Keeps a reading of the clock in the store, so that the next start continues from it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::sleep;
-use weida_engine::store::{Batch, ClockReading, StoreClock, record};
-use weida_engine::{Store, StoreError};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use weida_engine::store::{Batch, ClockReading, FirstStep, StoreClock, record};
+use weida_engine::{Envelope, Store, StoreError};
 
 const KEY: Bytes = Bytes::from_static(b"Mroute-clock");
 const VERSION: u8 = 1;
 
-/// How often the system clock is checked, and the smallest change that counts as a jump.
+/// How often the system clock is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the last write may delay a shutdown.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The maximum age of the stored reading. If the system clock is wrong after a reboot, the clock
-/// continues from that reading, so messages expire late by its age.
-const REFRESH_MILLIS: u64 = 600_000;
-
-/// Starts the clock from the stored reading. A damaged reading is ignored.
-pub(super) async fn load(store: &dyn Store) -> Result<StoreClock, StoreError> {
+/// Reads the stored reading. A damaged one is ignored.
+pub(super) async fn load(store: &dyn Store) -> Result<Option<ClockReading>, StoreError> {
     let value = store.get(KEY).await?;
-    let last = value.and_then(|value| record::decode(&KEY, VERSION, &value).ok());
-    Ok(StoreClock::start(last))
+    Ok(value.and_then(|value| record::decode(&KEY, VERSION, &value).ok()))
 }
 
-/// Stores a reading now, and again whenever it [`is_stale`]. Never returns.
-pub(super) async fn track(store: &dyn Store, clock: StoreClock) {
-    let mut stored: Option<ClockReading> = None;
-    loop {
-        let now = clock.read();
-        // A failed write is repeated at the next check.
-        if stored.is_none_or(|stored| is_stale(&stored, &now)) && save(store, &now).await.is_ok() {
-            stored = Some(now);
+/// Stores a reading now, at intervals, after each step of the system clock, and at `stop`. Passes the
+/// first step to `on_step`.
+pub(super) async fn track(
+    store: &dyn Store,
+    clock: &StoreClock,
+    on_step: impl Fn(FirstStep),
+    stop: CancellationToken,
+) {
+    let check = || {
+        if let Some(step) = clock.check() {
+            Envelope::recheck_system_clock();
+            on_step(step);
         }
-        sleep(CHECK_INTERVAL).await;
-    }
-}
-
-/// Returns whether a reading is old, or the system clock has jumped since.
-fn is_stale(stored: &ClockReading, now: &ClockReading) -> bool {
-    let jump = Duration::from_millis(stored.offset().abs_diff(now.offset()));
-    jump >= CHECK_INTERVAL || now.at.saturating_sub(stored.at) >= REFRESH_MILLIS
+        clock.reading()
+    };
+    let tracking = async {
+        let mut stored: Option<ClockReading> = None;
+        let mut due = Instant::now();
+        loop {
+            let reading = check();
+            let now = Instant::now();
+            let is_stale = (stored.as_ref()).is_none_or(|stored| stored.has_stepped(&reading));
+            if is_stale || now >= due {
+                // A failed write is repeated at the next check.
+                stored = save(store, &reading).await.is_ok().then_some(reading);
+                due = clock.next_save(now);
+            }
+            sleep_until(due.min(Instant::now() + CHECK_INTERVAL)).await;
+        }
+    };
+    let _: Option<()> = stop.run_until_cancelled(tracking).await;
+    drop(timeout(LAST_WRITE_TIMEOUT, save(store, &check())).await);
 }
 
 async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreError> {
     let value = record::encode(&KEY, VERSION, reading);
-    let batch = Batch::new().with_reserve().put(KEY, value);
-    store.batch(batch).await?.await
+    let batch = Batch::new().with_reserve().with_deferred_sync();
+    store.batch(batch.put(KEY, value)).await?.await
+}
+
+/// Returns the `received_at` that marks a restored message whose expiry is still provisional. No
+/// message of this process was received before its clock started.
+pub(super) fn provisional_mark(clock: &StoreClock) -> Instant {
+    let start = clock.started_at();
+    start.checked_sub(Duration::from_nanos(1)).unwrap_or(start)
+}
+
+/// Applies the first step of the system clock to a message in memory.
+pub(super) fn correct(clock: &StoreClock, step: FirstStep, envelope: &mut Envelope) {
+    let start = clock.started_at();
+    if envelope.received_at == provisional_mark(clock) {
+        let earlier = |at: Instant| at.checked_sub(step.downtime()).unwrap_or(start).max(start);
+        envelope.expires_at = envelope.expires_at.map(earlier);
+    } else if let Some(arrival) = envelope.arrival {
+        let repaired = step.repair_arrival(clock.millis(envelope.received_at), arrival.get());
+        envelope.arrival = repaired.try_into().ok();
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, timeout};
-    use weida_engine::MemoryStore;
+    use weida_engine::{MemoryStore, Topic};
 
     use super::*;
+    use crate::storage::MessageRow;
+    use crate::storage::route_store::ScopedStore;
 
-    #[test]
-    fn reading_is_refreshed_without_a_jump() {
-        let reading = |at| ClockReading {
-            at,
-            wall: at,
-            uptime: None,
-        };
-        assert!(!is_stale(&reading(0), &reading(60_000)));
-        assert!(is_stale(&reading(0), &reading(3_600_000)));
-    }
+    const WALL: u64 = 1_800_000_000_000;
+    const HOUR: Duration = Duration::from_secs(3600);
 
     /// Paused time runs ahead of the system clock, which looks like a jump back.
     #[tokio::test(start_paused = true)]
     async fn restart_continues_from_the_reading_after_a_jump() {
         let store = MemoryStore::new(u64::MAX, u64::MAX);
-        let clock = load(&store).await.unwrap();
-        let tracking = timeout(Duration::from_secs(3600), track(&store, clock));
-        tracking.await.unwrap_err();
+        let clock = StoreClock::start(load(&store).await.unwrap());
+        let tracking = track(&store, &clock, drop, CancellationToken::new());
+        timeout(HOUR, tracking).await.unwrap_err();
 
-        let restarted = load(&store).await.unwrap();
+        let restarted = StoreClock::start(load(&store).await.unwrap());
         let now = Instant::now();
         assert!(restarted.millis(now).abs_diff(clock.millis(now)) < 60_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_step_ages_only_messages_of_an_earlier_boot_and_repairs_arrivals() {
+        let message = || Envelope {
+            expires_at: Some(Instant::now() + HOUR * 3),
+            ..Envelope::new(Topic::default(), Bytes::new(), Instant::now())
+        };
+        let before = StoreClock::boot_at(None, WALL);
+        let store = crate::storage::tests::FaultyStore::new().store();
+        let store = ScopedStore::new(store, before.clone(), "r".into(), Default::default());
+        let old = message();
+        let row = MessageRow::new(&old, &store);
+
+        let clock = StoreClock::boot_at(Some(before.reading()), WALL);
+        let mut restored = row.clone().envelope(&clock).unwrap();
+        let mut new = message();
+        new.arrival = (WALL * 1_000_000).try_into().ok();
+        let step = clock.check_at(WALL + 7_200_000).unwrap();
+        correct(&clock, step, &mut restored);
+        correct(&clock, step, &mut new);
+
+        let now = Instant::now();
+        assert_eq!(restored.expires_at, Some(now + HOUR));
+        assert_eq!(row.envelope(&clock).unwrap().expires_at, Some(now + HOUR));
+        assert_eq!(new.expires_at, Some(now + HOUR * 3));
+        assert_eq!(new.arrival_nanos(), (WALL + 7_200_000) * 1_000_000);
     }
 }

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_engine::engine::SpoolContents;
-use weida_engine::store::{Batch, KeyRange, StoreClock, Write};
+use weida_engine::engine::{Engine, SpoolContents};
+use weida_engine::store::{Batch, ClockReading, KeyRange, StoreClock, Write};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
@@ -78,6 +78,15 @@ impl Persistence {
         store: Arc<dyn Store>,
         failed: CancellationToken,
     ) -> Result<Self, StoreError> {
+        Self::load_with(store, failed, StoreClock::start).await
+    }
+
+    /// Like [`load`](Self::load), with another way to start the clock.
+    pub(super) async fn load_with(
+        store: Arc<dyn Store>,
+        failed: CancellationToken,
+        start_clock: fn(Option<ClockReading>) -> StoreClock,
+    ) -> Result<Self, StoreError> {
         let mut scanner = TableScanner {
             store: &*store,
             damaged: 0,
@@ -102,7 +111,7 @@ impl Persistence {
             );
         }
         Ok(Self {
-            clock: clock::load(&*store).await?,
+            clock: start_clock(clock::load(&*store).await?),
             moves: Arc::new(PendingMoves::load(Arc::clone(&store)).await?),
             store,
             is_durable: true,
@@ -129,9 +138,23 @@ impl Persistence {
         BTreeMap::from_iter(quotas.map(|(name, quota)| (&**name, quota.usage())))
     }
 
-    /// Keeps the store informed of jumps of the system clock. Never returns.
-    pub(crate) async fn track_clock(&self) {
-        clock::track(&*self.store, self.clock).await;
+    pub(crate) const fn clock(&self) -> &StoreClock {
+        &self.clock
+    }
+
+    /// Keeps the clock's reading in the store until `stop`. The first step of the system clock also
+    /// corrects the messages that the `engines` have in memory.
+    pub(crate) async fn track_clock(
+        &self,
+        engines: impl Fn() -> Vec<Engine>,
+        stop: CancellationToken,
+    ) {
+        let correct = |step| {
+            for engine in engines() {
+                engine.correct_times(|envelope| clock::correct(&self.clock, step, envelope));
+            }
+        };
+        clock::track(&*self.store, &self.clock, correct, stop).await;
     }
 
     /// Sets whether the store survives a restart. The default is `true`.
@@ -183,7 +206,7 @@ impl Persistence {
         let store = entry.or_insert_with(|| {
             let store = Arc::clone(&self.store);
             let failed = self.store_failed.clone();
-            ScopedStore::new(store, self.clock, route.clone(), failed)
+            ScopedStore::new(store, self.clock.clone(), route.clone(), failed)
         });
         Arc::clone(store)
     }
@@ -412,7 +435,7 @@ impl TableScanner<'_> {
                 };
                 match written {
                     Ok(()) => {}
-                    Err(StoreError::Full { .. } | StoreError::DiskFull { .. }) => {
+                    Err(error) if error.is_refusal() => {
                         for (route, number) in unreadable {
                             visit(route, number, None);
                         }

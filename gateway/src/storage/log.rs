@@ -42,6 +42,15 @@ pub(crate) fn create_private_dir(folder: &Path) -> io::Result<()> {
     builder.recursive(true).mode(0o700).create(folder)
 }
 
+/// Returns whether a write has failed because of the state of the disk, and not because of its path.
+pub(crate) fn is_full_or_read_only(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(
+        error.kind(),
+        StorageFull | QuotaExceeded | ReadOnlyFilesystem
+    )
+}
+
 /// Creates the folder of a store so that it survives a power loss.
 fn create_store_dir(folder: &Path) -> io::Result<()> {
     if !folder.is_dir() {
@@ -146,7 +155,9 @@ pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store
     let config = writer::WriterConfig::new(settings, metrics);
     let open_log = || -> Result<_, FolderError> {
         create_store_dir(&settings.path)?;
-        let folder = Directory::new(&settings.path).with_syncs(settings.sync != SyncMode::Off);
+        // A copy of a cluster's log is rebuilt if a power failure damages it.
+        let syncs = !(settings.is_copy && settings.sync == SyncMode::Off);
+        let folder = Directory::new(&settings.path).with_syncs(syncs);
         disk::DiskStore::open(Arc::new(folder.exclusive()?), config)
     };
     Ok(match settings.engine {

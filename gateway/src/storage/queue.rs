@@ -5,7 +5,6 @@
 //! move and discard it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -64,10 +63,9 @@ impl QueueStorage for QueueStore {
             let page = self.spool.read_spool_page(from, PAGE_ROWS, PAGE_BYTES);
             let page = page.await?;
             let now = Instant::now();
-            let now_millis = self.spool.clock().millis(now);
             let messages = page.into_iter().map(|(seq, row)| {
                 // `StoreClock::instant` would limit the age to the time since the start.
-                let age = Duration::from_millis(now_millis.saturating_sub(row.received_at));
+                let age = self.spool.clock().age(row.received_at, now);
                 let headers = row.headers.iter();
                 SpooledMessage {
                     seq,

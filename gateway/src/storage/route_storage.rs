@@ -59,9 +59,9 @@ impl RouteStorage {
         self.is_durable
     }
 
-    /// Returns whether the store refused the route's last write.
+    /// Returns whether the store refused the route's last write for lack of space.
     pub(crate) fn is_full(&self) -> bool {
-        self.store.last_write_failed()
+        self.store.is_full()
     }
 
     /// Reads a dead letter's message.

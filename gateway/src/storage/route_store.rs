@@ -25,8 +25,8 @@ pub(crate) struct ScopedStore {
     pub(crate) clock: StoreClock,
     pub(crate) route: RouteId,
     pub(crate) hash: RouteHash,
-    /// Whether the last write was rejected.
-    last_write_failed: AtomicBool,
+    /// Whether the last write was rejected for lack of space.
+    is_full: AtomicBool,
     /// The quota of the route's tenant.
     quota: ArcSwapOption<TenantQuota>,
     /// Cancelled when the store closes, which shuts the process down.
@@ -60,15 +60,15 @@ impl ScopedStore {
             store,
             clock,
             route,
-            last_write_failed: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
             quota: ArcSwapOption::empty(),
             failed,
         })
     }
 
-    /// Returns whether the last write was rejected, because the store is full or failing.
-    pub(crate) fn last_write_failed(&self) -> bool {
-        self.last_write_failed.load(Ordering::Relaxed)
+    /// Returns whether the last write was rejected for lack of space.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
     }
 
     /// Writes a batch atomically, and returns once it is committed.
@@ -93,8 +93,8 @@ impl ScopedStore {
             self.store.batch(batch).await?.await
         };
         let written = write.await;
-        self.last_write_failed
-            .store(written.is_err(), Ordering::Relaxed);
+        let is_full = written.as_ref().is_err_and(|error| error.kind() == "full");
+        self.is_full.store(is_full, Ordering::Relaxed);
         if matches!(written, Err(StoreError::Closed)) && !self.failed.is_cancelled() {
             error!(
                 code = "RTE012",

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -15,6 +16,7 @@ use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
 
+use super::clock::provisional_mark;
 use super::route_store::ScopedStore;
 
 /// The format version of the rows.
@@ -181,9 +183,21 @@ impl<'a> MessageRow<'a> {
             redeliverable: true,
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         };
-        // An `Instant` cannot represent a time before the start.
-        if let Some(age) = clock.before_start(self.received_at) {
-            envelope.backdate_arrival(age);
+        let age = clock.age(self.received_at, clock.started_at());
+        let is_provisional = clock.provisional(self.received_at).is_some();
+        if let Some(arrival) = self.arrival {
+            let step = clock.first_step_of(self.received_at);
+            let repaired = step.map(|step| step.repair_arrival(self.received_at, arrival.get()));
+            envelope.arrival = repaired.map_or(Some(arrival), NonZeroU64::new);
+        } else if is_provisional || !age.is_zero() {
+            // An `Instant` cannot represent a time before the start.
+            let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+            let lag = nanos(clock.lag(self.received_at));
+            let start = envelope.arrival_nanos().saturating_add(lag);
+            envelope.arrival = NonZeroU64::new(start.saturating_sub(nanos(age)));
+        }
+        if is_provisional {
+            envelope.received_at = provisional_mark(clock);
         }
         Some(envelope)
     }
@@ -191,8 +205,6 @@ impl<'a> MessageRow<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::time::Instant;
     use weida_engine::access::auth::Identity;
     use weida_engine::message::names::syntax::{STORED, STORED_ADAPTERS};
@@ -271,7 +283,7 @@ mod tests {
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
-        let store = ScopedStore::new(store, clock, "r".into(), Default::default());
+        let store = ScopedStore::new(store, clock.clone(), "r".into(), Default::default());
         let row = MessageRow::new(&before, &store);
         let value = encode_row(b"key", &row);
         let read: MessageRow<'_> = decode_row(b"key", &value).unwrap();

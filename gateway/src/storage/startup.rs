@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use weida_engine::metrics::MetricsScope;
+use weida_engine::store::StoreClock;
 use weida_engine::{Store, StoreError};
 
 use crate::config::{Config, StoreEngine, StoreSettings};
@@ -43,7 +44,12 @@ pub(crate) async fn load(
 ) -> Result<Storage, OpenError> {
     let is_durable = config.store.engine != StoreEngine::Memory;
     let to_error = |error| log::open_error(&config.store, error);
-    let routes = Persistence::load(Arc::clone(&store), failed)
+    let start_clock = if config.is_in_cluster() {
+        StoreClock::take_over
+    } else {
+        StoreClock::start
+    };
+    let routes = Persistence::load_with(Arc::clone(&store), failed, start_clock)
         .await
         .map_err(to_error)?;
     let tenants = config.tenants.iter();

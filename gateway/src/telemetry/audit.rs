@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::config::{AuditDestination, AuditSettings};
+use crate::storage::log::is_full_or_read_only;
 
 /// Maximum number of queued lines.
 const QUEUE_LINES: usize = 1024;
@@ -82,15 +83,17 @@ impl AuditLog {
     /// Opens or creates the log, and starts its writer thread.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or written, or the thread cannot be spawned.
+    /// Fails if the file cannot be opened, unless the disk is full or read-only, or if the thread
+    /// cannot be spawned.
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
         let (lines, queue) = sync_channel::<Line>(QUEUE_LINES);
         let (done_tx, done) = sync_channel(1);
         let written = Arc::<AtomicU64>::default();
         let lost = Arc::<AtomicU64>::default();
-        let mut chain = match &settings.to {
-            AuditDestination::File(path) => ChainWriter::open(path, settings)?,
-            AuditDestination::Stderr => ChainWriter::stderr(),
+        let mut main = match ChainWriter::open_main(settings) {
+            // Each line tries again.
+            Err(error) if is_full_or_read_only(&error) => None,
+            opened => Some(opened?),
         };
         let written_count = Arc::clone(&written);
         let lost_count = Arc::clone(&lost);
@@ -113,13 +116,16 @@ impl AuditLog {
                     if lost_total > reported {
                         line.insert("lost_before".into(), (lost_total - reported).into());
                     }
-                    let result = match chain.overflow_path() {
+                    let chain = main.take();
+                    let chain = chain.map_or_else(|| ChainWriter::open_main(&writer_settings), Ok);
+                    let chain = chain.map(|chain| main.insert(chain));
+                    let result = chain.and_then(|chain| match chain.overflow_path() {
                         Some(path) if is_rejection => overflow
                             .take()
                             .map_or_else(|| ChainWriter::open(&path, &writer_settings), Ok)
                             .and_then(|chain| overflow.insert(chain).write(line)),
                         _ => chain.write(line),
-                    };
+                    });
                     if let Err(error) = result {
                         lost_count.fetch_add(1, Ordering::Relaxed);
                         warn!(code = "AUD002", err = %error, "failed to write audit log entry");
@@ -294,6 +300,13 @@ impl ChainWriter {
         Self {
             output: Output::Stderr,
             prev: FIRST_PREV.to_owned(),
+        }
+    }
+
+    fn open_main(settings: &AuditSettings) -> io::Result<Self> {
+        match &settings.to {
+            AuditDestination::File(path) => Self::open(path, settings),
+            AuditDestination::Stderr => Ok(Self::stderr()),
         }
     }
 

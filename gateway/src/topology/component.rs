@@ -1,16 +1,21 @@
 //! A running component (a listener or broker connection), and the lifecycle of its task.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::HashSet;
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_engine::TaskScope;
 use weida_engine::adapter::status::BrokerStatus;
-use weida_engine::adapter::{AnyComponent, AnySpec, ComponentError, Task};
+use weida_engine::adapter::{
+    AnyComponent, AnySpec, ClientSession, ComponentContext, ComponentError, Incident,
+    PreparedReload, Reload, Task,
+};
+use weida_engine::config::Bind;
 use weida_engine::metrics::MetricsScope;
+use weida_engine::{BoxFuture, RouteId, TaskScope};
 
 use crate::monitor::ComponentEntry;
 
@@ -37,7 +42,8 @@ pub(super) struct TaskLifetime {
     /// Signals the task to stop.
     pub(super) stop: CancellationToken,
     ended: CancellationToken,
-    failed_to_open: Arc<AtomicBool>,
+    /// Why the component has failed to open.
+    failure: Arc<OnceLock<String>>,
 }
 
 impl TaskLifetime {
@@ -46,7 +52,14 @@ impl TaskLifetime {
     }
 
     pub(super) fn failed_to_open(&self) -> bool {
-        self.failed_to_open.load(Ordering::Relaxed)
+        self.failure.get().is_some()
+    }
+
+    /// Takes the component out of service, until a retry replaces it.
+    pub(super) fn fail_to_open(&self, name: &str, error: &ComponentError) {
+        self.failure.get_or_init(|| error.to_string());
+        self.ended.cancel();
+        log_failure_to_open(name, error);
     }
 
     /// Waits until the task has ended. Signals it to stop if it is still running after
@@ -86,10 +99,7 @@ impl RunningComponent {
             }
             let task = match task.open().await {
                 Ok(task) => task,
-                Err(error) => {
-                    lifetime.failed_to_open.store(true, Ordering::Relaxed);
-                    return log_failure_to_open(&name, &error);
-                }
+                Err(error) => return lifetime.fail_to_open(&name, &error),
             };
             let error = task.run(lifetime.stop.clone()).await.err();
             let exited_early = !lifetime.stop.is_cancelled();
@@ -110,8 +120,56 @@ impl RunningComponent {
             adapter: self.spec.adapter.clone(),
             handle: Arc::clone(&self.handle),
             status: self.status.clone(),
+            failure: Arc::clone(&self.lifetime.failure),
         }
     }
+}
+
+/// Stands in for a component that could not be built.
+pub(super) struct Unbuilt;
+
+impl AnyComponent for Unbuilt {
+    fn plan_reload(&self, _: &AnySpec, _: &AnySpec, _: &mut HashSet<RouteId>) -> Reload {
+        Reload::Restart
+    }
+
+    fn prepare_reload<'a>(
+        &'a self,
+        _: &'a AnySpec,
+        _: &'a AnySpec,
+        _: &'a mut HashSet<RouteId>,
+        _: ComponentContext,
+    ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    fn removed(&self, _: bool, _: &[RouteId]) {}
+
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
+        Vec::new()
+    }
+
+    fn sessions(&self) -> Vec<ClientSession> {
+        Vec::new()
+    }
+
+    fn subscriptions(&self, _: u64) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn end_session(&self, _: u64, _: bool) -> bool {
+        false
+    }
+
+    fn is_persisting(&self) -> bool {
+        true
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        Vec::new()
+    }
+
+    fn refresh_metrics(&self) {}
 }
 
 pub(super) fn log_failure_to_open(name: &str, error: &ComponentError) {

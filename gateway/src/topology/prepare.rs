@@ -12,13 +12,13 @@ use tokio::runtime::Handle;
 use weida_engine::RouteId;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
-    AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
+    AnyComponent, AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
 };
 use weida_engine::config::{Diagnostic, Diagnostics, Location};
 use weida_engine::metrics::MetricsScope;
 use weida_login::{Credentials, PreparedCredentials};
 
-use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};
+use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
 use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name};
 use crate::config::{CANNOT_APPLY_CODE, Config};
@@ -43,6 +43,9 @@ pub struct PreparedTopology {
     pub(super) tasks: Vec<(usize, Task)>,
     pub(super) credentials: PreparedCredentials,
     pub(super) sockets: Arc<ListenerSockets>,
+    /// Whether a component that fails is left out. This is so at the start of a configuration that
+    /// has run before.
+    pub(super) is_lenient: bool,
 }
 
 /// The reason why a valid configuration cannot run.
@@ -154,15 +157,20 @@ impl ReloadPlanner {
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
         let credentials = self.routes.process().shared::<Credentials>();
+        let is_lenient = self.active.config.is_none() && config.has_run_before();
+        let credentials = if is_lenient {
+            credentials.prepare_lenient(&config.credentials)
+        } else {
+            credentials.prepare(&config.credentials)
+        };
         let mut prepared = PreparedTopology {
+            is_lenient,
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &rebuilt_routes),
             components: Vec::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
-            credentials: credentials
-                .prepare(&config.credentials)
-                .map_err(PrepareError::without_component)?,
+            credentials: credentials.map_err(PrepareError::without_component)?,
             sockets: Arc::new(ListenerSockets::successor_of(&self.active.sockets)),
         };
         for (spec, action) in config.components.iter().zip(actions) {
@@ -219,9 +227,19 @@ impl ReloadPlanner {
                     let is_open = old.is_some_and(|old| !old.lifetime.failed_to_open());
                     check_unix_paths(spec, &prepared.config, is_open.then_some(active))?;
                 }
-                let (handle, task) = spec.build(cx).await?;
-                prepared.tasks.push((prepared.components.len(), task));
-                (handle, TaskLifetime::default())
+                let lifetime = TaskLifetime::default();
+                let handle: Arc<dyn AnyComponent> = match spec.build(cx).await {
+                    Ok((handle, task)) => {
+                        prepared.tasks.push((prepared.components.len(), task));
+                        handle
+                    }
+                    Err(error) if prepared.is_lenient && !error.stops_start => {
+                        lifetime.fail_to_open(spec.name(), &error);
+                        Arc::new(Unbuilt)
+                    }
+                    Err(error) => return Err(error),
+                };
+                (handle, lifetime)
             }
         };
         prepared.components.push(RunningComponent {
@@ -265,13 +283,18 @@ impl PreparedTopology {
     /// one that it replaces.
     ///
     /// # Errors
-    /// Returns the error of the first component that cannot open.
+    /// Returns the error of the first component that cannot open, unless the configuration has run
+    /// before.
     pub async fn open(&mut self) -> Result<(), PrepareError> {
         for (index, task) in std::mem::take(&mut self.tasks) {
-            let opened = task.open().await;
-            let spec = &self.components[index].spec;
-            let task = opened.map_err(|error| PrepareError::new(spec, error))?;
-            self.tasks.push((index, task));
+            let RunningComponent { spec, lifetime, .. } = &self.components[index];
+            match task.open().await {
+                Ok(task) => self.tasks.push((index, task)),
+                Err(error) if self.is_lenient && !error.stops_start => {
+                    lifetime.fail_to_open(spec.name(), &error);
+                }
+                Err(error) => return Err(PrepareError::new(spec, error)),
+            }
         }
         Ok(())
     }

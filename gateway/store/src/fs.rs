@@ -56,7 +56,7 @@ pub trait File: Debug + Send + Sync {
     /// Shortens the file.
     fn truncate(&self, len: u64) -> io::Result<()>;
 
-    /// Makes the file's contents durable.
+    /// Makes the file's contents durable. On macOS, the standard library does so with `F_FULLFSYNC`.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -120,7 +120,12 @@ impl Directory {
     /// # Errors
     /// Fails if another writer has the folder, or if the lock file cannot be created.
     pub fn exclusive(mut self) -> io::Result<Self> {
-        let file = self.open.open(&self.path, LOCK)?;
+        let file = match self.open.open(&self.path, LOCK) {
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
+                self.open.open_read_only(&self.path, LOCK).or(Err(error))?
+            }
+            opened => opened?,
+        };
         lock(&file.file.read())?;
         self.lock = Some(file);
         Ok(self)

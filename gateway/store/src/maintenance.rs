@@ -22,12 +22,18 @@ impl Writer {
     /// # Errors
     /// Fails like [`sync`](Self::sync).
     pub fn tick(&mut self) -> Result<(), Error> {
-        for segment in self.reader.0.state.write().index.segments.values_mut() {
-            segment.idle_ticks = segment.idle_ticks.saturating_add(1);
-        }
+        self.tick_without_sync();
         self.sync()?;
         self.sync_head();
         Ok(())
+    }
+
+    /// Lets a second pass for the choice of segments to compact. Call this in place of
+    /// [`tick`](Self::tick) to sync less often.
+    pub fn tick_without_sync(&mut self) {
+        for segment in self.reader.0.state.write().index.segments.values_mut() {
+            segment.idle_ticks = segment.idle_ticks.saturating_add(1);
+        }
     }
 
     /// Compacts at most one segment, and deletes those that are no longer needed. Returns whether
@@ -204,6 +210,7 @@ impl Writer {
     }
 
     fn write_checkpoint(&mut self) -> Result<(), Error> {
+        self.finish_repair()?;
         self.sync_log()?;
         let shared = Arc::clone(&self.reader.0);
         let mut state = shared.state.write();

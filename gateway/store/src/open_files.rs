@@ -30,9 +30,23 @@ fn options() -> std::fs::OpenOptions {
 impl OpenFiles {
     /// Opens a file, and creates it if necessary.
     pub(crate) fn open(&self, folder: &Path, name: &str) -> io::Result<Arc<OpenFile>> {
+        self.open_with(options().create(true).truncate(false), folder, name)
+    }
+
+    /// Opens an existing file on a read-only disk.
+    pub(crate) fn open_read_only(&self, folder: &Path, name: &str) -> io::Result<Arc<OpenFile>> {
+        self.open_with(options().write(false), folder, name)
+    }
+
+    fn open_with(
+        &self,
+        options: &std::fs::OpenOptions,
+        folder: &Path,
+        name: &str,
+    ) -> io::Result<Arc<OpenFile>> {
         let path = folder.join(name);
         let file = Arc::new(OpenFile {
-            file: RwLock::new(options().create(true).truncate(false).open(&path)?),
+            file: RwLock::new(options.open(&path)?),
             name: name.to_owned(),
             path,
         });

@@ -31,7 +31,7 @@ pub struct Writer {
     head: Option<Box<dyn File>>,
     head_is_synced: bool,
     log_is_synced: bool,
-    /// Whether removals are only in the index, because the disk had no room for their records.
+    /// Whether removals are only in the index, because the disk did not take their records.
     pub(crate) has_unlogged_removals: bool,
     /// Whether files were deleted under this writer, so that the next one reports its losses too.
     pub(crate) had_deleted_files: bool,
@@ -44,9 +44,19 @@ pub struct Writer {
     /// The segments that wait for deletion.
     pub(crate) obsolete: Vec<SegmentName>,
     pub(crate) has_reserve: bool,
+    /// What must be done before the first write. It waits while the disk is read-only.
+    repair: Option<Repair>,
     /// Chooses the prefix of the next segment.
     vote: PrefixVote,
     buffer: Vec<u8>,
+}
+
+/// The changes that make a recovered store ready for writes.
+#[derive(Debug, Clone, Copy)]
+struct Repair {
+    /// See [`Recovered::last`].
+    last: Option<(SegmentName, Option<u64>)>,
+    has_checkpoint: bool,
 }
 
 #[derive(Debug)]
@@ -64,44 +74,66 @@ impl Writer {
     /// Opens the store in a folder, or creates it if the folder has none. This reads the checkpoint
     /// and the log after it. Use [`Reader::verify`] to check the rest.
     ///
+    /// An existing store also opens on a read-only disk, and takes writes once the disk does.
+    ///
     /// # Errors
     /// Fails on an I/O error, and if the store is unreadable, incomplete or of a later version.
     pub fn open(fs: Arc<dyn FileSystem>, options: Options) -> Result<Self, Error> {
         let mut recovered = recovery::recover(&*fs, &options, false)?;
-        if let Some((name, cut)) = recovered.last {
-            // After a kill, the replayed records may not have reached the disk yet.
-            let file = fs.open(&name.file())?;
-            if let Some(len) = cut {
-                file.truncate(len)?;
-            }
-            file.sync()?;
-            // The next segment will have this sequence number.
-            if name.first == recovered.state.next_sequence {
-                fs.remove(&name.file())?;
-                recovered.state.index.segments.remove(&name.first);
-            }
-        }
-        if recovered.state.generation > 0 {
-            // A kill can leave this copy unsynced, and the other one is overwritten next.
-            fs.open(COPIES[1 - recovered.stale_copy])?.sync()?;
-        }
-        fs.sync()?;
+        let repair = Repair {
+            last: recovered.last,
+            has_checkpoint: recovered.state.generation > 0,
+        };
         let is_new = recovered.is_new;
         let short_segments = std::mem::take(&mut recovered.short_segments);
         let mut writer = Self::new(fs, options, recovered);
+        writer.repair = Some(repair);
+        match writer.finish_repair() {
+            Err(error) if error.is_read_only() && !is_new => {}
+            result => result?,
+        }
         for segment in short_segments {
             writer.reader.verify_segment(segment)?;
         }
         if writer.reader.0.state.read().needs_checkpoint {
             match writer.checkpoint() {
                 // The store must open on a full disk, so that it can drain.
-                Err(error) if error.is_disk_full() && !is_new => {}
+                Err(error) if (error.is_disk_full() || error.is_read_only()) && !is_new => {}
                 result => result?,
             }
         }
-        // This also allocates the file while the disk still has room.
-        writer.write_head();
+        if writer.repair.is_none() {
+            // This also allocates the file while the disk still has room.
+            writer.write_head();
+        }
         Ok(writer)
+    }
+
+    pub(crate) fn finish_repair(&mut self) -> Result<(), Error> {
+        let Some(repair) = self.repair else {
+            return Ok(());
+        };
+        let shared = &self.reader.0;
+        if let Some((name, cut)) = repair.last {
+            // After a kill, the replayed records may not have reached the disk yet.
+            let file = shared.fs.open(&name.file())?;
+            if let Some(len) = cut {
+                file.truncate(len)?;
+            }
+            file.sync()?;
+            // The next segment will have this sequence number.
+            if name.first == shared.state.read().next_sequence {
+                shared.fs.remove(&name.file())?;
+                shared.state.write().index.segments.remove(&name.first);
+            }
+        }
+        if repair.has_checkpoint {
+            // A kill can leave this copy unsynced, and the other one is overwritten next.
+            shared.fs.open(COPIES[1 - self.stale_copy])?.sync()?;
+        }
+        shared.fs.sync()?;
+        self.repair = None;
+        Ok(())
     }
 
     pub(crate) fn new(fs: Arc<dyn FileSystem>, options: Options, recovered: Recovered) -> Self {
@@ -119,6 +151,7 @@ impl Writer {
             replay_bytes: recovered.replayed_bytes,
             obsolete: recovered.obsolete,
             has_reserve: false,
+            repair: None,
             vote: PrefixVote::default(),
             buffer: Vec::new(),
         }
@@ -133,7 +166,7 @@ impl Writer {
     /// Appends batches with one write. They are visible at once, and durable after the next
     /// [`sync`](Self::sync). A crash keeps a prefix of the unsynced batches, each completely.
     ///
-    /// Batches that only remove keys succeed on a full disk too.
+    /// Batches that only remove keys succeed on a full or read-only disk too.
     ///
     /// # Errors
     /// After an error, no batch is visible, but some may appear after a crash.
@@ -153,7 +186,7 @@ impl Writer {
             (records.iter()).all(|record| matches!(record.change, Change::Delete(_)));
         if !(only_removes && self.has_unlogged_removals) {
             match self.write(&mut records) {
-                Err(error) if only_removes && error.is_disk_full() => {}
+                Err(error) if only_removes && (error.is_disk_full() || error.is_read_only()) => {}
                 result => return result,
             }
         }
@@ -168,6 +201,7 @@ impl Writer {
     }
 
     fn write(&mut self, records: &mut [Record<'_>]) -> Result<(), Error> {
+        self.finish_repair()?;
         self.undo_failed_write()?;
         let segment_bytes = self.reader.0.options.segment_bytes;
         if (self.active.as_ref()).is_some_and(|active| active.len >= segment_bytes) {

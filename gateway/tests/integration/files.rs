@@ -101,12 +101,12 @@ fn valid_key_pair_has_no_diagnostics() {
 }
 
 #[test]
-fn expiring_certificate_is_a_warning_and_expired_one_an_error() {
+fn expiring_or_expired_certificate_is_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     for (day, expected) in [
         (days_from_now(5), vec!["W011"]),
         (days_from_now(20), vec![]),
-        ((2021, 1, 1), vec!["E027"]),
+        ((2021, 1, 1), vec!["W011"]),
     ] {
         write_pair(folder.path(), day);
         assert_eq!(

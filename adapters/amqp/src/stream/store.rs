@@ -93,7 +93,7 @@ impl PositionStore {
             }
             None => Batch::new().delete(key),
         };
-        self.store.batch(batch).await?.await
+        self.store.batch(batch.with_deferred_sync()).await?.await
     }
 
     /// Returns whether `row` was written for this broker, which may have gained or lost nodes.

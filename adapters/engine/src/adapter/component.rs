@@ -168,8 +168,8 @@ impl Task {
     /// Creates a task that first awaits `open`. Use this for resources that the replaced component
     /// must release first, such as a Unix socket.
     ///
-    /// A failure ends the process at startup. After a reload, the gateway builds the component
-    /// again every minute.
+    /// A failure ends the first start of a configuration. Otherwise the gateway builds the
+    /// component again until it opens.
     pub fn after(
         open: impl Future<Output = Result<Self, ComponentError>> + Send + 'static,
     ) -> Self {
@@ -216,6 +216,8 @@ pub struct ComponentError {
     pub key: Option<String>,
     /// Whether the change needs a restart of the gateway, because a reload cannot apply it.
     pub needs_restart: bool,
+    /// Whether the gateway must not start, even though its configuration has run before.
+    pub stops_start: bool,
 }
 
 impl ComponentError {
@@ -226,6 +228,7 @@ impl ComponentError {
             help: None,
             key: None,
             needs_restart: false,
+            stops_start: false,
         }
     }
 
@@ -238,6 +241,13 @@ impl ComponentError {
                 .with_help("restart the gateway, or undo the change")
                 .with_key(key)
         }
+    }
+
+    /// Marks an error of the store, which [stops the start](Self::stops_start).
+    #[must_use]
+    pub const fn of_store(mut self) -> Self {
+        self.stops_start = true;
+        self
     }
 
     /// Adds a suggested fix.

@@ -4,6 +4,7 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -14,6 +15,7 @@ use crate::access::auth::Security;
 use crate::adapter::clients::ClientRegistry;
 use crate::adapter::status::BrokerStatus;
 use crate::metrics::MetricsScope;
+use crate::store::StoreClock;
 use crate::{
     GatewayId, Pressure, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle,
     SourceHandle, Store,
@@ -69,8 +71,12 @@ impl SocketPool for () {
 pub struct Process {
     /// The ID that marks this gateway's messages and names its sessions at brokers.
     pub gateway_id: GatewayId,
+    /// The folder that keeps `gateway_id`, if this process has created the ID.
+    pub new_id_folder: Option<PathBuf>,
     /// The store, if it is durable.
     pub store: Option<Arc<dyn Store>>,
+    /// The clock of all times in the store.
+    pub clock: StoreClock,
     /// The memory pressure.
     pub pressure: Pressure,
     /// The logins, bans and revocation of all listeners.
@@ -115,7 +121,7 @@ pub struct ComponentContext {
     pub metrics: MetricsScope,
     /// The state of the broker connection. It outlives a restart of the component.
     pub status: BrokerStatus,
-    /// Whether this is the configuration at startup, where a failure ends the process.
+    /// Whether this is the configuration at startup.
     pub is_startup: bool,
 }
 

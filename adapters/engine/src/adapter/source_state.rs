@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -132,7 +133,7 @@ impl SourceStates {
     async fn save(&self, store: &dyn Store) -> Result<(), StoreError> {
         let row = record::encode(&KEY, VERSION, &*self.routes.lock());
         let batch = Batch::new().put(KEY, row).with_reserve();
-        store.batch(batch).await?.await
+        store.batch(batch.with_deferred_sync()).await?.await
     }
 
     /// Describes the state of each route whose ID `select` accepts.
@@ -212,6 +213,8 @@ pub struct StateRecorder {
     name: RouteId,
     broker: String,
     urls: Vec<String>,
+    /// See [`Process::new_id_folder`](super::Process::new_id_folder).
+    new_id_folder: Option<PathBuf>,
 }
 
 impl StateRecorder {
@@ -224,6 +227,29 @@ impl StateRecorder {
             name: route.name.clone(),
             broker: broker.to_owned(),
             urls: urls.iter().map(ToString::to_string).collect(),
+            new_id_folder: cx.process.new_id_folder.clone(),
+        }
+    }
+
+    /// Returns whether this process has created the gateway's ID.
+    #[must_use]
+    pub const fn is_id_new(&self) -> bool {
+        self.new_id_folder.is_some()
+    }
+
+    /// Logs a warning if the gateway's ID is new. Call this when the source creates a durable object
+    /// whose name contains that ID, and before it [records](Self::record) the object.
+    pub fn warn_if_id_is_new(&self, state: &SourceState) {
+        if let Some(folder) = &self.new_id_folder
+            && let SourceState::AtBroker(object) = state
+            && !self.contains(state)
+        {
+            warn!(
+                code = "RTE030", route = %self.name, broker = self.broker, object,
+                volume = %folder.display(),
+                "gateway has a new ID, so it does not resume an earlier one at the broker; keep \
+                 the data folder on a named volume"
+            );
         }
     }
 

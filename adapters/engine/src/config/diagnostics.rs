@@ -135,6 +135,8 @@ pub struct Diagnostic {
     excerpt: Option<Excerpt>,
     #[serde(skip)]
     order: (usize, usize),
+    #[serde(skip)]
+    is_unavailable: bool,
 }
 
 /// A source line without secrets or control characters, and the part of it to underline.
@@ -187,7 +189,14 @@ impl Diagnostic {
             help,
             excerpt: if at.hidden { None } else { excerpt },
             order: at.origin.order(),
+            is_unavailable: false,
         }
+    }
+
+    /// Returns whether this was reported with [`Diagnostics::unavailable`].
+    #[must_use]
+    pub const fn is_unavailable(&self) -> bool {
+        self.is_unavailable
     }
 
     fn to_text(&self, colors: bool) -> String {
@@ -223,9 +232,47 @@ pub struct Diagnostics {
     entries: Vec<Diagnostic>,
     errors: usize,
     warnings: usize,
+    is_lenient: bool,
 }
 
 impl Diagnostics {
+    /// Creates a list in which [`unavailable`](Self::unavailable) adds warnings.
+    #[must_use]
+    pub fn lenient() -> Self {
+        Self {
+            is_lenient: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the list was created with [`lenient`](Self::lenient).
+    #[must_use]
+    pub const fn is_lenient(&self) -> bool {
+        self.is_lenient
+    }
+
+    /// Reports that the machine lacks something that a correct configuration names, such as a
+    /// readable file. This is an error, unless the list is [`lenient`](Self::lenient). The part that
+    /// needs it must then admit no client.
+    pub fn unavailable(
+        &mut self,
+        code: &'static str,
+        location: impl Borrow<Location>,
+        message: impl Into<String>,
+        help: impl Into<String>,
+    ) {
+        let severity = if self.is_lenient {
+            Severity::Warning
+        } else {
+            Severity::Error
+        };
+        let texts = [message.into(), help.into()];
+        self.insert(Diagnostic {
+            is_unavailable: true,
+            ..Diagnostic::new(code, severity, location.borrow(), texts)
+        });
+    }
+
     /// Adds an error. `message` describes the problem, and `help` the fix.
     pub fn error(
         &mut self,

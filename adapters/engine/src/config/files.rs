@@ -64,18 +64,31 @@ pub fn read(
     location: impl Borrow<Location>,
     out: &mut Diagnostics,
 ) -> Option<Vec<u8>> {
-    let error = match read_small(path, MIB) {
-        Ok(bytes) => return Some(bytes),
-        Err(error) => error,
-    };
-    let help = match error.kind() {
-        io::ErrorKind::NotFound => "create the file, or correct the path",
-        io::ErrorKind::PermissionDenied => "let the user that runs the gateway read the file",
-        _ => "give the path of a regular file of at most 1 MiB",
-    };
-    report!(out, error "E013" at location, "cannot read {}: {error}", path.display();
-        help: "{help}");
-    None
+    let report = |(message, help)| out.error("E013", location, message, help);
+    read_or_explain(path).map_err(report).ok()
+}
+
+/// Like [`read`], for a file that is read again when it is used. It is reported as
+/// [unavailable](Diagnostics::unavailable).
+pub fn read_if_available(
+    path: &Path,
+    location: impl Borrow<Location>,
+    out: &mut Diagnostics,
+) -> Option<Vec<u8>> {
+    let report = |(message, help)| out.unavailable("E013", location, message, help);
+    read_or_explain(path).map_err(report).ok()
+}
+
+/// Reads a file of at most 1 MiB, or returns the problem and its fix.
+pub(super) fn read_or_explain(path: &Path) -> Result<Vec<u8>, (String, &'static str)> {
+    read_small(path, MIB).map_err(|error| {
+        let help = match error.kind() {
+            io::ErrorKind::NotFound => "create the file, or correct the path",
+            io::ErrorKind::PermissionDenied => "let the user that runs the gateway read the file",
+            _ => "give the path of a regular file of at most 1 MiB",
+        };
+        (format!("cannot read {}: {error}", path.display()), help)
+    })
 }
 
 /// Returns whether every user of the machine has access to the file.

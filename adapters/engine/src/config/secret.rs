@@ -1,10 +1,11 @@
 //! A secret that is given inline, in an environment variable or in a file.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::{fmt, io};
 
 use parking_lot::Mutex;
+use rand::Rng as _;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer};
 use tracing::warn;
@@ -19,6 +20,13 @@ type SecretText = Arc<Zeroizing<String>>;
 
 /// The secrets that exist in this process, for [`Secret::redact_all`].
 static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
+
+/// Stands in for a secret whose file is unreadable. No client can guess it, and its 40 hexadecimal
+/// digits are valid as every kind of secret.
+static PLACEHOLDER: LazyLock<String> = LazyLock::new(|| {
+    let (high, low): (u32, u128) = rand::rng().random();
+    format!("{high:08x}{low:032x}")
+});
 
 fn register(text: Zeroizing<String>) -> SecretText {
     let text = Arc::new(text);
@@ -256,13 +264,26 @@ fn from_file(
     out: &mut Diagnostics,
 ) -> Option<Secret> {
     let path = context.resolve(path.as_ref());
-    let bytes = Zeroizing::new(files::read(&path, value, out)?);
-    files::check_private(&path, value, out);
-    let problem = match parse(&bytes) {
-        Ok(text) => return Some(Secret::new(text).with_file(&path)),
+    let (message, help) = match files::read_or_explain(&path).map(Zeroizing::new) {
+        Ok(bytes) => {
+            files::check_private(&path, value, out);
+            match parse(&bytes) {
+                Ok(text) => return Some(Secret::new(text).with_file(&path)),
+                Err(problem) => (
+                    format!("{} {problem}", path.display()),
+                    "write the secret into the file as one line of text",
+                ),
+            }
+        }
         Err(problem) => problem,
     };
-    report!(out, error "E013" at value, "{} {problem}", path.display();
-        help: "write the secret into the file as one line of text");
-    None
+    if !context.is_lenient {
+        out.error("E013", value, message, help);
+        return None;
+    }
+    // `out` collects the diagnostics of one table, and is not lenient itself.
+    let mut warning = Diagnostics::lenient();
+    warning.unavailable("E013", value, message, help);
+    out.extend(warning);
+    Some(Secret::new(&**PLACEHOLDER).with_file(&path))
 }

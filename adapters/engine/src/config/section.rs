@@ -17,6 +17,8 @@ pub struct Context {
     pub folder: PathBuf,
     /// Whether a secret may be written in the file.
     pub allow_inline_secrets: bool,
+    /// Whether an unreadable secret file is only a warning. See [`Diagnostics::unavailable`].
+    pub is_lenient: bool,
     /// The variables that `*_env` keys refer to. Others are read from the process environment.
     pub environment: Vec<(String, String)>,
     /// Lists the keys of all tables, to suggest where a misplaced key belongs.

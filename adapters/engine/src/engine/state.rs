@@ -403,6 +403,15 @@ impl RouteCore {
         self.controls.memory_limit = messages;
     }
 
+    /// See [`Engine::correct_times`](super::Engine::correct_times).
+    pub(crate) fn correct_times(&mut self, correct: impl Fn(&mut Envelope)) {
+        for (_, entry) in self.entries.iter_mut() {
+            correct(Arc::make_mut(&mut entry.envelope));
+            let deadlines = [entry.deadline, entry.envelope.expires_at];
+            entry.deadline = deadlines.into_iter().flatten().min();
+        }
+    }
+
     /// See [`Engine::retire`](super::Engine::retire).
     pub(crate) fn retire(&mut self) {
         self.controls.is_retiring = true;

@@ -60,7 +60,7 @@ impl Batch {
     }
 
     /// Lets the batch's commit token resolve before the batch is synced. A power failure within a
-    /// second may then undo it. This is for removals whose loss only causes a duplicate.
+    /// second may then undo it. This is for writes on which no acknowledgement depends.
     #[must_use]
     pub const fn with_deferred_sync(mut self) -> Self {
         self.defers_sync = true;

@@ -1,215 +1,253 @@
-//! Timestamps for stored rows that are unaffected by changes of the system clock.
+//! The clock of all stored expiry times. Changes of the system clock do not affect it.
 //!
-//! While the process runs, time advances with the monotonic clock. The owner of the rows stores a
-//! [`ClockReading`], from which the next start computes how much time has passed:
+//! While the process runs, time advances with the monotonic clock. The gateway stores a
+//! [`ClockReading`], from which the next start computes the downtime.
 //!
-//! | Since the reading | Elapsed time |
-//! | --- | --- |
-//! | The machine has not rebooted. | The difference in uptime. |
-//! | The system clock has advanced by up to a year. | That difference. |
-//! | The system clock went back, or jumped further. | None. |
-//!
-//! In the last case, the uptime is not a lower bound: the store may have moved to another machine,
-//! as it does in a cluster.
+//! A machine without a clock battery learns the downtime only when the network sets its clock. So
+//! each timestamp has the number of its boot in its high bits, and that [`FirstStep`] moves the
+//! timestamps of earlier boots into the past.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+mod reading;
+#[cfg(test)]
+mod tests;
 
-use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-const YEAR_MILLIS: u64 = 365 * 86_400_000;
+pub use self::reading::{ClockReading, FirstStep};
+use self::reading::{SystemClocks, YEAR_MILLIS, split, stamp, to_millis};
 
-/// A mapping between [`Instant`]s and stored timestamps.
+/// The interval of writes that nothing waits for. With the second that the store may take to sync
+/// them, they are on disk within 30 s.
+const WRITE_PERIOD: Duration = Duration::from_secs(29);
+
+/// A mapping between [`Instant`]s and stored timestamps. Clones share it.
 ///
-/// A timestamp is in milliseconds. It equals Unix time until the system clock jumps.
-#[derive(Debug, Clone, Copy)]
-pub struct StoreClock {
+/// A timestamp is in milliseconds, so a duration can be added to it. Timestamps of different boots
+/// cannot be compared or subtracted.
+#[derive(Debug, Clone)]
+pub struct StoreClock(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
     start: Instant,
     /// The timestamp of `start`.
     millis: u64,
-    boot_id: Option<u32>,
+    stopped_at: u64,
+    /// Notifies only of the first step.
+    reading: watch::Sender<ClockReading>,
 }
 
-/// The values of all clocks at one moment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClockReading {
-    /// The timestamp.
-    pub at: u64,
-    /// The system clock, in milliseconds since the Unix epoch.
-    pub wall: u64,
-    /// The uptime, if the operating system reports it.
-    pub uptime: Option<Uptime>,
-}
-
-/// The time since a particular boot of the machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Uptime {
-    #[serde(rename = "b")]
-    boot_id: u32,
-    #[serde(rename = "t")]
+/// A stored time that the [`FirstStep`] may still make earlier.
+#[derive(Debug, Clone)]
+pub struct ProvisionalTime {
+    clock: StoreClock,
     millis: u64,
 }
 
-impl Uptime {
-    /// Returns a hash of the current boot's ID on Linux, and `None` elsewhere.
-    fn boot_id() -> Option<u32> {
-        let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
-        Some(crc32c::crc32c(&id))
+impl ProvisionalTime {
+    /// Returns the time as it is known now.
+    #[must_use]
+    pub fn instant(&self) -> Instant {
+        self.clock.instant(self.millis)
     }
 
-    /// Reads the uptime. Unlike the monotonic clock, it includes the time spent in suspend.
-    fn read(boot_id: u32) -> Option<Self> {
-        let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
-        let seconds = uptime.split(' ').next()?.parse().ok()?;
-        Some(Self {
-            boot_id,
-            millis: to_millis(Duration::try_from_secs_f64(seconds).ok()?),
-        })
+    /// Returns the timestamp.
+    #[must_use]
+    pub const fn millis(&self) -> u64 {
+        self.millis
     }
 }
 
-impl ClockReading {
-    /// Returns how far the system clock is ahead of the timestamps, in milliseconds.
-    #[must_use]
-    pub const fn offset(&self) -> i64 {
-        self.wall.wrapping_sub(self.at).cast_signed()
-    }
-
-    /// Returns the milliseconds between this reading and a later one of the same clocks.
-    fn elapsed(&self, wall: u64, uptime: Option<Uptime>) -> u64 {
-        if let Some((then, now)) = self.uptime.zip(uptime)
-            && then.boot_id == now.boot_id
-        {
-            // Some container runtimes restart the uptime but keep the boot ID.
-            if let Some(elapsed) = now.millis.checked_sub(then.millis) {
-                return elapsed;
-            }
-            return wall.saturating_sub(self.wall);
-        }
-        let plausible = wall.checked_sub(self.wall).filter(|ms| *ms <= YEAR_MILLIS);
-        plausible.unwrap_or(0)
+impl Default for StoreClock {
+    fn default() -> Self {
+        Self::start(None)
     }
 }
 
 impl StoreClock {
+    /// The interval at which the gateway stores a reading.
+    pub const SAVE_INTERVAL: Duration = WRITE_PERIOD.saturating_mul(2);
+
     /// Starts a clock that continues from the previous run's `last` reading. Without one, it starts
     /// at the system time.
     #[must_use]
     pub fn start(last: Option<ClockReading>) -> Self {
-        Self::new(
-            wall_millis(),
-            Uptime::boot_id().and_then(Uptime::read),
-            last,
-        )
+        Self::new(last, SystemClocks::read())
     }
 
-    fn new(wall: u64, uptime: Option<Uptime>, last: Option<ClockReading>) -> Self {
-        let resume = |last: ClockReading| last.at.saturating_add(last.elapsed(wall, uptime));
-        Self {
-            start: Instant::now(),
-            millis: last.map_or(wall, resume),
-            boot_id: uptime.map(|uptime| uptime.boot_id),
-        }
-    }
-
-    /// Reads all clocks.
+    /// Like [`start`](Self::start), for a gateway that takes over the store of a cluster. A
+    /// failover hides no downtime, so a later step of the system clock ages nothing.
     #[must_use]
-    pub fn read(&self) -> ClockReading {
-        ClockReading {
-            at: self.millis(Instant::now()),
-            wall: wall_millis(),
-            uptime: self.boot_id.and_then(Uptime::read),
-        }
+    pub fn take_over(last: Option<ClockReading>) -> Self {
+        let clock = Self::start(last);
+        clock.0.reading.send_modify(ClockReading::confirm_downtime);
+        clock
+    }
+
+    /// Like [`start`](Self::start), after a reboot with the system clock at `wall` milliseconds.
+    #[cfg(any(test, feature = "test-util"))]
+    #[must_use]
+    pub fn boot_at(last: Option<ClockReading>, wall: u64) -> Self {
+        Self::new(last, SystemClocks { wall, uptime: None })
+    }
+
+    fn new(last: Option<ClockReading>, system: SystemClocks) -> Self {
+        let saved_at = last.as_ref().map(ClockReading::timestamp);
+        let reading = match last {
+            Some(last) => last.resume(system),
+            None => ClockReading::first(system),
+        };
+        let millis = reading.timestamp();
+        let (boot, saved_at) = split(saved_at.unwrap_or(millis));
+        let next_save = saved_at + to_millis(Self::SAVE_INTERVAL);
+        Self(Arc::new(Shared {
+            start: Instant::now(),
+            millis,
+            stopped_at: stamp(boot, next_save.min(split(millis).1)),
+            reading: watch::Sender::new(reading),
+        }))
+    }
+
+    /// Reads the system clock, and returns its first step if it has just happened. Call this about
+    /// once a second.
+    #[must_use]
+    pub fn check(&self) -> Option<FirstStep> {
+        self.observe(SystemClocks::read())
+    }
+
+    /// Like [`check`](Self::check), with the system clock at `wall` milliseconds.
+    #[cfg(any(test, feature = "test-util"))]
+    #[must_use]
+    pub fn check_at(&self, wall: u64) -> Option<FirstStep> {
+        self.observe(SystemClocks { wall, uptime: None })
+    }
+
+    fn observe(&self, system: SystemClocks) -> Option<FirstStep> {
+        let (_, at) = split(self.millis(Instant::now()));
+        let mut step = None;
+        self.0.reading.send_if_modified(|reading| {
+            let was_provisional = reading.is_provisional();
+            step = reading.observe(at, system);
+            was_provisional != reading.is_provisional()
+        });
+        step
+    }
+
+    /// Returns the reading of the last [`check`](Self::check), for the next start.
+    #[must_use]
+    pub fn reading(&self) -> ClockReading {
+        self.0.reading.borrow().clone()
     }
 
     /// Returns the timestamp of `at`.
     #[must_use]
     pub fn millis(&self, at: Instant) -> u64 {
-        match at.checked_duration_since(self.start) {
-            Some(after) => self.millis.saturating_add(to_millis(after)),
-            None => self.millis.saturating_sub(to_millis(self.start - at)),
-        }
+        let (boot, start) = split(self.0.millis);
+        let millis = match at.checked_duration_since(self.0.start) {
+            Some(after) => start.saturating_add(to_millis(after)),
+            None => start.saturating_sub(to_millis(self.0.start - at)),
+        };
+        stamp(boot, millis)
     }
 
     /// Returns the `Instant` of a timestamp, between the start of the clock and a century later. A
     /// message that expired during the downtime is therefore expired at once.
     #[must_use]
     pub fn instant(&self, millis: u64) -> Instant {
-        let after = millis.saturating_sub(self.millis).min(100 * YEAR_MILLIS);
-        self.start + Duration::from_millis(after)
+        let after = self.since_start(millis).max(0).unsigned_abs();
+        self.0.start + Duration::from_millis(after.min(100 * YEAR_MILLIS))
     }
 
-    /// Returns how long before the start of the clock a timestamp is, or `None` if it is later.
+    /// Returns how long before `now` a timestamp is, or zero if it is later.
     #[must_use]
-    pub fn before_start(&self, millis: u64) -> Option<Duration> {
-        self.millis.checked_sub(millis).map(Duration::from_millis)
+    pub fn age(&self, millis: u64, now: Instant) -> Duration {
+        let age = self.since_start(self.millis(now)) - self.since_start(millis);
+        Duration::from_millis(age.max(0).unsigned_abs())
+    }
+
+    fn since_start(&self, millis: u64) -> i64 {
+        let (_, start) = split(self.0.millis);
+        self.0.reading.borrow().corrected(millis) - start.cast_signed()
+    }
+
+    /// Returns when the clock started.
+    #[must_use]
+    pub fn started_at(&self) -> Instant {
+        self.0.start
+    }
+
+    /// Returns the latest timestamp at which the previous run can have stopped.
+    #[must_use]
+    pub fn stopped_at(&self) -> u64 {
+        self.0.stopped_at
+    }
+
+    /// Returns a handle to a timestamp whose `Instant` may still change, and otherwise `None`.
+    #[must_use]
+    pub fn provisional(&self, millis: u64) -> Option<ProvisionalTime> {
+        let is_earlier_boot = split(millis).0 < split(self.0.millis).0;
+        (is_earlier_boot && self.0.reading.borrow().is_provisional()).then(|| ProvisionalTime {
+            clock: self.clone(),
+            millis,
+        })
+    }
+
+    /// Waits until no time is [provisional](Self::provisional). That may never happen.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn settled(&self) {
+        let mut readings = self.0.reading.subscribe();
+        // `self` owns the sender, so the channel stays open.
+        drop(readings.wait_for(|reading| !reading.is_provisional()).await);
+    }
+
+    /// Returns how far the system clock is behind that of the boot in which a
+    /// [provisional](Self::provisional) timestamp was taken. Returns zero for other timestamps.
+    #[must_use]
+    pub fn lag(&self, millis: u64) -> Duration {
+        if self.provisional(millis).is_none() {
+            return Duration::ZERO;
+        }
+        Duration::from_millis(self.0.reading.borrow().lag())
+    }
+
+    /// Returns the first step of the boot in which a timestamp was taken, if there was one.
+    #[must_use]
+    pub fn first_step_of(&self, millis: u64) -> Option<FirstStep> {
+        self.0.reading.borrow().step_of(split(millis).0)
     }
 
     /// Converts a timestamp to milliseconds since the Unix epoch, for display.
     #[must_use]
     pub fn unix_millis(&self, millis: u64) -> u64 {
+        let lag = to_millis(self.lag(millis));
+        let reading = self.0.reading.borrow();
         // Whole seconds keep the result stable between two calls.
-        millis.saturating_add_signed(self.read().offset() / 1000 * 1000)
-    }
-}
-
-fn wall_millis() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    to_millis(since_epoch.unwrap_or_default())
-}
-
-fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HOUR: u64 = 3_600_000;
-    const NOW: u64 = 56 * YEAR_MILLIS;
-
-    const fn uptime(boot_id: u32, millis: u64) -> Option<Uptime> {
-        Some(Uptime { boot_id, millis })
+        let unix = reading.corrected(millis) + reading.offset() / 1000 * 1000;
+        unix.max(0).unsigned_abs() + lag
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn converts_both_ways_and_clamps() {
-        let clock = StoreClock::new(NOW, None, None);
-        let start = Instant::now();
-        let later = start + Duration::from_millis(2500);
-        assert_eq!(clock.millis(later), NOW + 2500);
-        assert_eq!(clock.instant(NOW + 2500), later);
-        assert_eq!(clock.instant(3), start);
-        assert!(clock.instant(u64::MAX) > later);
+    /// Returns the next time for writes that may wait 30 s. It is the same for all writers and for
+    /// the clock's own reading, so that they share a sync.
+    #[must_use]
+    pub fn next_lazy_write(&self, now: Instant) -> Instant {
+        self.next_multiple(WRITE_PERIOD, now)
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn only_time_that_has_passed_counts_as_downtime() {
-        let last = ClockReading {
-            at: 7,
-            wall: NOW,
-            uptime: uptime(1, 5000),
-        };
-        for (case, wall, uptime, downtime) in [
-            ("set forward", NOW + 24 * HOUR, uptime(1, 5100), 100),
-            ("set back", NOW - HOUR, uptime(1, 5100), 100),
-            ("rebooted", NOW + HOUR, uptime(2, 30), HOUR),
-            ("rebooted into 1970", 30, uptime(2, 30), 0),
-            ("rebooted decades later", 2 * NOW, uptime(2, 30), 0),
-            ("another machine", NOW - 1, uptime(2, YEAR_MILLIS), 0),
-            ("container restarted", NOW + HOUR, uptime(1, 30), HOUR),
-            ("no uptime", NOW + HOUR, None, HOUR),
-            ("no uptime, set back", NOW - HOUR, None, 0),
-        ] {
-            let clock = StoreClock::new(wall, uptime, Some(last));
-            assert_eq!(clock.millis(Instant::now()), 7 + downtime, "{case}");
-        }
+    /// Returns the next time at which a reading is due.
+    #[must_use]
+    pub fn next_save(&self, now: Instant) -> Instant {
+        self.next_multiple(Self::SAVE_INTERVAL, now)
     }
 
-    #[test]
-    fn displayed_times_follow_the_system_clock() {
-        let clock = StoreClock::new(HOUR, None, None);
-        assert!(clock.unix_millis(HOUR).abs_diff(wall_millis()) < 60_000);
+    fn next_multiple(&self, period: Duration, now: Instant) -> Instant {
+        let elapsed = now.saturating_duration_since(self.0.start).as_secs();
+        let period = period.as_secs();
+        self.0.start + Duration::from_secs((elapsed / period + 1) * period)
     }
 }

@@ -139,7 +139,7 @@ impl ListenerState {
         let name = &spec.instance().name;
         let settings = Settings::new(spec, cx)?;
         let files = settings.config.tls.as_ref();
-        let tls = files.map(|files| ServerTls::load(files, &[b"http/1.1"]));
+        let tls = files.map(|files| ServerTls::load_or_refuse(files, &[b"http/1.1"]));
         let scope = cx.metrics.with_label(metrics::label::LISTENER, &**name);
         let responses = |result: &str| {
             let scope = scope.with_label("result", result);
@@ -147,7 +147,7 @@ impl ListenerState {
         };
         Ok(Self {
             name: Arc::clone(name),
-            tls: tls.transpose()?,
+            tls,
             process: Arc::clone(&cx.process),
             body_memory: BodyMemory::new(body_memory(&settings.config), settings.max_body_bytes()),
             responses: ["2xx", "4xx", "5xx"].map(responses),

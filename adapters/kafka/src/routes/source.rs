@@ -184,6 +184,7 @@ impl Source {
             }
         }
         if self.config.group.is_none() {
+            self.recorder.warn_if_id_is_new(&state);
             self.recorder.record(state);
         } else {
             self.recorder.record_no_object();

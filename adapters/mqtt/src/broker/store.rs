@@ -10,7 +10,6 @@
 //! | `lease` | Assigns the loaded state to components |
 //! | `read_queue` | Reloads spilled messages |
 //! | `brokers` | Client sessions with remote brokers |
-//! | `clock` | Timestamps that are robust against clock changes |
 
 mod batch;
 mod brokers;

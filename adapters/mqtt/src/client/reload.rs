@@ -182,6 +182,12 @@ impl ClientSessions {
             return;
         }
         let backlog = SourceState::AtBroker("any messages queued in the session".to_owned());
+        if broker.mqtt().client_id.is_none()
+            && let Some(source) = sources.iter().find(|source| is_reliable(source))
+        {
+            StateRecorder::new(&self.cx, &source.route, &broker.name, &broker.urls)
+                .warn_if_id_is_new(&backlog);
+        }
         // These routes receive or dead-letter the backlog of every removed route.
         self.cx
             .shared::<SourceStates>()

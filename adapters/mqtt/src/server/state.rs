@@ -418,5 +418,5 @@ fn tls(
         }
     }
     let alpn: &[u8] = if is_websocket { b"http/1.1" } else { b"mqtt" };
-    ServerTls::load(files, &[alpn]).map(Some).map_err(invalid)
+    Ok(Some(ServerTls::load_or_refuse(files, &[alpn])))
 }

@@ -90,7 +90,7 @@ impl BrokerOptions {
         }
         check_login(section, out);
         if let Some(path) = &self.creds_file
-            && files::read(path, section.value("creds_file"), out).is_some()
+            && files::read_if_available(path, section.value("creds_file"), out).is_some()
         {
             files::check_private(path, section.value("creds_file"), out);
         }

@@ -21,6 +21,7 @@ use crate::pin::Pin;
 use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
 const EXPIRED: &str = "the broker's certificate has expired";
+const NOT_VALID_YET: &str = "the broker's certificate is not valid yet; check the system clock";
 
 /// A refused certificate: the cause, and the pin that would accept it.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +119,11 @@ impl ServerCertVerifier for BrokerVerifier {
         let cause = cause.map(|cause| format!("; {cause}")).unwrap_or_default();
         let pin = Pin::of(key);
         // The log shortens a long detail and escapes double quotes.
-        let detail = format!("if this is your broker's key, set tls.pin = '{pin}'{cause}");
+        let detail = if reason == NOT_VALID_YET {
+            format!("it shows {}", humantime::format_rfc3339_seconds(time))
+        } else {
+            format!("if this is your broker's key, set tls.pin = '{pin}'{cause}")
+        };
         let refusal = CertificateRefusal { reason, detail };
         Err(rustls::Error::Other(OtherError(Arc::new(refusal))))
     }
@@ -180,7 +185,7 @@ fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<S
     let reason = match cause {
         Cause::Expired | Cause::ExpiredContext { .. } => return (EXPIRED, None),
         Cause::NotValidYet | Cause::NotValidYetContext { .. } => {
-            return ("the broker's certificate is not valid yet", None);
+            return (NOT_VALID_YET, None);
         }
         Cause::NotValidForName | Cause::NotValidForNameContext { .. } => {
             if !has_alternative_name(certificate) {

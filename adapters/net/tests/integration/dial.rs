@@ -115,7 +115,7 @@ fn check_reports_an_expired_certificate_and_a_mismatched_key() {
     check::server_tls(&config, &testing::section(""), &mut out);
     let report = format!("{out:?}");
     assert!(
-        report.contains("E026") && report.contains("E027"),
+        report.contains("E026") && report.contains("W011"),
         "{report}"
     );
 }

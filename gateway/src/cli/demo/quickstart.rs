@@ -1,5 +1,5 @@
-//! `quickstart`: generates a configuration and a key, runs a gateway on loopback, and prints
-//! commands to try.
+//! `quickstart`: generates a configuration and a key, runs a gateway, and prints commands
+//! to try.
 
 mod file;
 
@@ -18,24 +18,25 @@ use weida_engine::config::Bind;
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
-use crate::cli::{Exit, GlobalArgs, QUICKSTART_DATA_DIR, config_input, is_running, terminal};
+use crate::cli::{Exit, GlobalArgs, config_input, is_running, quickstart_dir, serving, terminal};
 use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::{ExitStatus, Started};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Arguments {
-    /// Directory for the configuration and the key. Created if it does not exist.
-    #[arg(long, value_name = "DIR", default_value = QUICKSTART_DATA_DIR)]
-    data_dir: PathBuf,
+    /// Directory for the configuration and the key. Created if it does not exist. Default:
+    /// `$STATE_DIRECTORY/quickstart`, or else `weida-gateway-data`.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     /// Listen address for MQTT clients; port 0 picks a free port. Default: 127.0.0.1:1883, or the
-    /// next free port.
+    /// next free port. In the image, all default addresses are on 0.0.0.0.
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     mqtt: Option<SocketAddr>,
     /// Listen address for weida peers. Default: 127.0.0.1:7443, or the next free port.
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     weida: Option<SocketAddr>,
-    /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480, or the
-    /// next free port.
+    /// Listen address for the dashboard, admin API and metrics. Other than on loopback, it needs the
+    /// token in the directory. Default: 127.0.0.1:7480, or the next free port.
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     admin: Option<SocketAddr>,
     /// Print the addresses as one line of JSON instead of text.
@@ -86,12 +87,13 @@ impl Arguments {
     }
 }
 
-/// Returns `port` on loopback, or the next free port if it is in use.
+/// Returns `port` on the default interface, or the next free port if it is in use.
 fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
-    let mut candidates = (port..port.saturating_add(20)).map(loopback);
+    let at = |port| SocketAddr::new(serving::default_ip(), port);
+    let mut candidates = (port..port.saturating_add(20)).map(at);
     let found = candidates
         .find(|address| is_free(*address))
-        .unwrap_or(loopback(0));
+        .unwrap_or_else(|| at(0));
     if found.port() != port {
         terminal::note(format!(
             "port {port} is in use; using {} for {purpose}",
@@ -142,7 +144,7 @@ fn catch_signals() -> io::Result<[Signal; 2]> {
 
 /// Generates the configuration, unless the user has edited it, and loads it.
 fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), Exit> {
-    let folder = &arguments.data_dir;
+    let folder = &arguments.data_dir.clone().unwrap_or_else(quickstart_dir);
     let path = folder.join(DEFAULT_FILE);
     let io = |error: io::Error| {
         terminal::fail_with(format!(
@@ -160,13 +162,18 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), Exit> {
     }
     let is_edited = file::is_edited(&path).map_err(io)?;
     if !is_edited {
-        file::write(folder, &path, &arguments.file_options()).map_err(io)?;
+        let options = arguments.file_options();
+        if options.needs_token() {
+            serving::ensure_token(folder).map_err(io)?;
+        }
+        file::write(folder, &path, &options).map_err(io)?;
     }
     let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
     terminal::report(&report);
     if is_edited {
         check_edited(&config, arguments, &path)?;
     }
+    serving::announce(&path);
     Ok((config, path))
 }
 
@@ -283,8 +290,15 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
         ));
     };
     // An edited configuration may route real messages, which other local users must not control.
-    if matches!(file::is_edited(&addresses.config), Ok(false)) {
+    if started
+        .state
+        .config()
+        .is_some_and(|config| file::is_generated(&config.loaded))
+    {
         started.access.allow_local_dashboard();
+        if serving::is_in_image() && arguments.nats.is_none() {
+            started.access.open_demo();
+        }
     }
     let output = async {
         let code = print_instructions(addresses, Some(&demo.samples().await), arguments);
@@ -324,6 +338,8 @@ struct Addresses {
     endpoints: Endpoints,
     admin: SocketAddr,
     config: PathBuf,
+    /// The generated token's file, if the admin API is reachable from other machines.
+    token: Option<PathBuf>,
 }
 
 impl Addresses {
@@ -336,7 +352,10 @@ impl Addresses {
             found.and_then(|bound| bound.address.ip()).map(reachable)
         };
         let bound = |protocol: &str| found(protocol).unwrap_or(loopback(0));
+        let config = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let token = Some(config.with_file_name(serving::TOKEN_FILE));
         Self {
+            token: token.filter(|file| !started.admin.ip().is_loopback() && file.exists()),
             fingerprint: started.fingerprint.to_string(),
             endpoints: Endpoints {
                 mqtt: bound("mqtt"),
@@ -346,7 +365,7 @@ impl Addresses {
                 nats,
             },
             admin: reachable(started.admin),
-            config: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+            config,
         }
     }
 
@@ -388,6 +407,9 @@ impl Addresses {
                 others += &format!("  {name:<10} {address}\n");
             }
         }
+        let token = self.token.iter();
+        let token =
+            String::from_iter(token.map(|file| format!("  Token in   {}\n", file.display())));
         let mut demo = String::new();
         let mut filter = "plant.#";
         if let Some(samples) = samples {
@@ -406,7 +428,7 @@ impl Addresses {
             "weida-gateway {version} is running. Press Ctrl-C to stop it.
 
   Dashboard  http://{admin}/
-  MQTT       {mqtt}
+{token}  MQTT       {mqtt}
 {others}  weida      {weida}
   Config     {config}
 {demo}
@@ -444,6 +466,7 @@ mod tests {
             },
             admin: loopback(3),
             config: "/x/gateway.toml".into(),
+            token: None,
         }
     }
 

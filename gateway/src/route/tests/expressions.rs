@@ -244,7 +244,8 @@ async fn arrival_time_survives_the_spool_a_restart_and_a_replay() {
     assert_eq!(route.unacknowledged().await, 0);
     // The store's clock starts an hour later after the restart.
     let tracked = open_persistence(&disk).await;
-    let _: Result<(), _> = timeout(SECOND * 3600, tracked.track_clock()).await;
+    let tracking = tracked.track_clock(Vec::new, Default::default());
+    let _: Result<(), _> = timeout(SECOND * 3600, tracking).await;
     drop(route);
 
     let mut route = TestRoute::restart(&disk, SPILL).await;

@@ -8,6 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -40,6 +41,7 @@ pub(super) struct DiskStore {
     metrics: Arc<StoreMetrics>,
     /// Shared with the writer thread.
     max_bytes: Arc<AtomicU64>,
+    write_error: Arc<Mutex<Option<String>>>,
     min_free_disk: u64,
     capacity: Arc<Semaphore>,
     is_damaged_copy: Arc<AtomicBool>,
@@ -53,6 +55,7 @@ impl DiskStore {
     pub(super) fn open(fs: Arc<dyn FileSystem>, config: WriterConfig) -> Result<Self, FolderError> {
         let metrics = Arc::clone(&config.metrics);
         let max_bytes = Arc::clone(&config.max_bytes);
+        let write_error = Arc::clone(&config.write_error);
         let min_free_disk = config.min_free_disk;
         let is_copy = config.is_copy;
         let is_damaged_copy = Arc::<AtomicBool>::default();
@@ -88,6 +91,7 @@ impl DiskStore {
             reader,
             metrics,
             max_bytes,
+            write_error,
             min_free_disk,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             is_damaged_copy,
@@ -227,6 +231,10 @@ impl Store for DiskStore {
             max_bytes: self.max_bytes.load(Ordering::Relaxed),
             available_disk_bytes: free_bytes.saturating_sub(self.min_free_disk),
         })
+    }
+
+    fn write_error(&self) -> Option<String> {
+        self.write_error.lock().clone()
     }
 
     fn set_max_bytes(&self, max_bytes: u64) {

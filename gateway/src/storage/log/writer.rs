@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -23,6 +25,8 @@ use super::{Settings, StoreMetrics, SyncMode, free_bytes};
 const GROUP_OPERATIONS: usize = 1024;
 /// Maximum time for which a batch with a deferred sync stays unsynced.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of syncs with `sync = "off"`.
+const LAZY_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between two searches for space that can be returned.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the disk counts as short of space after it has rejected a write.
@@ -45,6 +49,10 @@ pub(super) struct WriterConfig {
     pub(super) max_bytes: Arc<AtomicU64>,
     pub(super) min_free_disk: u64,
     pub(super) is_copy: bool,
+    /// Whether no batch waits for a sync.
+    pub(super) is_lazy: bool,
+    /// The I/O error because of which writes are failing.
+    pub(super) write_error: Arc<Mutex<Option<String>>>,
     pub(super) metrics: Arc<StoreMetrics>,
 }
 
@@ -53,6 +61,8 @@ impl WriterConfig {
         Self {
             path: settings.path.clone(),
             is_copy: settings.is_copy,
+            is_lazy: settings.sync == SyncMode::Off && !settings.is_copy,
+            write_error: Arc::default(),
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,
@@ -95,7 +105,8 @@ pub(super) struct WriterThread {
     /// When the disk last had no space for a write. A quota does not show in `free_bytes`.
     disk_full_at: Option<Instant>,
     full_logged_at: Option<Instant>,
-    is_failing: bool,
+    /// When the next tick syncs, if the store [is lazy](WriterConfig::is_lazy).
+    lazy_sync_at: Instant,
     /// Whether files were deleted, moved or replaced, and are not back yet.
     lacks_files: bool,
     is_stopped: bool,
@@ -111,7 +122,7 @@ impl WriterThread {
             reserve_base: 0,
             disk_full_at: None,
             full_logged_at: None,
-            is_failing: false,
+            lazy_sync_at: Instant::now(),
             lacks_files: false,
             is_stopped: false,
         };
@@ -138,8 +149,7 @@ impl WriterThread {
             if now >= tick_at {
                 tick_at = now + TICK_INTERVAL;
                 if self.check_files(true).is_ok() {
-                    let ticked = self.log.tick();
-                    drop(self.observe(ticked));
+                    self.tick(now);
                 }
             }
             if now >= maintain_at {
@@ -156,6 +166,16 @@ impl WriterThread {
         {
             error!(code = "STO001", err = %error, "failed to write to the store");
         }
+    }
+
+    fn tick(&mut self, now: Instant) {
+        if self.config.is_lazy && now < self.lazy_sync_at {
+            return self.log.tick_without_sync();
+        }
+        // The tick after that time is up to an interval later.
+        self.lazy_sync_at = now + LAZY_SYNC_INTERVAL.saturating_sub(TICK_INTERVAL);
+        let ticked = self.log.tick();
+        drop(self.observe(ticked));
     }
 
     /// Checks that a write would go to the store's folder, and restores deleted files.
@@ -185,7 +205,7 @@ impl WriterThread {
             }
         }
         if let Err(displaced) = deleted {
-            self.is_failing = true;
+            *self.config.write_error.lock() = Some(displaced.to_string());
             return Err(StoreError::Io(io::Error::other(displaced)));
         }
         let restored = self.log.restore_files();
@@ -221,19 +241,29 @@ impl WriterThread {
         let outcomes = || group.iter().zip(&results);
         let appended = || outcomes().filter(|(_, result)| result.is_ok());
         let mut synced = Ok(());
-        if appended().any(|(request, _)| !request.batch.defers_sync()) {
+        let awaits_sync = |request: &Request| !request.batch.defers_sync();
+        let is_awaited =
+            !self.config.is_lazy && appended().any(|(request, _)| awaits_sync(request));
+        // Removals succeed even on a read-only disk, so only a put shows a recovery.
+        let is_failing = self.config.write_error.lock().is_some();
+        let may_recover = is_failing && appended().any(|(request, _)| has_put(&request.batch));
+        if is_awaited || may_recover {
             let written = Instant::now();
             let result = self.log.sync();
             synced = self.observe(result);
             let metrics = &self.config.metrics;
             metrics.record_commit(written - started, written.elapsed(), group.len());
-            if synced.is_ok() && std::mem::take(&mut self.is_failing) {
+            if synced.is_ok() && may_recover {
+                *self.config.write_error.lock() = None;
                 info!(code = "STO002", "store writes recovered");
             }
         }
         self.measure();
         for (request, result) in group.into_iter().zip(results) {
-            let synced = synced.as_ref().copied().map_err(StoreError::duplicate);
+            let synced = match &synced {
+                Err(StoreError::ReadOnly) if !awaits_sync(&request) => Ok(()),
+                synced => synced.as_ref().copied().map_err(StoreError::duplicate),
+            };
             request.complete(result.and(synced));
         }
     }
@@ -299,8 +329,7 @@ impl WriterThread {
     /// Checks a batch near a limit by its net change in size, because a full store still accepts
     /// batches that do not grow it.
     fn admit(&self, stored: u64, batch: &Batch) -> Result<(), StoreError> {
-        let mut writes = batch.writes().iter();
-        if writes.all(|write| matches!(write, Write::Delete(_))) {
+        if !has_put(batch) {
             return Ok(());
         }
         let mut last = BTreeMap::new();
@@ -349,6 +378,7 @@ impl WriterThread {
                     min_free_bytes: self.config.min_free_disk,
                 }
             }
+            error if error.is_read_only() => StoreError::ReadOnly,
             weida_store::Error::SyncFailed(error) => {
                 if !std::mem::replace(&mut self.is_stopped, true) {
                     error!(
@@ -367,10 +397,20 @@ impl WriterThread {
     /// Counts an error, and logs it if it changes the store's health.
     fn report(&mut self, error: &StoreError) {
         self.config.metrics.record_error(error);
-        if let StoreError::Io(error) = error
-            && !std::mem::replace(&mut self.is_failing, true)
+        let cause = match error {
+            StoreError::Io(error) => Some(error.to_string()),
+            StoreError::ReadOnly => Some(io::Error::from(Errno::ROFS).to_string()),
+            _ => None,
+        };
+        if let Some(cause) = cause
+            && self
+                .config
+                .write_error
+                .lock()
+                .replace(cause.clone())
+                .is_none()
         {
-            error!(code = "STO001", err = %error, "failed to write to the store");
+            error!(code = "STO001", err = %cause, "failed to write to the store");
         }
         if error.kind() == "full"
             && (self.full_logged_at).is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL)
@@ -379,6 +419,11 @@ impl WriterThread {
             warn!(code = "STO003", reason = %error, "store is full, rejecting new data");
         }
     }
+}
+
+fn has_put(batch: &Batch) -> bool {
+    let mut writes = batch.writes().iter();
+    writes.any(|write| matches!(write, Write::Put(..)))
 }
 
 /// Collects the requests for one commit, up to the group limits. It waits for more only if several
@@ -393,7 +438,7 @@ fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request
     let mut next = Some(first);
     while let Some(request) = next.take() {
         operations += request.batch.len().max(1);
-        if !request.batch.defers_sync() {
+        if !request.batch.defers_sync() && !config.is_lazy {
             syncing += 1;
         }
         group.push(request);

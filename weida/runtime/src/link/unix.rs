@@ -16,6 +16,7 @@ mod acceptor;
 mod connect;
 mod dial;
 mod group;
+mod platform;
 mod preface;
 mod socket;
 mod socket_file;

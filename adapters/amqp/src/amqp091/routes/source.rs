@@ -126,7 +126,9 @@ impl QueueConsumer {
         while let Some(connection) = self.next_connection(&stop).await {
             if self.config.owns_queue {
                 let queue = format!("queue {:?}", self.config.queue);
-                recorder.record(SourceState::AtBroker(queue));
+                let state = SourceState::AtBroker(queue);
+                recorder.warn_if_id_is_new(&state);
+                recorder.record(state);
             } else {
                 recorder.record_no_object();
             }

@@ -227,8 +227,12 @@ async fn load_termini(
         return Ok(None);
     };
     let shared = cx.shared::<OnceCell<Arc<TerminusRegistry>>>();
-    let termini = shared.get_or_try_init(|| TerminusRegistry::load(Arc::clone(store)));
-    Ok(Some(Arc::clone(termini.await?)))
+    let termini = shared
+        .get_or_try_init(|| TerminusRegistry::load(Arc::clone(store), cx.process.clock.clone()));
+    let termini = termini
+        .await
+        .map_err(|error| ComponentError::from(error).of_store())?;
+    Ok(Some(Arc::clone(termini)))
 }
 
 fn listener_settings(

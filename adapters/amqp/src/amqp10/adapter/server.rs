@@ -61,7 +61,7 @@ impl Server {
     pub fn new(config: Config, cx: &ComponentContext) -> Result<Self, ComponentError> {
         let listener = config.listener;
         let tls = listener.common.tls.as_ref();
-        let tls = tls.map(|files| ServerTls::load(files, &[])).transpose()?;
+        let tls = tls.map(|files| ServerTls::load_or_refuse(files, &[]));
         let ingress = config.ingress.into_iter();
         let egress = config.egress.into_iter();
         let incoming = ingress.map(|route| IncomingAddress::new(route, cx).map(Arc::new));

@@ -146,7 +146,9 @@ impl DurableLink {
         link: LinkId,
         delivery: UnsettledDelivery,
     ) -> BoxFuture<'static, StoreWrite> {
-        let (number, written) = self.lease.put(|location| delivery.row(location));
+        let (number, written) = self
+            .lease
+            .put(|location, clock| delivery.row(location, clock));
         self.writing += 1;
         let generation = self.generation;
         let tag = DeliveryTag {

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_engine::store::KeyRange;
+use weida_engine::store::{KeyRange, StoreClock};
 use weida_engine::{BoxFuture, Envelope, Principal, Store, StoreError};
 
 use super::rows::{self, LinkKey, MessageRow, TerminusId, TerminusRow};
@@ -38,6 +38,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub struct TerminusRegistry {
     storage: Arc<TerminusStore>,
+    clock: StoreClock,
     state: Mutex<RegistryState>,
     /// Signals that messages may have been orphaned.
     orphaned: watch::Sender<()>,
@@ -138,14 +139,13 @@ impl TerminusRegistry {
     ///
     /// Returns a [`StoreError`] if the store cannot be read, or if a row has an unsupported
     /// version.
-    pub async fn load(store: Arc<dyn Store>) -> Result<Arc<Self>, StoreError> {
+    pub async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Arc<Self>, StoreError> {
         let registry = Self {
             storage: Arc::new(TerminusStore::new(store)),
+            clock,
             state: Mutex::default(),
             orphaned: watch::Sender::new(()),
         };
-        let now = Instant::now();
-        let wall_clock = rows::now_millis();
         let mut range = rows::all_termini();
         loop {
             let page = registry
@@ -161,14 +161,7 @@ impl TerminusRegistry {
                 };
                 match rows::decode_row::<TerminusRow>(&key, &value) {
                     Ok(row) => {
-                        let expires_at = row.life_secs.map(|secs| {
-                            // If the clock was set back, assume that no time has passed.
-                            let detached_millis = row
-                                .left_at
-                                .map_or(0, |detached_at| wall_clock.saturating_sub(detached_at));
-                            let lifetime = Duration::from_secs(secs.into());
-                            now + lifetime.saturating_sub(Duration::from_millis(detached_millis))
-                        });
+                        let expires_at = registry.expiry(&row);
                         let mut state = registry.state.lock();
                         state.insert(link, row, expires_at, false);
                         state.expiries.extend(expires_at.map(|at| (at, link)));
@@ -187,6 +180,29 @@ impl TerminusRegistry {
             info!(links, "restored durable AMQP links from the store");
         }
         Ok(Arc::new(registry))
+    }
+
+    /// Returns when a detached link expires. One that was attached during a crash counts from now.
+    fn expiry(&self, row: &TerminusRow) -> Option<Instant> {
+        let left_at = row
+            .left_at
+            .unwrap_or_else(|| self.clock.millis(Instant::now()));
+        let lifetime = u64::from(row.life_secs?) * 1000;
+        Some(self.clock.instant(left_at.saturating_add(lifetime)))
+    }
+
+    /// Moves the expiry of detached links forward by the downtime that the clock has found.
+    fn correct_expiries(&self) {
+        let state = &mut *self.state.lock();
+        for (key, terminus) in &mut state.links {
+            if let Some(old) = terminus.expires_at
+                && let Some(new) = self.expiry(&terminus.row).filter(|new| *new < old)
+            {
+                state.expiries.remove(&(old, *key));
+                state.expiries.insert((new, *key));
+                terminus.expires_at = Some(new);
+            }
+        }
     }
 
     /// Counts all stored messages, and finds those whose link was deleted or is corrupt.
@@ -259,7 +275,7 @@ impl TerminusRegistry {
             .await;
         match written {
             // The link must be able to drain a full store. Only its stored expiry is out of date.
-            Err(error) if !is_new && error.kind() == "full" => {}
+            Err(error) if !is_new && error.is_refusal() => {}
             written => written.map_err(OpenError::Store)?,
         }
         lease.is_closed = false;
@@ -316,7 +332,7 @@ impl TerminusRegistry {
                     let location = (message.listener.clone(), message.address.clone());
                     let attempts = (message.failed, message.returns);
                     let bytes = value.len() as u64;
-                    match message.into_envelope() {
+                    match message.into_envelope(&self.clock) {
                         Some(envelope) => loaded.push(StoredMessage {
                             number,
                             row: self.storage.check_out(key, Arc::new(location), bytes),
@@ -444,6 +460,7 @@ impl TerminusRegistry {
 
     /// Flushes queued writes and deletes expired links, until `stop` is cancelled.
     pub(crate) async fn run(&self, stop: CancellationToken) {
+        let mut is_settled = false;
         loop {
             self.orphan_released();
             let next = self.expire_links(Instant::now());
@@ -465,6 +482,10 @@ impl TerminusRegistry {
                 () = self.storage.changed.notified() => {}
                 () = stop.cancelled() => {}
                 () = sleep_until(next) => {}
+                () = self.clock.settled(), if !is_settled => {
+                    is_settled = true;
+                    self.correct_expiries();
+                }
             }
         }
     }
@@ -622,13 +643,14 @@ impl LinkLease {
     /// Stores a message under the next number. It is durable once the future resolves.
     pub(crate) fn put(
         &mut self,
-        message: impl FnOnce((&str, &str)) -> MessageRow,
+        message: impl FnOnce((&str, &str), &StoreClock) -> MessageRow,
     ) -> (u64, BoxFuture<'static, Result<StoredRow, StoreError>>) {
         let number = self.next_message_number;
         self.next_message_number += 1;
         let key = self.id.message(number);
         let (listener, address) = &*self.location;
-        let value = rows::encode_row(&key, &message((&**listener, &**address)));
+        let row = message((&**listener, &**address), &self.registry.clock);
+        let value = rows::encode_row(&key, &row);
         let storage = Arc::clone(&self.registry.storage);
         let location = Arc::clone(&self.location);
         (number, Box::pin(storage.put(key, value, location)))
@@ -654,7 +676,7 @@ impl Drop for LinkLease {
             };
             let at = Instant::now() + Duration::from_secs(secs.into());
             terminus.expires_at = Some(at);
-            terminus.row.left_at = Some(rows::now_millis());
+            terminus.row.left_at = Some(registry.clock.millis(Instant::now()));
             let value = rows::encode_row(&key, &terminus.row);
             state.expiries.insert((at, self.key));
             registry.storage.enqueue(key, Some(value));

@@ -11,14 +11,14 @@
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weida_engine::message::envelope::{ClaimsRow, SessionRow};
-use weida_engine::store::{KeyRange, key_hash, record};
+use weida_engine::store::{KeyRange, StoreClock, key_hash, record};
 use weida_engine::{
     Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
 };
@@ -146,7 +146,7 @@ pub(super) struct TerminusRow {
     /// How many seconds the terminus outlives a detach. `None` means forever.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub(super) life_secs: Option<u32>,
-    /// The time of the detach, in milliseconds since the Unix epoch. `None` while attached.
+    /// The time of the detach, as a [`StoreClock`] timestamp. `None` while attached.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub(super) left_at: Option<u64>,
 }
@@ -174,7 +174,7 @@ pub(crate) struct MessageRow {
     content_type: Option<Box<str>>,
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     trace: Option<(String, Option<String>)>,
-    /// The expiry time, in milliseconds since the Unix epoch.
+    /// The expiry time, as a [`StoreClock`] timestamp.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     expires_at: Option<u64>,
     #[serde(rename = "m")]
@@ -212,6 +212,7 @@ impl MessageRow {
         subject: &str,
         location: (&str, &str),
         attempts: (u32, u32),
+        clock: &StoreClock,
     ) -> Self {
         let trace = envelope.trace.as_ref();
         let (syntax, topic) = envelope.topic.to_stored();
@@ -227,10 +228,7 @@ impl MessageRow {
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
             trace: trace.map(|trace| (trace.parent.clone(), trace.state.clone())),
-            expires_at: envelope.expires_at.map(|at| {
-                let remaining = at.saturating_duration_since(Instant::now());
-                now_millis().saturating_add(millis(remaining))
-            }),
+            expires_at: envelope.expires_at.map(|at| clock.millis(at)),
             headers: envelope.headers.clone(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             peer: envelope.peer_text().map(|text| text.as_ref().into()),
@@ -245,18 +243,14 @@ impl MessageRow {
     }
 
     /// Restores the envelope. Returns `None` if a field is invalid.
-    pub(super) fn into_envelope(self) -> Option<Envelope> {
+    pub(super) fn into_envelope(self, clock: &StoreClock) -> Option<Envelope> {
         let now = Instant::now();
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
         let trace = self.trace;
         Some(Envelope {
             content_type: self.content_type,
             trace: trace.map(|(parent, state)| Box::new(Trace { parent, state })),
-            expires_at: self.expires_at.map(|at| {
-                let remaining = Duration::from_millis(at.saturating_sub(now_millis()));
-                // Treat an unrepresentable instant as the far future.
-                now.checked_add(remaining).unwrap_or(now + FAR_FUTURE)
-            }),
+            expires_at: self.expires_at.map(|at| clock.instant(at)),
             headers: self.headers,
             original: self.original,
             name_values: self.name_values,
@@ -274,21 +268,16 @@ impl MessageRow {
     }
 }
 
-/// A century.
-const FAR_FUTURE: Duration = Duration::from_secs(100 * 365 * 86_400);
-
 /// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(super) fn now_millis() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    millis(since.unwrap_or_default())
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use weida_engine::message::names::syntax::STORED;
     use weida_engine::{HeaderType, WEIDA};
 
@@ -311,10 +300,11 @@ mod tests {
         before.expires_at = Some(now + Duration::from_secs(60));
         let id = TerminusId::random();
         let key = id.message(7);
-        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (2, 3));
+        let clock = StoreClock::default();
+        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (2, 3), &clock);
         let read: MessageRow = decode_row(&key, &encode_row(&key, &row)).unwrap();
         assert_eq!((read.failed, read.returns), (2, 3));
-        let after = read.into_envelope().unwrap();
+        let after = read.into_envelope(&clock).unwrap();
         assert_eq!(
             (
                 &after.payload,
@@ -350,9 +340,10 @@ mod tests {
             address: None,
         }));
         before.change(|envelope| envelope.payload = "new".into());
-        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (0, 0));
+        let clock = StoreClock::default();
+        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (0, 0), &clock);
         let read: MessageRow = decode_row(b"key", &encode_row(b"key", &row)).unwrap();
-        let after = read.into_envelope().unwrap();
+        let after = read.into_envelope(&clock).unwrap();
         assert_eq!(after.payload, "new");
         let original = after.into_original();
         assert_eq!((original.payload, original.topic), ("old".into(), topic));

@@ -13,7 +13,7 @@ use tracing::warn;
 use weida_engine::store::{Batch, Write};
 use weida_engine::{Store, StoreError};
 
-use super::rows::TerminusId;
+use super::rows::{LinkKey, TerminusId};
 
 /// The name of a listener and one of its addresses.
 pub(super) type AddressKey = (Box<str>, Box<str>);
@@ -230,6 +230,10 @@ impl TerminusStore {
         let mut outcome = FlushResult::Flushed;
         // Delete in a separate batch, which succeeds even if the store is full.
         let mut batch = Batch::new();
+        // The loss of a message's removal only causes a duplicate. An operator may have deleted a link.
+        if removed.iter().all(|key| LinkKey::from_row(key).is_none()) {
+            batch = batch.with_deferred_sync();
+        }
         for key in &removed {
             batch.push(Write::Delete(key.clone()));
         }
@@ -253,6 +257,9 @@ impl TerminusStore {
         // If the batch fails, write the rows individually, so that a new row that does not fit
         // cannot fail the update of an existing one.
         let mut batch = Batch::new();
+        if waiting.is_empty() {
+            batch = batch.with_deferred_sync();
+        }
         for (key, value) in &written {
             batch.push(Write::Put(key.clone(), value.clone()));
         }

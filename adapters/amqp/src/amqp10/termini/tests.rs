@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_engine::store::KeyRange;
+use weida_engine::store::{KeyRange, StoreClock};
 use weida_engine::{Envelope, MemoryStore, Principal, Store, Topic};
 
 use super::registry::{LinkLease, OpenError, OpenRequest, StoredMessage, TerminusRegistry};
@@ -24,7 +24,9 @@ struct Harness {
 impl Harness {
     async fn start(store: &Arc<MemoryStore>) -> Self {
         let store = Arc::clone(store) as Arc<dyn Store>;
-        let termini = TerminusRegistry::load(store).await.unwrap();
+        let termini = TerminusRegistry::load(store, Default::default())
+            .await
+            .unwrap();
         let mut tasks = JoinSet::new();
         let stop = CancellationToken::new();
         let registry = Arc::clone(&termini);
@@ -87,10 +89,10 @@ fn store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(1000, 1 << 20))
 }
 
-fn message(payload: &'static str) -> impl FnOnce((&str, &str)) -> MessageRow {
+fn message(payload: &'static str) -> impl FnOnce((&str, &str), &StoreClock) -> MessageRow {
     let payload = Bytes::from_static(payload.as_bytes());
     let envelope = Envelope::new(Topic::default(), payload, Instant::now());
-    move |location| MessageRow::new(&envelope, "", location, (0, 0))
+    move |location, clock| MessageRow::new(&envelope, "", location, (0, 0), clock)
 }
 
 fn payloads<'a>(stored: impl IntoIterator<Item = &'a StoredMessage>) -> Vec<Bytes> {

@@ -29,7 +29,11 @@ async fn idle_timeout_releases_or_stores_unsettled_messages() {
             config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
         }
         config.listener.options.anonymous_sessions = is_durable;
-        config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
+        config.termini = Some(
+            TerminusRegistry::load(store(), Default::default())
+                .await
+                .unwrap(),
+        );
         let harness = Harness::start(route_table, config).await;
         let mut silent = Client::connect(harness.addr).await;
         silent.attach(durable_attach("l", None)).await.unwrap();

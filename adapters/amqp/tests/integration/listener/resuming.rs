@@ -22,7 +22,12 @@ use crate::listener::receiving::envelope;
 /// Starts a listener on `store`, with the route `out`.
 pub(crate) async fn start_listener(store: &Arc<MemoryStore>) -> (Harness, EgressProbe) {
     let store = Arc::clone(store) as Arc<dyn Store>;
-    start_listener_with(TerminusRegistry::load(store).await.unwrap()).await
+    start_listener_with(
+        TerminusRegistry::load(store, Default::default())
+            .await
+            .unwrap(),
+    )
+    .await
 }
 
 async fn start_listener_with(termini: Arc<TerminusRegistry>) -> (Harness, EgressProbe) {
@@ -236,7 +241,11 @@ async fn disabling_durable_links_releases_their_messages() {
     let route_table = MemoryRouteTable::new();
     let _out = route_table.add_egress("out", 8);
     let mut config = config(&[("out", Pattern::Pull)]);
-    config.termini = Some(TerminusRegistry::load(store).await.unwrap());
+    config.termini = Some(
+        TerminusRegistry::load(store, Default::default())
+            .await
+            .unwrap(),
+    );
     let harness = Harness::start(route_table, config).await;
     let mut client = Client::connect(harness.addr).await;
     client.receiver(0, "out", 10).await.unwrap();
@@ -344,7 +353,9 @@ async fn undeliverable_here_goes_to_another_receiver() {
 
 #[tokio::test]
 async fn link_can_be_closed_before_the_attach_completes() {
-    let termini = TerminusRegistry::load(store()).await.unwrap();
+    let termini = TerminusRegistry::load(store(), Default::default())
+        .await
+        .unwrap();
     let (harness, out) = start_listener_with(Arc::clone(&termini)).await;
     let mut client = Client::connect(harness.addr).await;
     client.attach(durable_attach("l", None)).await.unwrap();
@@ -368,7 +379,9 @@ async fn link_can_be_closed_before_the_attach_completes() {
 
 #[tokio::test]
 async fn pipelined_attach_detach_and_close_deletes_the_link() {
-    let termini = TerminusRegistry::load(store()).await.unwrap();
+    let termini = TerminusRegistry::load(store(), Default::default())
+        .await
+        .unwrap();
     let (harness, _out) = start_listener_with(Arc::clone(&termini)).await;
     let mut client = Client::connect(harness.addr).await;
     client.attach(durable_attach("l", None)).await.unwrap();

@@ -16,7 +16,11 @@ async fn start(is_durable: bool) -> Harness {
         config.listener.options.amqp.durable_terminus = DurableTerminus::Store;
     }
     config.listener.options.anonymous_sessions = is_durable;
-    config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
+    config.termini = Some(
+        TerminusRegistry::load(store(), Default::default())
+            .await
+            .unwrap(),
+    );
     Harness::start(route_table(), config).await
 }
 

@@ -42,6 +42,10 @@ impl Entries {
         self.slab.iter()
     }
 
+    pub(super) fn iter_mut(&mut self) -> slab::IterMut<'_, Entry> {
+        self.slab.iter_mut()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.slab.len()
     }

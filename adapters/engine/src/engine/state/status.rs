@@ -182,7 +182,7 @@ impl RouteCore {
             blocked("the dead-letter queue is full");
         }
         if self.spool.is_failing() {
-            blocked("the store is full; undelivered messages wait at the source");
+            blocked("the store rejects writes (see the alarms); messages wait at the source");
         }
         problems
     }

@@ -19,6 +19,9 @@ const CHECK_INTERVAL: u64 = 1000;
 /// A smaller difference is ignored as an error of measurement, which would reorder messages.
 const TOLERANCE: u64 = 100;
 
+/// The instant whose conversion last compared the clocks.
+static CHECKED_FOR: AtomicI64 = AtomicI64::new(i64::MIN);
+
 impl Envelope {
     /// Returns when the first gateway received the message, in nanoseconds since the Unix epoch.
     ///
@@ -28,6 +31,11 @@ impl Envelope {
     pub fn arrival_nanos(&self) -> u64 {
         let derive = || nanos(unix_millis(self.received_at.into_std()), self.id);
         self.arrival.map_or_else(derive, NonZeroU64::get)
+    }
+
+    /// Makes the next arrival time follow a step of the system clock, even for an old message.
+    pub fn recheck_system_clock() {
+        CHECKED_FOR.store(i64::MIN, Ordering::Release);
     }
 
     /// Returns a part of this message. It has its own ID, and arrives in the same millisecond.
@@ -74,8 +82,6 @@ fn unix_millis(at: Instant) -> u64 {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     /// The Unix time of `ORIGIN`.
     static OFFSET: AtomicI64 = AtomicI64::new(0);
-    /// The instant whose conversion last checked `OFFSET`.
-    static CHECKED_FOR: AtomicI64 = AtomicI64::new(i64::MIN);
 
     let millis = |span: Duration| i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
     let since_origin = |at: Instant| match at.checked_duration_since(*ORIGIN) {

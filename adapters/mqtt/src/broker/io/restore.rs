@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_engine::access::auth::Identity;
+use weida_engine::store::StoreClock;
 
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
@@ -27,12 +28,10 @@ use crate::codec::{Publish, SubscriptionId, TopicFilter};
 const WILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Restores the sessions, shared subscriptions and retained messages in `loaded`.
-///
-/// `clock` converts Unix milliseconds to an `Instant`.
 pub(crate) fn restore<I: PublishHandlerFactory>(
     servers: &[Arc<ServerContext<I>>],
     loaded: LoadedState,
-    clock: &dyn Fn(u64) -> Instant,
+    clock: &StoreClock,
 ) {
     let LoadedState {
         sessions,
@@ -131,10 +130,10 @@ struct RevokedCounts {
 }
 
 /// Returns whether a stored session has expired.
-fn is_expired(session: &StoredSession, clock: &dyn Fn(u64) -> Instant) -> bool {
+fn is_expired(session: &StoredSession, clock: &StoreClock) -> bool {
     let expiry = u64::from(session.row.expiry_secs) * 1000;
     session.row.expiry_secs != NEVER_EXPIRES
-        && clock(session.left_at.saturating_add(expiry)) <= Instant::now()
+        && clock.instant(session.left_at.saturating_add(expiry)) <= Instant::now()
 }
 
 impl<I: PublishHandlerFactory> ServerContext<I> {
@@ -153,10 +152,10 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             return;
         };
         stored.row.client_id = key.client_id.to_string().into();
-        // `left_at` is 0, so the session's expiry starts now.
-        let clock = |millis| Instant::now() + Duration::from_millis(millis);
+        let clock = &self.cx.process.clock;
+        stored.left_at = clock.millis(Instant::now());
         let revoked = &mut RevokedCounts::default();
-        self.restore(stored, login.identity.clone(), &clock, revoked);
+        self.restore(stored, login.identity.clone(), clock, revoked);
     }
 
     /// Restores one session, without the subscriptions and messages that the ACL no longer allows.
@@ -164,7 +163,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         self: &Arc<Self>,
         mut stored: StoredSession,
         identity: Identity,
-        clock: &dyn Fn(u64) -> Instant,
+        clock: &StoreClock,
         revoked: &mut RevokedCounts,
     ) -> Option<SharedMember> {
         let journal = self.sessions.journal();
@@ -218,12 +217,12 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         };
         let ends_at = policy
             .expiry()
-            .map(|expiry| clock(stored.left_at.saturating_add(millis(expiry))));
+            .map(|expiry| stored.left_at.saturating_add(millis(expiry)));
         let will = stored.will.and_then(|will| {
             let delay = Duration::from_secs(will.delay_secs.min(expiry_secs).into());
             // A client that was connected at the crash counts as disconnected now.
             let due = match row.left_at {
-                Some(left_at) => clock(left_at.saturating_add(millis(delay))),
+                Some(left_at) => clock.instant(left_at.saturating_add(millis(delay))),
                 None => Instant::now() + delay,
             };
             let will = PendingWill::new(Arc::clone(&owner), will_from_row(will)?);
@@ -231,8 +230,13 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             Some((due.max(earliest), will))
         });
         let session = Arc::clone(owner.session());
-        self.sessions
-            .restore(Arc::clone(&session), &self.tenant.slots, ends_at, will);
+        self.sessions.restore(
+            Arc::clone(&session),
+            &self.tenant.slots,
+            ends_at,
+            will,
+            clock,
+        );
         Some((session, stored.shares))
     }
 

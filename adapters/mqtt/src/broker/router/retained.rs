@@ -17,7 +17,7 @@ use crate::broker::quota::Quota;
 use crate::broker::session::message::Message;
 use crate::broker::session::replay::{Cursor, WalkStatus};
 use crate::broker::session::{Journal, JournalToken, RetainedChange};
-use crate::codec::{TopicFilter, TopicName};
+use crate::codec::{QoS, TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
 
 /// Maximum number of messages that one [`RetainedMessages::walk`] returns.
@@ -60,6 +60,11 @@ struct RetainedEntry {
 }
 
 impl RetainedEntry {
+    /// Returns false if a step of the system clock has expired the message ahead of `expiries`.
+    fn is_live(&self, now: Instant) -> bool {
+        self.message.expires_at().is_none_or(|at| at > now)
+    }
+
     /// Returns the size that counts against the quota. The claims of a token can be large.
     fn cost(&self) -> usize {
         let publishers = self.publisher.iter();
@@ -168,7 +173,8 @@ impl RetainedMessages {
             }
         };
         let replaces = replaces || index.has_unloaded;
-        Ok(self.persist(message.topic(), entry.as_ref(), replaces))
+        let is_acknowledged = message.publish().qos != QoS::AtMostOnce;
+        Ok(self.persist(message.topic(), entry.as_ref(), replaces, is_acknowledged))
     }
 
     /// Records that a client deleted a message, and that a route forwards the deletion.
@@ -193,7 +199,9 @@ impl RetainedMessages {
         self.expire(&mut index, now);
         let hash = index.hasher.hash_one(topic.as_bytes());
         match index.messages.get(topic) {
-            Some(entry) => !index.withheld.contains(topic) && is_current(&entry.message),
+            Some(entry) => {
+                !index.withheld.contains(topic) && entry.is_live(now) && is_current(&entry.message)
+            }
             None => index.deletions.contains(&hash),
         }
     }
@@ -205,6 +213,7 @@ impl RetainedMessages {
         topic: &TopicName,
         new: Option<&RetainedEntry>,
         replaces: bool,
+        is_acknowledged: bool,
     ) -> JournalToken {
         if topic.as_bytes().starts_with(b"$SYS/") {
             return JournalToken::COMMITTED;
@@ -215,6 +224,7 @@ impl RetainedMessages {
             message: new.map(|entry| &*entry.message),
             publisher: new.and_then(|entry| entry.publisher.as_ref()),
             replaces,
+            is_acknowledged,
         })
     }
 
@@ -251,7 +261,7 @@ impl RetainedMessages {
                 status = WalkStatus::More;
                 break;
             }
-            if filter.matches(topic) && !index.withheld.contains(topic) {
+            if filter.matches(topic) && !index.withheld.contains(topic) && entry.is_live(now) {
                 if !consume(&entry.message, entry.publisher.as_ref()) {
                     status = WalkStatus::Full;
                     break;
@@ -283,7 +293,7 @@ impl RetainedMessages {
     fn remove(&self, index: &mut Index, topic: &TopicName) {
         // A removal cannot fail, and it also removes the `expiries` entry.
         let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None);
-        self.persist(topic, None, true);
+        self.persist(topic, None, true, false);
     }
 
     /// Updates the index, quota and metrics. Returns whether the topic had a message.
@@ -303,10 +313,10 @@ impl RetainedMessages {
             None => index.messages.remove(topic),
         };
         let old = old.map(|entry| entry.message);
-        if let Some(at) = old.as_ref().and_then(|message| message.expires_at()) {
+        if let Some(at) = old.as_ref().and_then(|message| message.latest_expiry()) {
             index.expiries.remove(&(at, topic.clone()));
         }
-        if let Some(at) = new.as_ref().and_then(|message| message.expires_at()) {
+        if let Some(at) = new.as_ref().and_then(|message| message.latest_expiry()) {
             index.expiries.insert((at, topic.clone()));
         }
         let metrics = &self.metrics;

@@ -108,6 +108,11 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         StoreHealth::Healthy
     }
 
+    /// Returns why the store takes no message while it is [`StoreHealth::Full`].
+    fn refusal_reason(&self) -> &'static str {
+        "the store is full"
+    }
+
     /// Polls whether the token is committed. `registered` tracks where this waiter's waker is
     /// stored.
     fn poll_committed(
@@ -162,6 +167,8 @@ pub(crate) struct RetainedChange<'a> {
     pub(crate) publisher: Option<&'a ClientLogin>,
     /// Whether the store may hold a previous message for the topic.
     pub(crate) replaces: bool,
+    /// Whether a publisher's acknowledgement waits for the change.
+    pub(crate) is_acknowledged: bool,
 }
 
 /// The health of a journal's store.

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::PayloadCharge;
 use crate::codec::{Publish, TopicName};
@@ -16,6 +17,8 @@ pub(crate) struct Message {
     publish: Publish,
     received_at: Instant,
     expires_at: Option<Instant>,
+    /// Overrides `expires_at` for a message that was stored before this boot.
+    provisional_expiry: Option<Box<ProvisionalTime>>,
     cost: usize,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
@@ -51,9 +54,20 @@ impl Message {
             publish,
             received_at,
             expires_at,
+            provisional_expiry: None,
             cost,
             stored: OnceLock::new(),
             charge: PayloadCharge::default(),
+        }
+    }
+
+    /// Creates a message from the store. `expires_at` is a timestamp of `clock`.
+    pub(crate) fn restored(publish: Publish, expires_at: Option<u64>, clock: &StoreClock) -> Self {
+        let provisional = expires_at.and_then(|at| clock.provisional(at));
+        let expires_at = expires_at.map(|at| clock.instant(at));
+        Self {
+            provisional_expiry: provisional.map(Box::new),
+            ..Self::with_expiry(publish, Instant::now(), expires_at)
         }
     }
 
@@ -80,7 +94,23 @@ impl Message {
     }
 
     pub(crate) fn expires_at(&self) -> Option<Instant> {
+        match &self.provisional_expiry {
+            Some(expiry) => Some(expiry.instant()),
+            None => self.expires_at,
+        }
+    }
+
+    /// Returns a bound for [`expires_at`](Self::expires_at) that never changes, for use as a key.
+    pub(crate) fn latest_expiry(&self) -> Option<Instant> {
         self.expires_at
+    }
+
+    /// Returns the expiry time as a timestamp of `clock`.
+    pub(crate) fn expiry_timestamp(&self, clock: &StoreClock) -> Option<u64> {
+        match &self.provisional_expiry {
+            Some(expiry) => Some(expiry.millis()),
+            None => self.expires_at.map(|at| clock.millis(at)),
+        }
     }
 
     /// Returns the size counted for a queued copy: the content plus a fixed overhead.

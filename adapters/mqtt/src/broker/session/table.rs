@@ -17,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
 use weida_engine::adapter::ClientSession;
+use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};
@@ -77,6 +78,8 @@ impl SessionState {
 pub(super) struct OfflineDeadlines {
     /// `None` if the session never expires.
     expires_at: Option<Instant>,
+    /// Replaces `expires_at` once the downtime before this boot is known.
+    provisional_expiry: Option<Box<ProvisionalTime>>,
     will: Option<(Instant, PendingWill)>,
 }
 
@@ -207,6 +210,28 @@ impl SessionTable {
         }
     }
 
+    /// Moves the expiry of restored sessions forward by the downtime that the clock has found.
+    pub(crate) fn correct_deadlines(&self) {
+        for stripe in &self.stripes {
+            for (key, entry) in &mut *stripe.lock() {
+                let SessionState::Offline(offline) = &mut entry.state else {
+                    continue;
+                };
+                let Some(expiry) = offline.provisional_expiry.take() else {
+                    continue;
+                };
+                let number = entry.session.number();
+                if let Some(at) = offline.next_deadline() {
+                    self.deadlines.clear(at, number);
+                }
+                offline.expires_at = Some(expiry.instant());
+                if let Some(at) = offline.next_deadline() {
+                    self.deadlines.set(at, number, key.clone());
+                }
+            }
+        }
+    }
+
     /// Processes the deadlines that passed while the process was stopped.
     pub(crate) fn process_overdue_deadlines(&self) {
         while let Some((number, key)) = self.deadlines.pop_due(Instant::now()) {
@@ -215,18 +240,24 @@ impl SessionTable {
     }
 
     /// Inserts an offline session from the store, ignoring the session limits. Ends it instead if
-    /// its key is taken.
+    /// its key is taken. `expires_at` is a timestamp of `clock`.
     pub(crate) fn restore(
         &self,
         session: Arc<Session>,
         slots: &Arc<SessionSlots>,
-        expires_at: Option<Instant>,
+        expires_at: Option<u64>,
         will: Option<(Instant, PendingWill)>,
+        clock: &StoreClock,
     ) {
         session.set_persistent(true);
         let key = session.table_key.clone();
         let will = will.map(|(at, will)| (at, will.counted()));
-        let offline = OfflineDeadlines { expires_at, will };
+        let provisional = expires_at.and_then(|at| clock.provisional(at));
+        let offline = OfflineDeadlines {
+            provisional_expiry: provisional.map(Box::new),
+            expires_at: expires_at.map(|at| clock.instant(at)),
+            will,
+        };
         let next = offline.next_deadline();
         let login = session.login();
         let mut slot =
@@ -318,6 +349,7 @@ impl SessionTable {
             }
             let offline = OfflineDeadlines {
                 expires_at: on_disconnect.expiry().map(|expiry| now + expiry),
+                provisional_expiry: None,
                 will: will
                     .map(|will| (now + delay, pending_will(will_to_publish(*will)).counted())),
             };

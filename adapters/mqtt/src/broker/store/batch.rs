@@ -174,8 +174,8 @@ impl RowBatch {
         }
     }
 
-    pub(super) fn put(&mut self, key: Bytes, value: Bytes) {
-        self.0.insert(key, Some(value));
+    pub(super) fn delete(&mut self, key: Bytes) {
+        self.0.insert(key, None);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -207,7 +207,7 @@ fn released_row(key: &[u8]) -> Bytes {
 
 /// Converts a message to its row.
 pub(super) fn message_row<'a>(message: &'a Message, clock: &StoreClock) -> MessageRow<'a> {
-    let expires_at = message.expires_at().map(|at| clock.millis(at));
+    let expires_at = message.expiry_timestamp(clock);
     MessageRow::new(
         message.publish(),
         expires_at.map(|millis| UNIX_EPOCH + Duration::from_millis(millis)),

@@ -52,6 +52,13 @@ pub(super) struct PendingChange {
     pub(super) disk: OnDisk,
 }
 
+impl PendingChange {
+    /// Returns whether an acknowledgement or a QoS 2 step waits for the change.
+    pub(super) fn is_awaited(&self) -> bool {
+        !self.tokens.is_empty()
+    }
+}
+
 /// A change to a row.
 #[derive(Debug)]
 pub(super) enum Change {
@@ -164,6 +171,15 @@ impl PendingChanges {
     #[cfg(test)]
     pub(super) fn size(&self) -> usize {
         self.collecting.len() + self.commits.messages.size() + self.commits.sessions.size()
+    }
+
+    /// Returns the size of the value that is about to be written to a row, or 0.
+    pub(super) fn value_bytes(&self, key: &Bytes) -> usize {
+        let entry = self.collecting.get(&RowId::Row(key.clone()));
+        match entry.map(|entry| &entry.change) {
+            Some(Change::Put(value)) => value.len(),
+            _ => 0,
+        }
     }
 
     /// Sets or deletes a row. `is_new` means that the caller knows of no existing row.

@@ -143,16 +143,9 @@ pub fn retained(group: &str, topic: &[u8]) -> Bytes {
 /// Maximum number of topic bytes in a key.
 const TOPIC_BYTES: usize = 960;
 
-/// Returns the key of the listeners' heartbeat row.
-#[must_use]
-pub fn listeners_heartbeat() -> Bytes {
-    Table::Meta.key(&[b"mqtt-last-seen"])
-}
-
-/// Returns the key of the broker connections' heartbeat row.
-#[must_use]
-pub fn brokers_heartbeat() -> Bytes {
-    Table::Meta.key(&[b"mqtt-brokers-seen"])
+/// Returns a key without a row. Deleting it shows whether the store can write.
+pub(super) fn probe() -> Bytes {
+    Table::Meta.key(&[b"mqtt-probe"])
 }
 
 /// Returns the key under which an unreadable row is quarantined.

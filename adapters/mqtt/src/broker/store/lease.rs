@@ -115,12 +115,16 @@ async fn lease<T>(
         ComponentError::new(format!(
             "cannot read the MQTT sessions from the store: {cause}"
         ))
+        .of_store()
     };
     let registry = cx.shared::<LeaseRegistry>();
     let load = async || {
-        Box::pin(LoadedStore::load(Arc::clone(store)))
-            .await
-            .map(Mutex::new)
+        Box::pin(LoadedStore::load(
+            Arc::clone(store),
+            cx.process.clock.clone(),
+        ))
+        .await
+        .map(Mutex::new)
     };
     let initial = registry
         .initial
@@ -143,9 +147,12 @@ async fn lease<T>(
         take(&mut initial.lock())
     } else {
         take(
-            &mut Box::pin(LoadedStore::reread(Arc::clone(store)))
-                .await
-                .map_err(unreadable)?,
+            &mut Box::pin(LoadedStore::reread(
+                Arc::clone(store),
+                cx.process.clock.clone(),
+            ))
+            .await
+            .map_err(unreadable)?,
         )
     };
     Ok(Some((

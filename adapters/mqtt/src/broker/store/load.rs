@@ -18,10 +18,10 @@ use super::keys;
 use super::keys::Table;
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
-    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    decode_row, encode_row,
+    FilterRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow, decode_row,
+    encode_row,
 };
-use super::writer::{StoreWriter, is_out_of_space};
+use super::writer::StoreWriter;
 use crate::broker::session::message::{ContentLocation, Message};
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
@@ -70,7 +70,7 @@ pub(crate) type StoredRetained = (Arc<Message>, Option<Box<PublisherRow<'static>
 pub(crate) struct StoredSession {
     pub(crate) key: StoredKey,
     pub(crate) row: SessionRow<'static>,
-    /// Disconnect time in milliseconds since the Unix epoch.
+    /// Disconnect time as a timestamp of the store's clock.
     pub(crate) left_at: u64,
     pub(crate) filters: Vec<FilterRow>,
     pub(crate) received: Vec<PacketId>,
@@ -129,32 +129,32 @@ impl LoadedStore {
     /// # Errors
     ///
     /// Returns [`StoreError`] if the store cannot be read or has a row of an unknown version.
-    pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
-        Self::read(store, true).await
+    pub(super) async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Self, StoreError> {
+        Self::read(store, clock, true).await
     }
 
     /// Reads the store while other components write to it. Their rows may look orphaned, so this
     /// deletes nothing.
-    pub(super) async fn reread(store: Arc<dyn Store>) -> Result<Self, StoreError> {
-        Self::read(store, false).await
+    pub(super) async fn reread(
+        store: Arc<dyn Store>,
+        clock: StoreClock,
+    ) -> Result<Self, StoreError> {
+        Self::read(store, clock, false).await
     }
 
-    async fn read(store: Arc<dyn Store>, deletes_orphans: bool) -> Result<Self, StoreError> {
+    async fn read(
+        store: Arc<dyn Store>,
+        clock: StoreClock,
+        deletes_orphans: bool,
+    ) -> Result<Self, StoreError> {
         let mut scanner = StoreScanner {
             store: &*store,
             batch: Batch::new(),
             missing_spares: Vec::new(),
             quarantined: 0,
         };
-        let heartbeat = scanner.heartbeat().await?;
-        let clock = StoreClock::start(heartbeat.map(HeartbeatRow::reading));
-        // Clients that were connected during a crash have no disconnect time. Use the time at which
-        // the next heartbeat was due.
-        let now = clock.millis(Instant::now());
-        let stopped_at = heartbeat.map_or(now, |heartbeat| {
-            now.min(heartbeat.at.saturating_add(heartbeat.beat))
-        });
-        let mut sessions = scanner.sessions(stopped_at).await?;
+        // Clients that were connected during a crash have no disconnect time.
+        let mut sessions = scanner.sessions(clock.stopped_at()).await?;
         let mut copies = CopyLoader {
             clock: &clock,
             contents: scanner.contents(&clock).await?,
@@ -256,13 +256,6 @@ impl StoreScanner<'_> {
             found.extend(rows);
         }
         Ok(found)
-    }
-
-    async fn heartbeat(&self) -> Result<Option<HeartbeatRow>, StoreError> {
-        let key = keys::listeners_heartbeat();
-        let record = self.store.get(key.clone()).await?;
-        // Without a readable heartbeat, the system clock is used.
-        Ok(record.and_then(|record| decode_row(&key, &record).ok()))
     }
 
     /// Returns the rows of a table that has spare copies, and restores the missing rows from them.
@@ -411,7 +404,7 @@ impl StoreScanner<'_> {
         for batch in batches {
             match async { self.store.batch(batch).await?.await }.await {
                 // The sessions must drain first. A later start cleans up.
-                Err(error) if is_out_of_space(&error) => break,
+                Err(error) if error.is_refusal() => break,
                 written => written?,
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::warn;
 use weida_engine::store::KeyRange;
 use weida_engine::store::StoreClock;
@@ -107,9 +107,9 @@ pub(super) fn decode_message(
     clock: &StoreClock,
     location: ContentLocation,
 ) -> Option<Arc<Message>> {
-    let expires_at = row.expires_at.map(|at| clock.instant(at));
+    let expires_at = row.expires_at;
     let (publish, _) = row.into_publish()?;
-    let message = Message::with_expiry(publish, Instant::now(), expires_at);
+    let message = Message::restored(publish, expires_at, clock);
     message.store_as(|| location);
     Some(Arc::new(message))
 }

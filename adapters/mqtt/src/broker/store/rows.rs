@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weida_engine::StoreError;
 use weida_engine::store::record;
-use weida_engine::store::{ClockReading, Uptime};
 
 use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
@@ -69,7 +68,7 @@ pub struct SessionRow<'a> {
     /// Session Expiry Interval in seconds; `u32::MAX` means no expiry.
     #[serde(rename = "x")]
     pub expiry_secs: u32,
-    /// Disconnect time in milliseconds since the Unix epoch; `None` while connected.
+    /// Disconnect time as a timestamp of the store's clock; `None` while connected.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub left_at: Option<u64>,
     /// First sequence number that was not sent; `None` while connected.
@@ -181,7 +180,7 @@ pub struct MessageRow<'a> {
     /// The QoS and RETAIN flag of the original PUBLISH: the low three bits of its fixed header.
     #[serde(rename = "f")]
     pub flags: u8,
-    /// Expiry time in milliseconds since the Unix epoch.
+    /// Expiry time as a timestamp of the store's clock.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
     /// Payload Format Indicator.
@@ -307,33 +306,6 @@ pub struct WillRow<'a> {
     /// The message.
     #[serde(rename = "m")]
     pub message: MessageRow<'a>,
-}
-
-/// A heartbeat that records when the process was last running.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeartbeatRow {
-    /// The time on the clock used for all rows, in milliseconds since the Unix epoch.
-    #[serde(rename = "t")]
-    pub at: u64,
-    /// The system clock at that time, from which the next start computes the downtime.
-    #[serde(rename = "w")]
-    pub wall: u64,
-    /// Heartbeat interval in milliseconds. The process stopped within this time.
-    #[serde(rename = "b")]
-    pub beat: u64,
-    /// The machine's uptime at that time.
-    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
-    pub uptime: Option<Uptime>,
-}
-
-impl HeartbeatRow {
-    pub(super) fn reading(self) -> ClockReading {
-        ClockReading {
-            at: self.at,
-            wall: self.wall,
-            uptime: self.uptime,
-        }
-    }
 }
 
 #[expect(

@@ -3,6 +3,9 @@
 //! While one batch is being written, the next one collects changes. A copy that is acknowledged
 //! before its batch starts is never written, and its publisher need not wait for the disk.
 //!
+//! A batch is synced at once only if something waits for it. Retained QoS 0 messages stay in memory
+//! for up to 30 s, so that a topic is written once however often it changes.
+//!
 //! A failing store is probed with empty batches until it recovers, so that changes can still cancel
 //! out in the meantime. A full store first gets the deletions and the rows that clients need in
 //! order to connect and drain their queues. If it refuses those rows too, clients no longer wait for
@@ -26,10 +29,9 @@ use weida_engine::store::StoreClock;
 use weida_engine::{Store, StoreError};
 
 use super::batch::{BodyRefCounts, RowBatch};
-use super::changes::{BatchFilter, Changes, PendingChanges, Tokens};
+use super::changes::{BatchFilter, Changes, PendingChange, PendingChanges, Tokens};
 use super::commit_tracker::PendingWakers;
 use super::keys;
-use super::rows::{HeartbeatRow, encode_row};
 use crate::broker::session::JournalToken;
 use crate::metrics::StoreMetrics;
 
@@ -45,13 +47,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of retries after which a full store gets a complete batch even if nothing was deleted.
 const FULL_RETRY_INTERVAL: u32 = 10;
 
-/// Minimum and maximum heartbeat interval.
-const HEARTBEAT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The size of the retained QoS 0 messages above which they no longer wait.
+const MAX_HELD_BYTES: usize = 1 << 20;
 
 /// The values of [`StoreWriter::health`].
 const HEALTHY: u8 = 0;
 const FULL: u8 = 1;
 const FAILING: u8 = 2;
+const READ_ONLY: u8 = 3;
 
 /// Batches session changes and writes them to the store.
 #[derive(Debug)]
@@ -62,8 +65,6 @@ pub(crate) struct StoreWriter {
     batch_lock: RwLock<()>,
     work: Notify,
     clock: StoreClock,
-    /// Key of the heartbeat row.
-    heartbeat_key: Bytes,
     health: AtomicU8,
     metrics: Option<StoreMetrics>,
 }
@@ -73,9 +74,8 @@ struct State {
     pending: PendingChanges,
     /// When the next batch starts, or `None` if there are no new changes.
     due: Option<Instant>,
-    /// Current heartbeat interval.
-    heartbeat_interval: Duration,
-    written_at: Instant,
+    /// The size of the pending rows that may wait 30 s.
+    held_bytes: usize,
 }
 
 /// The party that waits for a change, which selects the commit sequence.
@@ -96,13 +96,11 @@ impl StoreWriter {
             state: Mutex::new(State {
                 pending: PendingChanges::default(),
                 due: None,
-                heartbeat_interval: HEARTBEAT_RANGE.1,
-                written_at: Instant::now(),
+                held_bytes: 0,
             }),
             batch_lock: RwLock::default(),
             work: Notify::new(),
             clock,
-            heartbeat_key: keys::listeners_heartbeat(),
             health: AtomicU8::new(HEALTHY),
             metrics: None,
         }
@@ -112,21 +110,13 @@ impl StoreWriter {
     pub(super) fn for_listeners(&self, metrics: &MetricsScope) -> Self {
         Self {
             metrics: Some(StoreMetrics::new(metrics)),
-            ..Self::new(Arc::clone(&self.store), self.clock)
+            ..self.for_broker()
         }
     }
 
     /// Returns an independent writer on the same store, for one broker.
     pub(super) fn for_broker(&self) -> Self {
-        Self {
-            heartbeat_key: keys::brokers_heartbeat(),
-            ..Self::new(Arc::clone(&self.store), self.clock)
-        }
-    }
-
-    /// Converts a stored timestamp to an `Instant`, clamped to the start of the process.
-    pub(crate) fn to_instant(&self, millis: u64) -> Instant {
-        self.clock.instant(millis)
+        Self::new(Arc::clone(&self.store), self.clock.clone())
     }
 
     /// Sets or deletes a row. `is_new` means that the caller knows of no existing row.
@@ -147,25 +137,32 @@ impl StoreWriter {
         };
         let tokens = Tokens::new(token);
         state.pending.put(key, value, tokens, is_new, &mut wakers);
-        self.schedule(state, awaited_by == AwaitedBy::None, wakers);
+        self.schedule(state, write_time(awaited_by == AwaitedBy::None), wakers);
         token
     }
 
-    /// Shortens the heartbeat interval as needed for a session with this expiry.
-    fn adjust_heartbeat(&self, expiry: Duration) {
-        let heartbeat_interval = (expiry / 4).clamp(HEARTBEAT_RANGE.0, HEARTBEAT_RANGE.1);
+    /// Sets a row that may wait 30 s. Any earlier batch includes it.
+    fn put_lazily(&self, key: Bytes, value: Bytes, is_new: bool) -> JournalToken {
+        let mut wakers = PendingWakers::default();
         let mut state = self.state.lock();
-        if heartbeat_interval < state.heartbeat_interval {
-            state.heartbeat_interval = heartbeat_interval;
-            drop(state);
-            self.work.notify_one();
-        }
+        // An update of a pending row takes no more memory.
+        let replaced_bytes = state.pending.value_bytes(&key);
+        state.held_bytes = (state.held_bytes + value.len()).saturating_sub(replaced_bytes);
+        let due = if state.held_bytes > MAX_HELD_BYTES {
+            write_time(true)
+        } else {
+            self.clock.next_lazy_write(Instant::now())
+        };
+        let tokens = Tokens::default();
+        state
+            .pending
+            .put(key, Some(value), tokens, is_new, &mut wakers);
+        self.schedule(state, due, wakers);
+        JournalToken::COMMITTED
     }
 
-    /// Schedules the next batch, either immediately or after a short delay if `lazy`.
-    fn schedule(&self, mut state: MutexGuard<'_, State>, lazy: bool, wakers: PendingWakers) {
-        let now = Instant::now();
-        let due = if lazy { now + LAZY_WRITE_DELAY } else { now };
+    /// Starts the next batch at `due` at the latest.
+    fn schedule(&self, mut state: MutexGuard<'_, State>, due: Instant, wakers: PendingWakers) {
         let sooner = state.due.is_none_or(|at| due < at);
         if sooner {
             state.due = Some(due);
@@ -192,10 +189,10 @@ impl StoreWriter {
         stop: CancellationToken,
     ) -> Result<(), StoreError> {
         loop {
-            let (due, heartbeat_at) = self.next_deadlines();
+            let due = self.state.lock().due;
             tokio::select! {
                 biased;
-                () = sleep_until(due.unwrap_or(heartbeat_at)) => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 () = self.work.notified() => continue,
                 () = stop.cancelled() => {
                     if due.is_none() {
@@ -212,12 +209,6 @@ impl StoreWriter {
         }
     }
 
-    /// Returns when the next batch and the next heartbeat are due.
-    fn next_deadlines(&self) -> (Option<Instant>, Instant) {
-        let state = self.state.lock();
-        (state.due, state.written_at + state.heartbeat_interval)
-    }
-
     /// Retries until all pending changes are written. Returns `false` if the store is still full
     /// after `stop`.
     async fn recover(
@@ -232,8 +223,12 @@ impl StoreWriter {
             if matches!(error, StoreError::Closed) {
                 return Err(error);
             }
-            let full = is_out_of_space(&error);
-            self.set_health(if full { FULL } else { FAILING });
+            let full = error.is_refusal();
+            self.set_health(match error {
+                StoreError::ReadOnly => READ_ONLY,
+                _ if full => FULL,
+                _ => FAILING,
+            });
             sleep(RETRY_DELAY).await;
             retries += 1;
             let is_last = stop.is_cancelled();
@@ -251,7 +246,7 @@ impl StoreWriter {
             };
             match written {
                 Ok(_) => break,
-                Err(error) if full && is_last && is_out_of_space(&error) => return Ok(false),
+                Err(error) if full && is_last && error.is_refusal() => return Ok(false),
                 Err(next_error) => error = next_error,
             }
         }
@@ -293,44 +288,38 @@ impl StoreWriter {
     /// changes.
     async fn make_room(&self, bodies: &mut BodyRefCounts) -> Result<bool, StoreError> {
         match self.write(BatchFilter::Metadata, bodies).await {
-            Err(error) if is_out_of_space(&error) => self.waive_session_commits(true),
+            Err(error) if error.is_refusal() => self.waive_session_commits(true),
             written => return written,
         }
         match self.write(BatchFilter::Deletions, bodies).await {
-            Err(error) if is_out_of_space(&error) => Ok(false),
+            Err(error) if error.is_refusal() => Ok(false),
             written => written,
         }
     }
 
-    /// Writes one batch. Returns whether it contained more than the heartbeat.
+    /// Writes one batch. Returns whether it contained changes.
     async fn write(
         &self,
         filter: BatchFilter,
         bodies: &mut BodyRefCounts,
     ) -> Result<bool, StoreError> {
-        let (changes, heartbeat_due) = self.take_batch(filter);
+        let changes = self.take_batch(filter);
         let any = !changes.is_empty();
-        let has_heartbeat = filter != BatchFilter::Deletions;
-        if !(any || (has_heartbeat && heartbeat_due) || filter == BatchFilter::Probe) {
+        let is_probe = filter == BatchFilter::Probe;
+        if !any && !is_probe {
             return Ok(false);
         }
         let (mut batch, deltas) = RowBatch::new(&changes, bodies, &self.clock);
-        let key = self.heartbeat_key.clone();
-        let now = self.clock.read();
-        let heartbeat = HeartbeatRow {
-            at: now.at,
-            wall: now.wall,
-            uptime: now.uptime,
-            beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
-                .unwrap_or(u64::MAX),
-        };
-        if has_heartbeat {
-            let value = encode_row(&key, &heartbeat);
-            batch.put(key, value);
+        if is_probe {
+            batch.delete(keys::probe());
         }
         let started = Instant::now();
         let rows = batch.len();
-        let written = write(&*self.store, batch.into_batch()).await;
+        let mut batch = batch.into_batch();
+        if !is_probe && !changes.values().any(PendingChange::is_awaited) {
+            batch = batch.with_deferred_sync();
+        }
+        let written = write(&*self.store, batch).await;
         let mut wakers = PendingWakers::default();
         let mut state = self.state.lock();
         match &written {
@@ -340,16 +329,13 @@ impl StoreWriter {
                     metrics.rows.observe(rows as f64);
                 }
                 state.pending.on_written(&changes, &mut wakers);
-                if has_heartbeat {
-                    state.written_at = Instant::now();
-                }
                 drop(state);
                 bodies.apply(deltas);
             }
             Err(error) => {
                 state.pending.on_failed();
                 let changes = Arc::into_inner(changes).unwrap_or_default();
-                let rejected = is_out_of_space(error);
+                let rejected = error.is_refusal();
                 state.pending.put_back(changes, rejected, &mut wakers);
                 drop(state);
             }
@@ -358,22 +344,20 @@ impl StoreWriter {
         written.map(|()| any)
     }
 
-    /// Takes the changes for a batch, and returns whether a heartbeat is due.
-    fn take_batch(&self, filter: BatchFilter) -> (Arc<Changes>, bool) {
+    /// Takes the changes for a batch.
+    fn take_batch(&self, filter: BatchFilter) -> Arc<Changes> {
         let _exclusive = self.batch_lock.write();
         let mut state = self.state.lock();
         state.due = None;
-        let heartbeat_due = state.written_at.elapsed() >= state.heartbeat_interval;
-        (state.pending.take_batch(filter), heartbeat_due)
+        state.held_bytes = 0;
+        state.pending.take_batch(filter)
     }
 }
 
-/// Returns whether the store rejected the batch for lack of space, and thus wrote nothing.
-pub(super) const fn is_out_of_space(error: &StoreError) -> bool {
-    matches!(
-        error,
-        StoreError::Full { .. } | StoreError::DiskFull { .. } | StoreError::TooLarge { .. }
-    )
+/// Returns when a change is written: now, or after a short delay if it is `lazy`.
+fn write_time(lazy: bool) -> Instant {
+    let now = Instant::now();
+    if lazy { now + LAZY_WRITE_DELAY } else { now }
 }
 
 async fn write(store: &dyn Store, batch: Batch) -> Result<(), StoreError> {

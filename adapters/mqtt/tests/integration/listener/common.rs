@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::access::auth::Security;
 use weida_engine::access::auth::testing::Users;
 use weida_engine::adapter::Process;
+use weida_engine::store::StoreClock;
 use weida_engine::{
     AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,
@@ -184,6 +185,15 @@ impl TestServer {
     /// Starts a server that restores from and persists to `disk`.
     pub(crate) async fn with_disk(config: Config, disk: &Disk) -> Self {
         Self::with_disk_and_routes(config, disk, MemoryRouteTable::new()).await
+    }
+
+    /// Like `with_disk`, with the clock of a simulated boot.
+    pub(crate) async fn with_clock(config: Config, disk: &Disk, clock: &StoreClock) -> Self {
+        let store = disk.open();
+        let routes = Arc::new(MemoryRouteTable::new());
+        let mut cx = context(routes, Some(Arc::clone(&store) as Arc<dyn Store>));
+        Arc::get_mut(&mut cx.process).unwrap().clock = clock.clone();
+        Self::serve(&config, &cx, Some(store)).await
     }
 
     /// Like `with_disk`, with routes.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use weida_engine::Store;
 use weida_engine::config::{Size, Time};
-use weida_engine::store::{Batch, KeyRange};
-use weida_mqtt::broker::store::keys::{Table, listeners_heartbeat};
-use weida_mqtt::broker::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
+use weida_engine::store::{Batch, KeyRange, StoreClock};
+use weida_mqtt::broker::store::keys::Table;
+use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Unsubscribe, UserProperties,
@@ -334,37 +334,45 @@ where
     }
 }
 
-fn heartbeat_range() -> KeyRange {
-    KeyRange::prefix(listeners_heartbeat())
-}
-
-/// The system clock was a day behind during the previous run and was corrected before it stopped.
+/// The machine is off for half an hour, boots at the time of its shutdown, and then gets the time.
 #[tokio::test]
-async fn clock_set_forward_expires_no_session() {
-    const DAY: u64 = 86_400_000;
+async fn first_step_of_the_clock_expires_what_was_stored_before_the_boot() {
+    const SHUTDOWN: u64 = 1_767_225_600_000;
+    let publish_brief = async |server: &TestServer, topic| {
+        let mut publish = message(topic, b"1", QOS1);
+        publish.retain = true;
+        publish.properties.message.message_expiry_secs = Some(600);
+        let mut client = server.client("p").await;
+        client.publish_with(publish).await;
+        client.puback().await;
+    };
     let disk = Disk::new();
-    let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
-    reader.subscribe("x", QOS1).await;
-    server.stop().await;
-    rewrite_rows(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
-        row.at -= DAY
-    })
-    .await;
-    rewrite_rows(
-        &disk,
-        Table::Session.all(),
-        |row: &mut SessionRow<'static>| {
-            row.left_at = row.left_at.map(|at| at - DAY);
-        },
-    )
-    .await;
-    let server = TestServer::with_disk(persistent_config(), &disk).await;
-    assert!(
-        Client::connect(server.addr, persistent_options("r"))
-            .await
-            .session_present()
-    );
+    let clock = StoreClock::boot_at(None, SHUTDOWN);
+    let mut server = TestServer::with_clock(persistent_config(), &disk, &clock).await;
+    let mut readers = Vec::new();
+    for (id, expiry) in [("short", 600), ("long", HOUR)] {
+        let mut reader = Client::connect(server.addr, persistent_options(id).expiry(expiry)).await;
+        reader.subscribe("#", QOS1).await;
+        readers.push(reader);
+    }
+    // A copy that has already been sent is sent again, even if it has expired since.
+    drop(readers.pop());
+    server.wait_offline(1).await;
+    publish_brief(&server, "old").await;
+    server.kill().await;
+
+    let clock = StoreClock::boot_at(Some(clock.reading()), SHUTDOWN);
+    let server = TestServer::with_clock(persistent_config(), &disk, &clock).await;
+    publish_brief(&server, "new").await;
+    server.wait_offline(2).await;
+    assert!(clock.check_at(SHUTDOWN + 1_800_000).is_some());
+    server.wait_offline(1).await;
+    let mut reader = server.client("fresh").await;
+    reader.subscribe("#", QOS1).await;
+    assert_eq!(reader.next_message().await.topic.as_str(), "new");
+    reader.ping().await;
+    let mut reader = Client::connect(server.addr, persistent_options("long")).await;
+    assert_eq!(reader.next_message().await.topic.as_str(), "new");
 }
 
 async fn destroy_rows(disk: &Disk, table: Table) {
@@ -472,7 +480,8 @@ async fn destroyed_session_rows_cost_no_queued_message() {
 #[tokio::test]
 async fn will_delay_restarts_after_a_crash() {
     let disk = Disk::new();
-    let mut server = TestServer::with_disk(persistent_config(), &disk).await;
+    let clock = StoreClock::boot_at(None, 0);
+    let mut server = TestServer::with_clock(persistent_config(), &disk, &clock).await;
     let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("will", QOS1).await;
     let _online = Client::connect(
@@ -481,13 +490,9 @@ async fn will_delay_restarts_after_a_crash() {
     )
     .await;
     server.kill().await;
-    rewrite_rows(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
-        // Four minutes ago.
-        row.at -= 240_000;
-        row.wall -= 240_000;
-    })
-    .await;
-    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    // The machine was off for four minutes.
+    let clock = StoreClock::boot_at(Some(clock.reading()), 240_000);
+    let server = TestServer::with_clock(persistent_config(), &disk, &clock).await;
     let mut reader = Client::connect(server.addr, persistent_options("r").keep_alive(1000)).await;
     for (secs, is_published) in [(270, false), (31, true)] {
         advance_clock(Duration::from_secs(secs)).await;

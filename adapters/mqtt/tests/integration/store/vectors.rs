@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weida_mqtt::broker::store::keys::{self, QueueId, StoredKey};
 use weida_mqtt::broker::store::rows::{
-    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    decode_row, encode_row,
+    FilterRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow, decode_row,
+    encode_row,
 };
 use weida_mqtt::codec::{PacketId, QoS, RetainHandling, SubscribeOptions, SubscriptionId};
 
@@ -71,18 +71,6 @@ fn session_row_encoding_is_stable() {
         &row,
         "01a7616765666c656574617068757365723a616e6e617563616e6e61636873656e736f722d376178\
          190e10616c1b0000019b76daa800616e19010261228882",
-    );
-    let heartbeat = HeartbeatRow {
-        at: 1_767_225_600_000,
-        wall: 7,
-        beat: 60_000,
-        uptime: None,
-    };
-    assert_encoding(
-        &keys::listeners_heartbeat(),
-        "4d6d7174742d6c6173742d7365656e",
-        &heartbeat,
-        "01a361741b0000019b76daa800617707616219ea6033cfb181",
     );
 }
 

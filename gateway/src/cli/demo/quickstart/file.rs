@@ -9,6 +9,9 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::cli::serving::TOKEN_FILE;
+use crate::config::ConfigSource;
+
 const CHECKSUM_PREFIX: &str = "# Checksum, used by quickstart to detect edits: ";
 
 /// The variable parts of the file.
@@ -23,15 +26,34 @@ pub(super) struct Options {
     pub(super) nats: Option<SocketAddr>,
 }
 
+impl Options {
+    /// Returns whether other machines can reach the admin API.
+    pub(super) const fn needs_token(&self) -> bool {
+        !self.admin.ip().is_loopback()
+    }
+}
+
+/// Returns whether a configuration is exactly as `quickstart` generated it, without files in `conf.d`
+/// or overrides from the environment.
+pub(super) fn is_generated(source: &ConfigSource) -> bool {
+    let mut values = source.root.values().into_iter();
+    matches!(&source.files[..], [(_, bytes)] if has_checksum(bytes))
+        && !values.any(|(location, _)| location.is_override())
+}
+
 /// Returns whether a file exists at `path` that is not exactly as `quickstart` generated it.
 pub(super) fn is_edited(path: &Path) -> io::Result<bool> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         read => read?,
     };
-    let text = String::from_utf8_lossy(&bytes);
+    Ok(!has_checksum(&bytes))
+}
+
+fn has_checksum(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
     let parts = text.rsplit_once(CHECKSUM_PREFIX);
-    Ok(parts.is_none_or(|(body, _)| with_checksum(body) != text))
+    parts.is_some_and(|(body, _)| with_checksum(body) == text)
 }
 
 /// Creates or atomically replaces the file at `path`, which is in `folder`.
@@ -128,6 +150,11 @@ fn text(options: &Options) -> String {
         nats,
     } = options;
     let nats = nats.map(to_nats).unwrap_or_default();
+    let token = if options.needs_token() {
+        format!("token_file = \"{TOKEN_FILE}\"\n")
+    } else {
+        String::new()
+    };
     let [filter, drain_timeout, listeners, routes, acl] = if *demo {
         ["plant/#", "1s", DEMO_LISTENERS, DEMO_ROUTES, DEMO_ACL]
     } else {
@@ -206,7 +233,7 @@ max_connections_per_ip = 256       # does not apply to loopback
 # The dashboard, the admin API, /livez, /readyz and /metrics.
 [admin]
 bind = "{admin}"
-
+{token}
 # quickstart prints only warnings and rejected MQTT clients unless you pass `--log info`.
 [telemetry]
 log = {{ format = "text", level = "info" }}

@@ -1,13 +1,13 @@
 //! A listening socket whose accepted sockets are not registered with Tokio.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixListener;
 
-use rustix::net::SocketFlags;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
+use super::platform;
 use super::socket::LazyUnixSocket;
 use crate::exec::Exec;
 
@@ -42,8 +42,7 @@ impl UnixAcceptor {
 
     /// Accepts the next connection without waiting.
     pub(crate) fn try_accept(&self) -> io::Result<LazyUnixSocket> {
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let accepted = rustix::net::accept_with(&self.listener, flags)?;
+        let accepted = platform::accept(self.listener.as_fd())?;
         Ok(LazyUnixSocket::new(&self.exec, accepted))
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rustix::io::Errno;
 use socket2::SockAddr;
 
 use super::socket::LazyUnixSocket;
@@ -40,14 +41,10 @@ pub(super) async fn connect(exec: &Exec, path: &Path) -> io::Result<LazyUnixSock
 
 /// Returns whether `error` is a temporary lack of backlog space, descriptors or memory.
 pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
-    const ENOMEM: i32 = 12;
-    const ENFILE: i32 = 23;
-    const EMFILE: i32 = 24;
-    const ENOBUFS: i32 = 105;
     error.kind() == io::ErrorKind::WouldBlock
         || matches!(
-            error.raw_os_error(),
-            Some(ENOMEM | ENFILE | EMFILE | ENOBUFS)
+            Errno::from_io_error(error),
+            Some(Errno::NOMEM | Errno::NFILE | Errno::MFILE | Errno::NOBUFS)
         )
 }
 

@@ -8,15 +8,15 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
-use nix::sys::socket::{getsockopt, sockopt};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags};
-use socket2::{Domain, SockAddr, SockRef, Type};
+use rustix::net::{RecvFlags, SendAncillaryBuffer};
+use socket2::{SockAddr, SockRef};
 use tokio::io::{Interest, Ready};
 use tokio::net::UnixStream;
 use weida_core::LocalPrincipal;
 
+use super::platform::{self, READ_CLOSED, SEND_FLAGS};
 use crate::exec::Exec;
 
 /// One end of a connected Unix stream socket.
@@ -42,20 +42,14 @@ impl LazyUnixSocket {
 
     /// Connects without waiting. Returns `WouldBlock` if the listener's backlog is full.
     pub(super) fn connect(exec: &Exec, addr: &SockAddr) -> io::Result<Self> {
-        let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        let socket = platform::socket()?;
         socket.connect(addr)?;
         Ok(Self::new(exec, socket.into()))
     }
 
     /// Returns the peer's credentials at the time of connecting (`SO_PEERCRED`).
     pub(crate) fn principal(&self) -> io::Result<LocalPrincipal> {
-        // The PID is 0 if the peer is in another PID namespace.
-        let cred = self.with_fd(|fd| Ok(getsockopt(&fd, sockopt::PeerCredentials)?))?;
-        Ok(LocalPrincipal {
-            uid: cred.uid(),
-            gid: cred.gid(),
-            pid: u32::try_from(cred.pid()).ok().filter(|&pid| pid != 0),
-        })
+        self.with_fd(platform::principal)
     }
 
     /// Reads into the spare capacity of `buf`. Returns 0 at end of stream.
@@ -78,7 +72,7 @@ impl LazyUnixSocket {
     /// Writes a prefix of `bytes` and returns its length.
     pub(crate) fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         self.try_io(Interest::WRITABLE, |fd| {
-            Ok(rustix::net::send(fd, bytes, SendFlags::NOSIGNAL)?)
+            Ok(rustix::net::send(fd, bytes, SEND_FLAGS)?)
         })
     }
 
@@ -86,7 +80,7 @@ impl LazyUnixSocket {
     pub(super) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.try_io(Interest::WRITABLE, |fd| {
             let mut no_ancillary = SendAncillaryBuffer::default();
-            let sent = rustix::net::sendmsg(fd, slices, &mut no_ancillary, SendFlags::NOSIGNAL)?;
+            let sent = rustix::net::sendmsg(fd, slices, &mut no_ancillary, SEND_FLAGS)?;
             Ok(sent)
         })
     }
@@ -109,7 +103,7 @@ impl LazyUnixSocket {
 
     /// Returns whether the peer has closed its write direction, even if unread data remains.
     pub(super) fn is_read_closed(&self) -> bool {
-        self.has_events(PollFlags::RDHUP | PollFlags::HUP)
+        self.has_events(READ_CLOSED)
     }
 
     /// Polls without waiting and returns whether any of `flags` is set.

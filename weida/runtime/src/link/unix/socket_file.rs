@@ -11,8 +11,10 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use rand::Rng as _;
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::SockAddr;
 use weida_core::addr::MAX_SOCKET_PATH_BYTES;
+
+use super::platform;
 
 /// Listen backlog. The kernel clamps it to its own maximum.
 pub(crate) const BACKLOG: i32 = 1024;
@@ -104,7 +106,7 @@ fn check_free(path: &Path) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
     // The probe does not block. A full backlog also indicates a live listener.
-    let probe = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    let probe = platform::socket()?;
     match probe.connect(&SockAddr::unix(path)?) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -135,12 +137,13 @@ impl PrivateDir {
 
     /// Binds a listening socket in this directory with mode 0600.
     fn listen(&self) -> io::Result<UnixListener> {
-        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        let socket = platform::socket()?;
         // The temporary path can exceed the socket address limit even if the final path fits.
         let directory = fs::File::open(&self.path)?;
         let short = format!("/proc/self/fd/{}/s", directory.as_raw_fd());
         let direct = self.socket();
-        let name = if direct.as_os_str().len() <= MAX_SOCKET_PATH_BYTES {
+        let fits = direct.as_os_str().len() <= MAX_SOCKET_PATH_BYTES;
+        let name = if fits || !cfg!(target_os = "linux") {
             direct.clone()
         } else {
             PathBuf::from(short)

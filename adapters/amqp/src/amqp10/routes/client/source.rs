@@ -38,6 +38,8 @@ pub(crate) struct NodeReader {
     session: Arc<SessionRef>,
     /// The link name, which also names a durable subscription.
     pub(super) link_name: Box<str>,
+    /// Whether `link_name` contains the gateway's ID.
+    is_named_by_id: bool,
     recorder: StateRecorder,
     /// The kind of stream that the address may be on the current connection.
     pub(super) stream: Option<StreamKind>,
@@ -54,6 +56,7 @@ impl NodeReader {
     ) -> Result<Self, RouteTableError> {
         let route = &config.route;
         let source = cx.source(&route.id)?;
+        let gateway_id = cx.process.gateway_id.to_string();
         let position = StreamPosition::new(route.name.clone(), config.from.stream_offset)
             .reporting_to(&source);
         Ok(Self {
@@ -61,6 +64,7 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: link_name(broker.container_id(), &config).into(),
+            is_named_by_id: broker.container_id().ends_with(&gateway_id),
             recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             stream: None,
             position,
@@ -170,6 +174,9 @@ impl NodeReader {
         }
         let (link, response) = connection.attach(request).await?;
         if is_durable {
+            if self.is_named_by_id {
+                self.recorder.warn_if_id_is_new(&state);
+            }
             self.recorder.record(state);
         } else {
             self.recorder.record_no_object();

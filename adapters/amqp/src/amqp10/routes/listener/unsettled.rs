@@ -5,6 +5,7 @@ mod subscribers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weida_engine::store::StoreClock;
 use weida_engine::{DeliveryId, Envelope};
 
 pub(crate) use self::subscribers::{Subscriber, SubscriberBudget, SubscriberCopy, Subscribers};
@@ -83,12 +84,13 @@ impl UnsettledDelivery {
     }
 
     /// Builds the row to store. `location` is the listener and the address.
-    pub(crate) fn row(&self, location: (&str, &str)) -> MessageRow {
+    pub(crate) fn row(&self, location: (&str, &str), clock: &StoreClock) -> MessageRow {
         MessageRow::new(
             &self.envelope,
             &self.subject,
             location,
             (self.delivery_count, self.return_count),
+            clock,
         )
     }
 }

@@ -190,7 +190,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let retains = publish.retain && is_first && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
-                .with_reason("the store is full");
+                .with_reason(self.session.journal().refusal_reason());
             self.report_rejection(rejection, Some(&publish.topic));
             return (
                 PublishVerdict::Refused(rejection),

@@ -4,11 +4,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use weida_engine::BoxFuture;
 
-use super::{AwaitedBy, FULL, HEALTHY, StoreWriter};
+use super::{AwaitedBy, FULL, HEALTHY, READ_ONLY, StoreWriter, write_time};
 use crate::broker::session::message::Message;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
@@ -54,9 +53,6 @@ impl Journal for StoreWriter {
         let value = encode_row(&key, &row);
         if record.disconnected.is_some() {
             return self.put(key, Some(value), AwaitedBy::None, false);
-        }
-        if record.expiry_secs > 0 {
-            self.adjust_heartbeat(Duration::from_secs(record.expiry_secs.into()));
         }
         self.put(key, Some(value), AwaitedBy::Session, false)
     }
@@ -131,7 +127,7 @@ impl Journal for StoreWriter {
             .queue_copy((to, copy.seq), queued, from, token);
         // QoS 2 copies are sent only after the commit, so a delay gains nothing.
         let lazy = online && copy.qos == QoS::AtLeastOnce;
-        self.schedule(state, lazy, PendingWakers::default());
+        self.schedule(state, write_time(lazy), PendingWakers::default());
         token
     }
 
@@ -142,7 +138,7 @@ impl Journal for StoreWriter {
         state
             .pending
             .record_pubrec(key, message, token, &mut wakers);
-        self.schedule(state, false, wakers);
+        self.schedule(state, write_time(false), wakers);
         token
     }
 
@@ -150,7 +146,7 @@ impl Journal for StoreWriter {
         let mut wakers = PendingWakers::default();
         let mut state = self.state.lock();
         if state.pending.finish(key, content, &mut wakers) {
-            return self.schedule(state, true, wakers);
+            return self.schedule(state, write_time(true), wakers);
         }
         drop(state);
         wakers.wake();
@@ -163,21 +159,27 @@ impl Journal for StoreWriter {
             row.publisher = change.publisher.map(PublisherRow::new).map(Box::new);
             encode_row(&key, &row)
         });
-        let qos = change.message.map(|message| message.publish().qos);
-        // QoS 0 is not acknowledged, so nothing waits for the write.
-        let awaited_by = if qos == Some(QoS::AtMostOnce) {
-            AwaitedBy::None
-        } else {
-            AwaitedBy::Publisher
-        };
-        self.put(key, value, awaited_by, !change.replaces)
+        let is_new = !change.replaces;
+        match value {
+            _ if change.is_acknowledged => self.put(key, value, AwaitedBy::Publisher, is_new),
+            Some(value) => self.put_lazily(key, value, is_new),
+            None => self.put(key, None, AwaitedBy::None, is_new),
+        }
     }
 
     fn health(&self) -> StoreHealth {
         match self.health.load(Ordering::Relaxed) {
             HEALTHY => StoreHealth::Healthy,
-            FULL => StoreHealth::Full,
+            FULL | READ_ONLY => StoreHealth::Full,
             _ => StoreHealth::Failing,
+        }
+    }
+
+    fn refusal_reason(&self) -> &'static str {
+        if self.health.load(Ordering::Relaxed) == READ_ONLY {
+            "store I/O error: the disk is read-only"
+        } else {
+            "the store is full"
         }
     }
 
@@ -215,7 +217,7 @@ impl Journal for StoreWriter {
     ) -> BoxFuture<'static, Vec<MessageCopy>> {
         Box::pin(read_copies(
             Arc::clone(&self.store),
-            self.clock,
+            self.clock.clone(),
             queue_id,
             copies,
         ))

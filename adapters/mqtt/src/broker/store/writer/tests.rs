@@ -44,11 +44,10 @@ fn finish(writer: &StoreWriter, queue_id: QueueId, seq: u64, message: &Arc<Messa
     writer.delete_copy((queue_id, seq), ContentRef::Message(Arc::clone(message)));
 }
 
-/// Returns the table letter of each stored row, in order, excluding the heartbeat.
+/// Returns the table letter of each stored row, in order.
 async fn tables(store: &MemoryStore) -> String {
     let rows = store.scan(KeyRange::all(), 100).await.unwrap();
-    let tables = rows.iter().map(|(key, _)| char::from(key[0]));
-    tables.filter(|table| *table != 'M').collect()
+    rows.iter().map(|(key, _)| char::from(key[0])).collect()
 }
 
 /// Writes the pending changes and stops.
@@ -71,7 +70,7 @@ async fn copy_acknowledged_before_the_write_is_never_stored() {
     );
     write_all(&writer, BodyRefCounts::default()).await;
     let rows = store.scan(KeyRange::all(), 9).await.unwrap();
-    assert!(rows.is_empty(), "not even a heartbeat is written: {rows:?}");
+    assert!(rows.is_empty(), "{rows:?}");
     let slow = writer.save_copy(SESSION_A, &copy(&message, 8), None, false);
     write_all(&writer, BodyRefCounts::default()).await;
     assert!(is_committed(&writer, slow));
@@ -125,7 +124,7 @@ async fn token_follows_a_copy_that_moves_between_queues() {
 
 #[tokio::test(start_paused = true)]
 async fn full_store_resumes_after_a_deletion() {
-    let store = Arc::new(MemoryStore::new(2, 1 << 20));
+    let store = Arc::new(MemoryStore::new(1, 1 << 20));
     let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
     let stop = CancellationToken::new();
     let message = test_message("a");
@@ -165,8 +164,8 @@ async fn full_store_commits_no_message_and_does_not_delay_the_stop() {
 /// While the store is full, a moved copy keeps its old row and clients can still connect.
 #[tokio::test(start_paused = true)]
 async fn full_store_loses_no_moved_copy() {
-    // Space for the heartbeat, one copy and one more row.
-    let store = Arc::new(MemoryStore::new(3, 1 << 20));
+    // Space for one copy and one more row.
+    let store = Arc::new(MemoryStore::new(2, 1 << 20));
     let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
     let stop = CancellationToken::new();
     let message = test_message("a");
@@ -204,7 +203,7 @@ async fn atomic_batch_is_never_split() {
     let (sender, receiver) = std::sync::mpsc::channel();
     let other = Arc::clone(&writer);
     let thread = std::thread::spawn(move || {
-        let (changes, _) = other.take_batch(BatchFilter::All);
+        let changes = other.take_batch(BatchFilter::All);
         sender.send(changes.len()).unwrap();
     });
     let put = |key| writer.put(Bytes::from_static(key), None, AwaitedBy::None, false);
@@ -221,6 +220,8 @@ async fn atomic_batch_is_never_split() {
 pub(super) struct FaultyStore {
     pub(super) rows: MemoryStore,
     fault: Mutex<Option<Fault>>,
+    /// For each batch, whether it needed a sync at once.
+    syncs: Mutex<Vec<bool>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -237,6 +238,7 @@ impl FaultyStore {
         Arc::new(Self {
             rows: MemoryStore::new(1000, 1 << 20),
             fault: Mutex::default(),
+            syncs: Mutex::default(),
         })
     }
 
@@ -260,6 +262,7 @@ impl Store for FaultyStore {
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
         let fault = *self.fault.lock();
+        self.syncs.lock().push(!batch.defers_sync());
         Box::pin(async move {
             // Let other tasks run during the write.
             tokio::task::yield_now().await;
@@ -348,6 +351,7 @@ async fn retained_updates_do_not_grow_the_store() {
                 message: Some(&message),
                 publisher: None,
                 replaces: round > 0,
+                is_acknowledged: true,
             });
         }
         write_all(&writer, BodyRefCounts::default()).await;
@@ -356,4 +360,40 @@ async fn retained_updates_do_not_grow_the_store() {
     let rows = store.scan(Table::Retained.all(), 9).await.unwrap();
     assert_eq!(rows.len(), 1);
     assert_eq!(bytes.first(), bytes.last());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_awaited_changes_are_synced_and_retained_qos_0_waits() {
+    let store = FaultyStore::new();
+    let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
+    let stop = CancellationToken::new();
+    let message = test_message("a");
+    let retain = |is_acknowledged| {
+        writer.save_retained(&crate::broker::session::RetainedChange {
+            group: "g",
+            topic: message.topic(),
+            message: Some(&message),
+            publisher: None,
+            replaces: true,
+            is_acknowledged,
+        });
+    };
+    let take_syncs = || std::mem::take(&mut *store.syncs.lock());
+    let work = async {
+        for _ in 0..300 {
+            retain(false);
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(take_syncs(), [false]);
+        retain(true);
+        sleep(LAZY_WRITE_DELAY).await;
+        finish(&writer, SESSION_A, 1, &message);
+        sleep(Duration::from_hours(1)).await;
+        assert_eq!(take_syncs(), [true, false]);
+        retain(false);
+        stop.cancel();
+    };
+    let (written, ()) = tokio::join!(writer.run(BodyRefCounts::default(), stop.clone()), work);
+    written.unwrap();
+    assert_eq!(take_syncs(), [false], "a shutdown writes what waits");
 }

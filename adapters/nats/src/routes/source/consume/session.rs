@@ -157,9 +157,20 @@ impl<'a> ConsumerSession<'a> {
             consumer.source.report_gap(None, reason);
         }
         consumer.spec.was_bound = true;
-        match consumer.spec.state() {
-            Some(state) => consumer.recorder.record(state),
-            None => consumer.recorder.record_no_object(),
+        if let Some(state) = consumer.spec.state() {
+            if was_missing && consumer.recorder.is_id_new() {
+                let progress = context.drive(connection, consumer_state(&api, &bound));
+                // In a stream without any history, an earlier ID has left no position behind.
+                let is_unused = progress.await?.is_ok_and(|progress| {
+                    progress.last_stream_seq == 0 && progress.undelivered == 0
+                });
+                if !is_unused {
+                    consumer.recorder.warn_if_id_is_new(&state);
+                }
+            }
+            consumer.recorder.record(state);
+        } else {
+            consumer.recorder.record_no_object();
         }
         consumer.set_id_salt(&bound.name);
         let ack_inbox = client.new_inbox();

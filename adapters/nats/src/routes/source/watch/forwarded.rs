@@ -131,7 +131,7 @@ impl ForwardedKeys {
         }
         let unsaved: Vec<&str> = self.unsaved.iter().map(|key| &**key).collect();
         for keys in unsaved.chunks(BATCH_ROWS) {
-            let mut batch = Batch::new();
+            let mut batch = Batch::new().with_deferred_sync();
             for &key in keys {
                 let row = [&self.row_prefix[..], &key_hash(&[key.as_bytes()])].concat();
                 let value = self
