@@ -63,3 +63,16 @@ jobs:
       # This needs the advisory database on the internet, which `.ci/run` does not require.
       - if: matrix.name == 'lints'
         run: compat-tests/tool cargo-deny check advisories
+
+  macos:
+    name: macOS
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --workspace --locked --no-run
+      - run: target/debug/weida-gateway --version
+      # Some tests read /proc or use other features of Linux.
+      - run: cargo test --workspace --locked --no-fail-fast
+        continue-on-error: true

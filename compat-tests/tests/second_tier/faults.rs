@@ -30,6 +30,7 @@ mod kafka;
 mod limits;
 mod link;
 mod pairs;
+mod power_cuts;
 mod producer;
 mod site;
 mod soak;

@@ -15,4 +15,5 @@ mod secrets;
 mod standalone;
 mod storage;
 mod store_commands;
+mod unattended;
 mod unmatched;

@@ -113,3 +113,30 @@ fn token_file_assigns_a_role_per_line() {
     }
     assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
 }
+
+#[cfg(feature = "demo")]
+#[tokio::test(start_paused = true)]
+async fn open_demo_needs_no_token_until_it_ends() {
+    let access = AccessControl::new(&admin_config(Some("secret"), false), None);
+    let is_allowed = |path: &str, required: Role| {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = path.parse().unwrap();
+        let client = ClientInfo::new(Origin::Net("10.88.0.1:5".parse().unwrap()));
+        request.extensions_mut().insert(ConnectInfo(client));
+        let host = "127.0.0.1:7480".parse().unwrap();
+        request.headers_mut().insert(header::HOST, host);
+        access.authorize(&request, required).is_ok()
+    };
+    let allowed = || {
+        [
+            is_allowed("/api/v1/status", Role::View),
+            is_allowed("/api/v1/routes/a:pause", Role::Operate),
+            is_allowed("/api/v1/reload", Role::Operate),
+        ]
+    };
+    assert_eq!(allowed(), [false; 3]);
+    access.open_demo();
+    assert_eq!(allowed(), [true, true, false]);
+    access.end_demo();
+    assert_eq!(allowed(), [false; 3]);
+}
