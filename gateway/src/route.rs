@@ -287,8 +287,7 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, config.route.is_request, persistence);
         let route = Self::new(config, shared, None);
-        let access = (&[][..], &Arc::default());
-        route.update_dependent_state(&[], access, gateway_id, &Arc::default(), None);
+        route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
