@@ -46,8 +46,8 @@ impl Precision {
         nanos.div_euclid(self.0)
     }
 
-    /// Converts an [arrival time](weida_engine::Envelope::arrival_nanos). Its digits below the
-    /// millisecond number the messages, so the last ones tell a burst apart.
+    /// Converts a [message's time](weida_engine::Envelope::time_or_arrival_nanos). Its digits below
+    /// the millisecond number the messages, so the last ones tell a burst apart.
     pub(crate) fn arrival(self, nanos: u64) -> i64 {
         let nanos = i64::try_from(nanos).unwrap_or(i64::MAX);
         if self == Self::MICROSECOND {

@@ -154,7 +154,7 @@ pub struct BatchConfig {
     /// empty is left out. The default is `{ topic = "{topic}" }`.
     pub tags: Option<BTreeMap<String, String>>,
     /// For `influx`, the template of the point's time in RFC 3339 or Unix seconds, such as
-    /// `"{json.time}"`. The default is the time at which the message arrived.
+    /// `"{json.time}"`. The default is the message's own time, or else that of its arrival.
     pub time: Option<String>,
 }
 

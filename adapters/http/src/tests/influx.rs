@@ -153,6 +153,14 @@ fn timestamp_has_the_precision_of_the_url() {
 }
 
 #[test]
+fn point_has_the_time_of_its_message() {
+    let mut envelope = reading("7", "1");
+    envelope.headers.push("message-time", "5000").unwrap();
+    let line = encoder("path = '/write?precision=ms'")(&envelope);
+    assert!(line.ends_with(" 5000"), "{line}");
+}
+
+#[test]
 fn messages_of_one_millisecond_get_distinct_microseconds() {
     let encode = encoder("path = '/write?precision=u'");
     let lines = (0..1000).map(|number| {

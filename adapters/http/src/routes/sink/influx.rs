@@ -137,7 +137,7 @@ impl InfluxEncoder {
 
     fn timestamp(&self, route: &Route, envelope: &Envelope) -> Result<i64, PointError> {
         let Some(template) = &self.time else {
-            return Ok(self.precision.arrival(envelope.arrival_nanos()));
+            return Ok(self.precision.arrival(envelope.time_or_arrival_nanos()));
         };
         let nanos = parse_time(&route.render_text(template, envelope)?);
         Ok(self.precision.timestamp(nanos.ok_or(PointError::Time)?))
