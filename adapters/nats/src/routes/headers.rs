@@ -136,7 +136,9 @@ impl MappedProperties<'_> {
         let is_ack = ["$JS.ACK.", "$JS.FC."]
             .iter()
             .any(|prefix| subject.contains(prefix));
-        (!self.is_request && !is_ack).then_some(subject)
+        // A gateway sets a reply subject to learn whether its message was stored or received.
+        let is_from_gateway = self.headers.get(VIA).is_some();
+        (!self.is_request && !is_ack && !is_from_gateway).then_some(subject)
     }
 
     /// Returns the trace context. Repeated or invalid trace headers stay ordinary headers.

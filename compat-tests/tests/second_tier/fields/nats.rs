@@ -50,7 +50,8 @@ fn write(message: &Message) -> HeaderMap {
 
 fn read(received: &async_nats::Message) -> Message {
     let mut message = Message::new(&received.payload);
-    assert_eq!(received.reply, None);
+    // The gateway's own reply subject tells it whether there is a subscriber.
+    assert_ne!(received.reply.as_deref(), Some("answers"));
     for (name, values) in received.headers.iter().flat_map(HeaderMap::iter) {
         match (name.as_ref(), values[0].as_str()) {
             ("KV-Operation", "DEL") => message.set(DELETION, Some("true")),

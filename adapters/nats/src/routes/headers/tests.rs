@@ -218,6 +218,23 @@ fn reply_subject_is_the_reply_address_of_a_one_way_message() {
 }
 
 #[test]
+fn reply_subject_of_a_gateway_is_no_reply_address() {
+    let mut headers = HeaderList::new();
+    headers.push(VIA, "0707070707070707").unwrap();
+    let mapping = MappedProperties {
+        subject: "a.b",
+        reply: Some(b"_INBOX.7"),
+        is_request: false,
+        headers: &headers,
+        ack_subject: None,
+        queue: None,
+    };
+    let mut mapped = envelope();
+    mapping.fill(&mut mapped).unwrap();
+    assert_eq!(mapped.headers.get(REPLY_TO), None);
+}
+
+#[test]
 fn time_of_a_stream_message_adds_no_header_to_its_copy() {
     let address = AckSubject::parse("$JS.ACK.S.C.1.1.1.1700000000123456789.0").unwrap();
     let (mapped, _) = map_delivery(&[], Some(&address)).unwrap();
