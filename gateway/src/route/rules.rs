@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::RouteStats;
 use weida_engine::message::envelope::Sample;
-use weida_engine::message::fields::{EXPIRY, REQUEST_FIELDS};
+use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS};
 use weida_engine::message::identity::remove_verified_names;
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
@@ -314,7 +314,7 @@ impl RouteRules {
         if is_listed("content-type") {
             envelope.content_type = None;
         }
-        if is_listed(EXPIRY) || is_listed("amqp.expiration") {
+        if is_listed(EXPIRY) || EXPIRY_ORIGINS.iter().copied().any(is_listed) {
             envelope.clear_expiry();
         }
         let is_http = self.route.topic.syntax().is_http_path();

@@ -28,6 +28,8 @@ pub const CORRELATION: &str = "correlation-id";
 pub const TIME: &str = "message-time";
 /// [`Envelope::expires_at`] in a protocol without an expiry, in milliseconds since the Unix epoch.
 pub const EXPIRY: &str = "message-expiry";
+/// The protocol headers from which an expiry is read.
+pub const EXPIRY_ORIGINS: &[&str] = &["amqp.expiration", "amqp.absolute-expiry-time"];
 /// The names of AMQP's `type` and `app-id` in protocols without these properties.
 pub const AMQP_TYPE: &str = "amqp-type";
 /// See [`AMQP_TYPE`].
@@ -79,7 +81,7 @@ const NAMES: [FieldNames; 7] = [
     FieldNames {
         name: EXPIRY,
         aliases: &[],
-        origins: &["amqp.expiration", "amqp.absolute-expiry-time"],
+        origins: EXPIRY_ORIGINS,
     },
     FieldNames {
         name: AMQP_TYPE,

@@ -766,7 +766,7 @@ async fn failed_deliveries_report_their_cause() {
 
 /// A client may close its connection on such characters.
 #[tokio::test]
-async fn control_characters_in_topics_and_properties_are_dropped() {
+async fn control_characters_are_refused_in_topics_and_encoded_in_properties() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 16);
     let mut config = config();
@@ -785,9 +785,10 @@ async fn control_characters_in_topics_and_properties_are_dropped() {
     probe.push(invalid).await;
     let received = a.next_message().await;
     assert_eq!(received.topic.as_str(), "next");
-    assert_eq!(received.properties.message.content_type, None);
+    let content_type = received.properties.message.content_type.as_ref();
+    assert_eq!(content_type.unwrap().as_str(), "base64url:dGV4dApwbGFpbg");
     let pairs: Vec<_> = received.properties.message.user_properties.iter().collect();
-    assert_eq!(pairs, [("unit", "°C")]);
+    assert_eq!(pairs, [("site", "base64url:YQli"), ("unit", "°C")]);
 }
 
 #[tokio::test]
