@@ -43,10 +43,12 @@ impl RuntimeParts {
         if shared.stop.is_cancelled() {
             return false;
         }
+        // A message moves from a sender to the receipts, so check in this order.
+        if !shared.senders.is_empty() || shared.pending_writes.count() > 0 {
+            return true;
+        }
         let mut connections = self.connections.all().into_iter();
-        !shared.senders.is_empty()
-            || shared.pending_writes.count() > 0
-            || connections.any(|connection| connection.has_pending_receipts())
+        connections.any(|connection| connection.has_pending_receipts())
     }
 
     /// Closes all connections and bindings without waiting.

@@ -123,7 +123,19 @@ impl Replier {
     /// # Cancel safety
     ///
     /// Dropping the future drops the running calls, whose requesters get [`Error::NoReply`].
-    pub async fn serve<S>(&self, max_bytes: usize, mut service: S) -> Result<()>
+    pub fn serve<'a, S>(&'a self, max_bytes: usize, service: S) -> BoxFuture<'a, Result<()>>
+    where
+        S: Service<IncomingMessage> + Send + 'a,
+        S::Future: Send,
+        S::Response: Into<OutgoingMessage>,
+        S::Error: Display,
+    {
+        // Without the box, the compiler cannot prove that a task which serves a tower stack is
+        // `Send`.
+        Box::pin(self.answer_all(max_bytes, service))
+    }
+
+    async fn answer_all<S>(&self, max_bytes: usize, mut service: S) -> Result<()>
     where
         S: Service<IncomingMessage>,
         S::Response: Into<OutgoingMessage>,

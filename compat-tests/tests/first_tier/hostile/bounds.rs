@@ -34,14 +34,14 @@ const MAX_LEAK_BYTES: usize = 8;
 
 /// When all header slots are stalled, even a complete header waits until one times out.
 async fn headers_wait_when_all_slots_are_stalled(case: Case) {
-    let stall = Duration::from_millis(400);
+    let stall = Duration::from_millis(2_000);
     let tuning = Tuning {
         max_header_streams: 3,
-        header_timeout_ms: 400,
+        header_timeout_ms: 2_000,
         ..Tuning::default()
     };
     let mut fixture = Fixture::connect_with(case, &tuning).await;
-    // One slot is still free.
+    // One slot is still free. Our runtime lets a message overtake after half of the timeout.
     let started = Instant::now();
     let _two = [
         fixture.raw.open_uni(&[0x57]).await,

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -40,6 +40,9 @@ pub(super) struct Exit {
     successor: OnceLock<Handle>,
     /// The number of [`ExitGuard`]s.
     guards: AtomicUsize,
+    /// Whether a thread has started the move. Other workers may still be dropping tasks.
+    is_moving: AtomicBool,
+    /// Locked while `successor` is set, so that no task is saved after that.
     saved: Mutex<Vec<BoxFuture<'static, ()>>>,
     endings: Mutex<Vec<Weak<dyn Ending>>>,
 }
@@ -72,12 +75,27 @@ impl Exit {
         ExitGuard(Arc::clone(self))
     }
 
-    /// Runs `tasks` on a new Tokio runtime until all weida runtimes have ended.
-    fn finish(&self, tasks: Vec<BoxFuture<'static, ()>>) -> io::Result<()> {
+    /// Keeps a task that its Tokio runtime has dropped.
+    fn save(&self, task: BoxFuture<'static, ()>) {
+        let mut saved = self.saved.lock();
+        let Some(successor) = self.successor() else {
+            return saved.push(task);
+        };
+        drop(saved);
+        // If it is the successor that has shut down, this drops the task.
+        drop(successor.spawn(task));
+    }
+
+    /// Runs the saved tasks on a new Tokio runtime until all weida runtimes have ended.
+    fn finish(&self) -> io::Result<()> {
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        self.successor.get_or_init(|| runtime.handle().clone());
+        let tasks = {
+            let mut saved = self.saved.lock();
+            self.successor.get_or_init(|| runtime.handle().clone());
+            std::mem::take(&mut *saved)
+        };
         let endings = std::mem::take(&mut *self.endings.lock());
         runtime.block_on(async {
             for task in tasks {
@@ -100,14 +118,13 @@ impl Drop for ExitGuard {
         if self.0.guards.fetch_sub(1, Ordering::AcqRel) > 1 {
             return;
         }
-        let tasks = std::mem::take(&mut *self.0.saved.lock());
-        if tasks.is_empty() || self.0.successor().is_some() {
+        if self.0.saved.lock().is_empty() || self.0.is_moving.swap(true, Ordering::AcqRel) {
             return;
         }
         // This thread belongs to the old runtime, so it cannot run a new one.
         let exit = Arc::clone(&self.0);
         let thread = thread::Builder::new().name("weida-linger".to_owned());
-        let spawned = thread.spawn(move || exit.finish(tasks));
+        let spawned = thread.spawn(move || exit.finish());
         if let Err(error) = spawned.and_then(|thread| thread.join().unwrap_or(Ok(()))) {
             tracing::warn!(%error, "failed to deliver messages at shutdown");
         }
@@ -153,14 +170,12 @@ impl Future for MovableTask {
 
 impl Drop for MovableTask {
     fn drop(&mut self) {
-        let exit = &self.guard.0;
         let is_aborted = self.owner.as_ref().map(Weak::strong_count) == Some(0);
         if let Some(future) = self.future.take()
             && !is_aborted
             && !thread::panicking()
-            && exit.successor().is_none()
         {
-            exit.saved.lock().push(future);
+            self.guard.0.save(future);
         }
     }
 }

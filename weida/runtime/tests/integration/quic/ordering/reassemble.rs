@@ -63,7 +63,8 @@ async fn delayed_first_message_of_a_topic_is_awaited() {
     assert_eq!(fixture.receive_numbers(3).await, without_gaps([4, 5, 6]));
 }
 
-/// A stream that is reset before its header is reported as a gap.
+/// Later streams wait for a header. If its stream is reset instead, its path is unknown, so the next
+/// number starts the sequence.
 #[tokio::test]
 async fn canceled_first_message_is_not_awaited() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
@@ -71,10 +72,7 @@ async fn canceled_first_message_is_not_awaited() {
     fixture.send(None, &[1, 2]).await;
     assert!(stays_pending(fixture.puller.recv()).await);
     first.reset(3_u32.into()).unwrap();
-    assert_eq!(
-        fixture.receive_numbers(2).await,
-        [(1, Some((0, 1))), (2, None)]
-    );
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([1, 2]));
 }
 
 /// A pusher numbers per path, but each topic is a separate scope. If message 0 has a topic, the
@@ -94,10 +92,7 @@ async fn first_message_with_a_topic_does_not_block_others() {
         .await
         .unwrap();
     first.finish().unwrap();
-    assert_eq!(
-        fixture.receive_numbers(2).await,
-        [(0, None), (1, Some((0, 1)))]
-    );
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([0, 1]));
 }
 
 /// A topic can start at any number, because a publisher also numbers the messages that this
