@@ -100,12 +100,14 @@ async fn read_head(
     // The later streams may be using up the flow-control window that this head needs, so they
     // overtake it before it times out.
     let patience = connection.limits().header_timeout();
-    let patience = if connection.waits_for_heads() {
-        patience
+    let in_time = if connection.waits_for_heads() {
+        connection.unless_stalled(patience, &mut read).await
     } else {
-        patience / 2
+        // Progress does not extend this wait. A sender repeats the lost head of a large message
+        // only after its earlier ones, and other topics must not wait for that whole backlog.
+        connection.exec().timeout(patience / 2, &mut read).await
     };
-    let Some(read) = connection.unless_stalled(patience, &mut read).await else {
+    let Some(read) = in_time else {
         return Turn::Unordered(Box::pin(async move {
             if let Some(delivery) = read.await.and_then(|head| head.dispatch(&connection)) {
                 delivery.deliver().await;
