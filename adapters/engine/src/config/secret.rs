@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer};
+use sha2::{Digest as _, Sha256};
 use tracing::warn;
 use zeroize::Zeroizing;
 
@@ -21,12 +22,21 @@ type SecretText = Arc<Zeroizing<String>>;
 /// The secrets that exist in this process, for [`Secret::redact_all`].
 static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
 
-/// Stands in for a secret whose file is unreadable. No client can guess it, and its 40 hexadecimal
-/// digits are valid as every kind of secret.
-static PLACEHOLDER: LazyLock<String> = LazyLock::new(|| {
-    let (high, low): (u32, u128) = rand::rng().random();
-    format!("{high:08x}{low:032x}")
-});
+/// Returns the stand-in for a secret whose file is unreadable. No client can guess it, and its 40
+/// hexadecimal digits are valid as every kind of secret.
+///
+/// Each file has its own, because a broker receives its password, and must not learn the admin
+/// token from it.
+fn placeholder(path: &Path) -> String {
+    static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| rand::rng().random());
+    let digest = Sha256::new()
+        .chain_update(*KEY)
+        .chain_update(path.as_os_str().as_encoded_bytes())
+        .finalize();
+    let mut digits = format!("{digest:x}");
+    digits.truncate(40);
+    digits
+}
 
 fn register(text: Zeroizing<String>) -> SecretText {
     let text = Arc::new(text);
@@ -285,5 +295,18 @@ fn from_file(
     let mut warning = Diagnostics::lenient();
     warning.unavailable("E013", value, message, help);
     out.extend(warning);
-    Some(Secret::new(&**PLACEHOLDER).with_file(&path))
+    Some(Secret::new(placeholder(&path).as_str()).with_file(&path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_secrets_do_not_share_a_placeholder() {
+        let token = placeholder(Path::new("token"));
+        assert_eq!(token, placeholder(Path::new("token")));
+        assert_ne!(token, placeholder(Path::new("password")));
+        assert_eq!(token.len(), 40);
+    }
 }
