@@ -13,6 +13,7 @@ use weida_engine::config::{
 use weida_engine::report;
 use weida_net::check;
 
+use super::admin::IMAGE_VARIABLE;
 use super::machine;
 use super::names::warn_unused;
 
@@ -97,7 +98,14 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
         report!(out, error "E011" at section.value("data_dir"),
             "`data_dir` is empty"; help: "write `data_dir = \"data\"`, or remove the key");
     }
-    let default = state_directory(context);
+    // An image that finds a store beside the configuration must not start over with a new key.
+    let keeps_store_beside_configuration =
+        context.variable(IMAGE_VARIABLE).is_some() && root.resolve_path("data/store").is_dir();
+    let default = if keeps_store_beside_configuration {
+        None
+    } else {
+        state_directory(context)
+    };
     table.data_dir = match &table.written_data_dir {
         Some(folder) => folder.to_path_buf(),
         None => root.resolve_path(default.unwrap_or_else(|| "data".into())),
