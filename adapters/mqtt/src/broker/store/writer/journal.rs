@@ -159,7 +159,9 @@ impl Journal for StoreWriter {
             row.publisher = change.publisher.map(PublisherRow::new).map(Box::new);
             encode_row(&key, &row)
         });
-        let is_new = !change.replaces;
+        // An earlier deletion at QoS 0 may not be synced yet, so the value can still be on disk.
+        let is_acknowledged_deletion = change.is_acknowledged && value.is_none();
+        let is_new = !change.replaces && !is_acknowledged_deletion;
         match value {
             _ if change.is_acknowledged => self.put(key, value, AwaitedBy::Publisher, is_new),
             Some(value) => self.put_lazily(key, value, is_new),
