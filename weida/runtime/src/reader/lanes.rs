@@ -22,6 +22,8 @@ use crate::transfer::IncomingTransfer;
 const MAX_READING: usize = 64;
 /// The payloads behind an idle one are read up to this many times the size limit.
 const READ_AHEAD_PAYLOADS: usize = 4;
+/// The most transfers that are read ahead in one lane.
+const READ_AHEAD_TRANSFERS: usize = 256;
 
 /// The earlier transfers of its connection that a transfer must not overtake.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -162,7 +164,8 @@ impl<T: Send + 'static> PayloadReader<T> {
     fn read_ahead(&mut self, idle: &Read<T>) {
         let waiting = idle.lane.and_then(|lane| self.lanes.get_mut(&lane));
         let mut budget = idle.payload.max_bytes.saturating_mul(READ_AHEAD_PAYLOADS);
-        for (payload, _) in waiting.into_iter().flatten() {
+        // Reading a stream to its end returns its credit, so empty payloads need a bound too.
+        for (payload, _) in waiting.into_iter().flatten().take(READ_AHEAD_TRANSFERS) {
             if budget == 0 {
                 return;
             }
