@@ -18,6 +18,14 @@ pub struct Binding {
 }
 
 impl Binding {
+    /// Returns whether the exchange is known to route by something other than the binding key.
+    /// AMQP cannot tell an exchange's type. A number is a weight of `x-consistent-hash`.
+    fn ignores_routing_key(&self) -> bool {
+        matches!(&*self.exchange, "amq.fanout" | "amq.headers" | "amq.match")
+            || !self.arguments.is_empty()
+            || (!self.exchange.starts_with("amq.") && self.routing_key.parse::<u32>().is_ok())
+    }
+
     /// Creates a binding.
     #[must_use]
     pub fn new(exchange: &str, queue: &str, routing_key: &str) -> Self {
@@ -31,6 +39,9 @@ impl Binding {
 }
 
 pub(crate) fn binding_keys(bindings: Vec<Binding>) -> Vec<String> {
+    if bindings.iter().any(Binding::ignores_routing_key) {
+        return Vec::new();
+    }
     let keys = bindings.into_iter().map(|binding| binding.routing_key);
     keys.map(String::from).collect()
 }

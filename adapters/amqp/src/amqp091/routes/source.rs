@@ -461,7 +461,8 @@ fn bound_key<'a>(
 ) -> Result<&'a str, (DropCause, String)> {
     let routing_key = &*message.routing_key;
     // A retry queue returns a message through the default exchange.
-    if config.binding_keys.is_empty() || routing_key == &*config.queue {
+    let is_sent_to_queue = message.exchange.is_empty() && routing_key == &*config.queue;
+    if config.binding_keys.is_empty() || is_sent_to_queue {
         return Ok(routing_key);
     }
     let is_bound = |key: &&str| {
@@ -500,15 +501,16 @@ mod tests {
             binding_keys: vec!["plant.#".to_owned()],
             ..queue.clone()
         };
-        for (config, routing_key, cc, expected) in [
-            (&bound, "plant.7", "plant.8", Some("plant.7")),
-            (&bound, "cmd.open", "plant.8", Some("plant.8")),
-            (&bound, "cmd.open", "work", None),
-            (&bound, "work", "", Some("work")),
-            (&queue, "cmd.open", "", Some("cmd.open")),
+        for (config, exchange, routing_key, cc, expected) in [
+            (&bound, "amq.topic", "plant.7", "plant.8", Some("plant.7")),
+            (&bound, "amq.topic", "cmd.open", "plant.8", Some("plant.8")),
+            (&bound, "amq.topic", "cmd.open", "work", None),
+            (&bound, "amq.topic", "work", "", None),
+            (&bound, "", "work", "", Some("work")),
+            (&queue, "amq.topic", "cmd.open", "", Some("cmd.open")),
         ] {
             let message = ReceivedMessage {
-                exchange: "amq.topic".into(),
+                exchange: exchange.into(),
                 routing_key: routing_key.into(),
                 redelivered: false,
                 properties: Properties {
