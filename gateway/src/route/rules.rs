@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::RouteStats;
 use weida_engine::message::envelope::Sample;
-use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS};
+use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS, canonical_name};
 use weida_engine::message::identity::remove_verified_names;
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
@@ -333,9 +333,11 @@ impl RouteRules {
             return Ok(());
         }
         let is_http = self.route.topic.syntax().is_http_path();
+        let is_replaced = |name: &str| self.replaced_headers.contains_any_spelling(name, is_http);
+        // Under another name of a field, a sender's value would win over the operator's.
         envelope
             .headers
-            .retain(|name, _| !self.replaced_headers.contains_any_spelling(name, is_http));
+            .retain(|name, _| !is_replaced(name) && !is_replaced(canonical_name(name)));
         for (name, value) in set {
             envelope.headers.push(name, value).map_err(|error| {
                 let reason = format!("cannot set header `{name}`: {error}");

@@ -205,7 +205,7 @@ impl Headers {
         (text, value_type): (&str, HeaderType),
         properties: &[&str],
     ) -> Result<(), HeadersError> {
-        if properties.contains(&name) {
+        if properties.contains(&canonical_name(name)) {
             self.push_typed(name, text, value_type.ordinary())
         } else {
             self.push_typed(name, text, value_type)
@@ -320,6 +320,13 @@ impl Envelope {
             }
         }
     }
+}
+
+/// Returns the name of the field for which `name` is another name, or else `name`.
+#[must_use]
+pub fn canonical_name(name: &str) -> &str {
+    let aliased = NAMES.iter().find(|names| names.aliases.contains(&name));
+    aliased.map_or(name, |names| names.name)
 }
 
 fn unix_time() -> Duration {
