@@ -1,6 +1,7 @@
 //! The ways in which a runtime ends: lingering, draining and closing at once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -23,6 +24,8 @@ pub(crate) struct RuntimeParts {
     pub(crate) pool: Arc<ConnectionPool>,
     /// Set when [`Ending::end`] has completed.
     ended: OnceCell<()>,
+    /// Set when [`linger`] has begun.
+    is_lingering: AtomicBool,
 }
 
 impl RuntimeParts {
@@ -34,6 +37,7 @@ impl RuntimeParts {
             connections,
             pool,
             ended: OnceCell::new(),
+            is_lingering: AtomicBool::new(false),
         }
     }
 
@@ -48,7 +52,10 @@ impl RuntimeParts {
             return true;
         }
         let mut connections = self.connections.all().into_iter();
+        // Lingering takes the receipts out of their connections, and another thread may drop the
+        // last handle meanwhile.
         connections.any(|connection| connection.has_pending_receipts())
+            || self.is_lingering.load(Ordering::SeqCst)
     }
 
     /// Closes all connections and bindings without waiting.
@@ -83,6 +90,7 @@ impl Ending for RuntimeParts {
 /// Delivers what was sent for at most `linger`, logs what is left, and closes.
 pub(crate) async fn linger(runtime: &RuntimeParts) {
     let shared = &runtime.shared;
+    runtime.is_lingering.store(true, Ordering::SeqCst);
     let limit = shared.config.linger;
     let start = shared.exec.now();
     // An outbox may still need a connection, which a draining runtime would not open.

@@ -58,7 +58,7 @@ fn run_program(
         match end {
             End::Drop => {}
             End::Shutdown => runtime.shutdown().await,
-            End::HeldByTask => drop(runtime.exec().handle().spawn(async move {
+            End::HeldByTask => drop(tokio::spawn(async move {
                 let _pusher = pusher;
                 std::future::pending::<()>().await;
             })),
