@@ -25,6 +25,8 @@ const MAX_PERIODS: usize = 5;
 const TOLERANCE: (usize, usize) = (RENAMES / 2, RENAMES * 512);
 /// At least the capacity of the admin API's buffer of events.
 const EVENTS: usize = 4096;
+/// The strings of a cleared alarm.
+const ALLOCATIONS_PER_ALARM: usize = 5;
 
 /// Returns the number and the size of the live allocations, once `linger` has passed and they have
 /// stopped falling.
@@ -41,6 +43,10 @@ async fn live_allocations(gateway: &mut InProcessGateway, linger: Duration) -> (
         (0..EVENTS).for_each(|_| gateway.state.events().push("state", 0));
         let stats = ALLOCATOR.stats();
         let objects = stats.allocations.saturating_sub(stats.deallocations);
+        // The history of alarms is bounded too. The slower the machine, the more often a sample of
+        // the monitor sees a rejected reload.
+        let alarms = gateway.state.monitor().recent_alarms().len();
+        let objects = objects - alarms * ALLOCATIONS_PER_ALARM;
         let bytes = stats
             .bytes_allocated
             .saturating_sub(stats.bytes_deallocated);
