@@ -3,7 +3,7 @@
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use weida::{Identity, Puller, Pusher, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{free_address, wait_until};
 
@@ -58,7 +58,7 @@ fn run_program(
         match end {
             End::Drop => {}
             End::Shutdown => runtime.shutdown().await,
-            End::HeldByTask => drop(tokio::spawn(async move {
+            End::HeldByTask => drop(Handle::current().spawn(async move {
                 let _pusher = pusher;
                 std::future::pending::<()>().await;
             })),
