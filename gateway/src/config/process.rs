@@ -243,7 +243,9 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
     let path = data_dir.join(table.path.as_deref().unwrap_or("store"));
     let mut max_bytes = table.max_bytes.as_u64();
     let mut min_free_disk = table.min_free_disk.as_u64();
-    if let Some(disk) = machine::disk_size(&path).filter(|_| table.engine == StoreEngine::Log) {
+    if table.engine == StoreEngine::Log
+        && let Some(disk) = machine::disk_size(&path)
+    {
         if !section.has("min_free_disk") {
             min_free_disk = min_free_disk.min(disk / 10);
         }

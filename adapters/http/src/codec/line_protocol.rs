@@ -269,8 +269,11 @@ fn stamp_line(line: &str, default_timestamp: &str, out: &mut String) -> Result<(
     let mut fields = Vec::new();
     loop {
         let (key, after_key) = split_at_unescaped(rest, b"=, ");
-        let value = after_key.strip_prefix('=').filter(|_| !key.is_empty());
-        let (is_finite, after_value) = skip_value(value.ok_or(LineProblem::Field)?)?;
+        if key.is_empty() {
+            return Err(LineProblem::Field);
+        }
+        let value = after_key.strip_prefix('=').ok_or(LineProblem::Field)?;
+        let (is_finite, after_value) = skip_value(value)?;
         if is_finite {
             fields.push(&rest[..rest.len() - after_value.len()]);
         }

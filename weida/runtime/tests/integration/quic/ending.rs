@@ -178,7 +178,7 @@ async fn lingering_ends_without_a_peer() {
     let runtime = Runtime::new(config).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
     pusher
-        .connect_lazy("weida+inproc://nobody-lingers/x")
+        .connect_lazy("weida+inproc://unbound-linger/x")
         .unwrap();
     send_all(&pusher).await;
     with_timeout(runtime.clone().shutdown()).await;
