@@ -36,13 +36,17 @@ memory_max = "224MiB"
 "##
     ));
     let gateway = Gateway::run(&configuration).await;
-    let mut load = tokio::task::JoinSet::new();
+    // All clients connect before the load starts, because the gateway refuses them afterwards.
+    let mut streams = Vec::new();
     for client in 0..CLIENTS {
-        let port = gateway.mqtt_port;
+        let connect = connect(&format!("c{client}"), None);
+        let (stream, code) = session(gateway.mqtt_port, &connect).await;
+        assert_eq!(code, 0);
+        streams.push(stream);
+    }
+    let mut load = tokio::task::JoinSet::new();
+    for stream in streams {
         load.spawn(async move {
-            let connect = connect(&format!("c{client}"), None);
-            let (stream, code) = session(port, &connect).await;
-            assert_eq!(code, 0);
             let (mut reads, mut writes) = stream.into_split();
             let payload = vec![b'x'; 100_000];
             let writing = async {
