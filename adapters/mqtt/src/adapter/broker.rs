@@ -294,6 +294,7 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
             && spec.settings.store_is_durable
             && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
         needs_sink_session: needs_sink_session(&source.spec, spec),
+        reads_sinks: reads_sinks(&source.spec, spec),
         filters: widest(&filter::parse_all(
             &source.config.topic,
             source.config.shared.as_deref(),
@@ -330,9 +331,14 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
 /// and to the retained values of a two-way bridge.
 fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
     let mqtt = &spec.instance().options.mqtt;
+    (mqtt.version.name_before_5().is_some() || mqtt.no_local || reader.is_two_way)
+        && reads_sinks(reader, spec)
+}
+
+/// Returns whether `reader` may receive messages of the broker's sinks.
+fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
     let mut writers = spec.sinks.iter();
-    (mqtt.version != VersionChoice::V5 || mqtt.no_local || reader.is_two_way)
-        && writers.any(|writer| may_read(&reader.route, &writer.spec.route))
+    writers.any(|writer| may_read(&reader.route, &writer.spec.route))
 }
 
 /// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does

@@ -15,8 +15,8 @@
 //!
 //! The broker holds a route's backlog in its session, so a route is placed only once. It then
 //! stays as long as its ID does, whatever happens to its other keys. The exception is a route that
-//! starts to read what a sink publishes: it moves to a configured session, where echoes are
-//! recognized.
+//! reads what a sink publishes, once only the sink's connection can recognize these echoes: it
+//! moves to a configured session. MQTT 5 is assumed until the broker accepts an older version.
 
 use weida_engine::adapter::ComponentError;
 use weida_engine::{GatewayId, RouteId};
@@ -43,6 +43,8 @@ pub(super) struct SessionAssignment {
     subscriptions: Vec<RouteSubscription>,
     /// Whether the broker allows added sessions, as far as is known.
     allows_added: bool,
+    /// Whether messages carry their loop markers, as far as is known. That takes MQTT 5.
+    has_loop_markers: bool,
 }
 
 /// One filter of one route.
@@ -129,6 +131,7 @@ impl SessionAssignment {
             configured,
             subscriptions,
             allows_added: true,
+            has_loop_markers: true,
         })
     }
 
@@ -139,6 +142,27 @@ impl SessionAssignment {
         let client_ids = &self.client_ids;
         self.subscriptions
             .retain(|old| client_ids[old.session] != *client_id);
+    }
+
+    /// Records a connection with a version before MQTT 5. Returns whether one of `sources` has to
+    /// leave an added session because of that.
+    pub(super) fn lose_loop_markers(&mut self, sources: &[BrokerSource]) -> bool {
+        self.has_loop_markers = false;
+        let owners = self.previous_sessions(sources);
+        !self.sessions_to_leave(sources, &owners).is_empty()
+    }
+
+    const fn needs_sink_session(&self, source: &BrokerSource) -> bool {
+        source.needs_sink_session || (source.reads_sinks && !self.has_loop_markers)
+    }
+
+    /// Returns the added sessions among `owners` whose source needs the session of the sinks.
+    fn sessions_to_leave(&self, sources: &[BrokerSource], owners: &[Option<usize>]) -> Vec<usize> {
+        (sources.iter().zip(owners))
+            .filter(|(source, _)| self.needs_sink_session(source))
+            .filter_map(|(_, owner)| *owner)
+            .filter(|session| *session >= self.configured)
+            .collect()
     }
 
     /// Assigns the routes of `config`, adding sessions as needed. Returns each session's routes.
@@ -209,17 +233,13 @@ impl SessionAssignment {
         let sources = &config.sources;
         let configured = self.configured;
         // All routes of a session move together, because they may share a subscription.
-        let must_move: Vec<_> = (sources.iter().zip(&owners))
-            .filter(|(source, _)| source.needs_sink_session)
-            .filter_map(|(_, owner)| *owner)
-            .filter(|session| *session >= configured)
-            .collect();
+        let must_move = self.sessions_to_leave(sources, &owners);
         let mut readers = vec![SessionReaders::default(); self.client_ids.len()];
         for (index, sink) in config.sinks.iter().enumerate() {
             readers[index % configured].other |= sink.awaits_replies();
         }
         for (index, (source, owner)) in sources.iter().zip(&mut owners).enumerate() {
-            if owner.map_or(source.needs_sink_session, |session| {
+            if owner.map_or(self.needs_sink_session(source), |session| {
                 must_move.contains(&session)
             }) {
                 *owner = Some(index % configured);

@@ -56,6 +56,8 @@ pub(super) struct BrokerConnection<D> {
     rows: Option<BrokerRows>,
     /// The content of these rows, until the session becomes persistent.
     pub(super) stored: Option<StoredSession>,
+    /// Whether the session was neither stored nor has been served, so that it has no backlog.
+    is_new: bool,
     /// The largest payload that a route accepts from the broker.
     pub(super) max_message_bytes: usize,
     pub(super) drain: Duration,
@@ -114,6 +116,7 @@ impl<D: Dial> BrokerConnection<D> {
             client_id: setup.client_id,
             has_persistent_routes: false,
             rows: setup.rows,
+            is_new: stored.is_none(),
             stored,
             max_message_bytes: update.max_message_bytes,
             drain: setup.drain,
@@ -232,6 +235,21 @@ impl<D: Dial> BrokerConnection<D> {
         Err(Disconnect::new(DisconnectKind::Requested, reason).with_retry(Retry::Now))
     }
 
+    /// Handles a connection with a version before MQTT 5. Fails if it should not be served.
+    fn lose_loop_markers(&self) -> Result<(), Disconnect> {
+        let metrics = &self.session.metrics;
+        let moved = self.sessions.lock().lose_loop_markers(metrics);
+        if let Err(error) = moved {
+            warn!(%error, "failed to move routes to another session");
+        }
+        // If this session subscribed before its routes move, they would get some messages twice.
+        if self.is_new && self.session.handover.is_added && !self.updates.is_empty() {
+            let disconnect = Disconnect::new(DisconnectKind::Requested, RELOAD_REASON);
+            return Err(disconnect.with_retry(Retry::Now));
+        }
+        Ok(())
+    }
+
     fn report_if_first(&self, change: impl FnOnce(&mut FirstSession)) {
         if !self.session.handover.is_added {
             self.sessions.lock().first.send_modify(change);
@@ -308,6 +326,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     type Connection = AcceptedConnection<D::Stream>;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
+        if self.is_new && self.session.handover.is_spare {
+            return Err(Disconnect::SHUTDOWN);
+        }
         let candidates = Dialect::candidates(&self.session.broker);
         let dialect = self.history.negotiation.next(&candidates, Instant::now());
         let broker = &*self.session.broker;
@@ -339,6 +360,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
                 self.disconnect(&close_reason, url, false)
             }
         })?;
+        if !dialect.version().is_v5() {
+            self.lose_loop_markers()?;
+        }
         if let Some(trial) = trial {
             self.conclude(trial).await?;
         }
@@ -350,6 +374,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         accepted: Self::Connection,
         open: weida_net::OpenConnection<'_>,
     ) -> Disconnect {
+        self.is_new = false;
         self.connected(&accepted);
         self.report_if_first(FirstSession::connected);
         let updates = Arc::clone(&self.updates);

@@ -159,9 +159,13 @@ impl Updates {
         self.queue.lock().pop_front()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.lock().is_empty()
+    }
+
     /// Completes when there is an update to take. Cancel safe.
     pub(super) async fn available(&self) {
-        while self.queue.lock().is_empty() {
+        while self.is_empty() {
             self.added.notified().await;
         }
     }
@@ -211,9 +215,25 @@ impl ClientSessions {
         client_id: &ClientId,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<(), ComponentError> {
+        self.assignment.give_up(client_id);
+        self.reassign(metrics)
+    }
+
+    /// Moves the routes that read what a sink publishes to the configured sessions, because a
+    /// connection has a version before MQTT 5.
+    pub(super) fn lose_loop_markers(
+        &mut self,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<(), ComponentError> {
+        if self.assignment.lose_loop_markers(&self.config.sources) {
+            self.reassign(metrics)?;
+        }
+        Ok(())
+    }
+
+    fn reassign(&mut self, metrics: &Arc<BrokerMetrics>) -> Result<(), ComponentError> {
         let config = &self.config;
         let assignment = &mut self.assignment;
-        assignment.give_up(client_id);
         let sources = config.sources.iter().map(|source| &source.route);
         let routes = sources.chain(config.sinks.iter().map(|sink| &sink.route));
         let unchanged: Vec<_> = routes.map(|route| route.id.clone()).collect();

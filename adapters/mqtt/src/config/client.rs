@@ -100,6 +100,9 @@ pub struct BrokerSource {
     pub spills: bool,
     /// Whether the route must share the session of the sinks to recognize their messages.
     pub needs_sink_session: bool,
+    /// Whether the route may read what a sink publishes. It then needs the session of the sinks
+    /// if the broker turns out not to have MQTT 5.
+    pub reads_sinks: bool,
 }
 
 impl BrokerSource {
@@ -114,6 +117,7 @@ impl BrokerSource {
             is_two_way: false,
             spills: false,
             needs_sink_session: false,
+            reads_sinks: false,
         }
     }
 }

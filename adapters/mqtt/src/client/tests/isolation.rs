@@ -1,5 +1,6 @@
 //! Tests of the sessions that separate a route that spills from the other routes.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use weida_engine::DropCause;
@@ -21,11 +22,12 @@ fn default_broker() -> Broker {
 }
 
 /// Parses routes such as `"up:a/#,b/#! alarms:c/#"`: ID and filters. `!` marks
-/// a route that spills, `=` one that reads what a sink writes, and `?` one with QoS 0.
+/// a route that spills, `=` one that needs the session of the sinks, `~` one that needs it only
+/// without MQTT 5, and `?` one with QoS 0.
 fn sources(text: &str) -> Vec<BrokerSource> {
     let parse = |text: &str| {
         let (name, rest) = text.split_once(':').unwrap();
-        let filters = rest.trim_end_matches(['!', '=', '?']);
+        let filters = rest.trim_end_matches(['!', '=', '~', '?']);
         let filters = filters.split(',');
         BrokerSource {
             filters: filters
@@ -33,6 +35,7 @@ fn sources(text: &str) -> Vec<BrokerSource> {
                 .collect(),
             spills: rest.contains('!'),
             needs_sink_session: rest.contains('='),
+            reads_sinks: rest.contains(['=', '~']),
             ..source(name, "#", u8::from(!rest.contains('?')))
         }
     };
@@ -56,7 +59,8 @@ fn assign(broker: &Broker, steps: &[&str]) -> String {
 
 #[test]
 fn new_route_shares_no_session_with_a_route_that_spills() {
-    let rows: [(&[&str], _); 7] = [
+    let rows: [(&[&str], _); 8] = [
+        (&["s:a!~ t:b!~"], "s|t"),
         (&["s:a!"], "s"),
         (&["p:a q:b"], "p q"),
         (&["s:a! p:b t:c! q:d"], "p q|s|t"),
@@ -402,6 +406,65 @@ async fn lost_store_leaves_no_subscription_in_two_sessions() {
     confirm_unsubscribe(&mut second).await;
     confirm_unsubscribe(&mut first).await;
     fixture.stop().await;
+}
+
+/// Serves the connections of the next minute as a broker without MQTT 5, which has a message queued
+/// for topic `b` in the second session if `has_backlog`. Returns the filters of each session.
+async fn serve_without_mqtt_5(fixture: &mut Fixture, has_backlog: bool) -> [Vec<String>; 2] {
+    let filters = RefCell::new([Vec::new(), Vec::new()]);
+    let is_queued = Cell::new(has_backlog);
+    let serve = async |mut peer: ScriptedBroker| {
+        let Some(Packet::Connect(connect)) = peer.next_raw().await else {
+            return;
+        };
+        if connect.version.is_v5() {
+            return peer.write_raw(&[0x20, 2, 0, 1]).await;
+        }
+        peer.version = connect.version;
+        peer.write_raw(&[0x20, 2, u8::from(has_backlog), 0]).await;
+        let session = usize::from(connect.client_id.as_str() == SECOND);
+        if session == 1 && is_queued.get() {
+            peer.publish("b", "queued", QoS::AtLeastOnce, 1).await;
+        }
+        loop {
+            let packet = timeout(Duration::from_millis(10), peer.next()).await;
+            for subscribe in peer.subscribes.drain(..) {
+                let entries = subscribe.filters.iter();
+                let names = entries.map(|entry| entry.filter.unwrap().as_str().to_owned());
+                filters.borrow_mut()[session].extend(names);
+            }
+            match packet {
+                Ok(Some(Packet::Unsubscribe(unsubscribe))) => peer.unsuback(&unsubscribe).await,
+                Ok(Some(Packet::PubAck(_))) => is_queued.set(false),
+                Ok(Some(Packet::Disconnect(_)) | None) => return,
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+    };
+    let streams = futures_util::stream::poll_fn(|cx| fixture.streams.poll_recv(cx));
+    let broker =
+        streams.for_each_concurrent(None, |(_, stream)| serve(ScriptedBroker::new(stream)));
+    timeout(Duration::from_secs(60), broker).await.unwrap_err();
+    filters.take()
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_that_read_a_sink_share_its_session_once_the_broker_lacks_mqtt_5() {
+    let routes = "s:a!~ t:b!~";
+    for had_mqtt_5 in [false, true] {
+        let store = if had_mqtt_5 {
+            store_with_sessions(routes).await
+        } else {
+            Arc::new(MemoryStore::new(1 << 16, 1 << 24))
+        };
+        let (mut fixture, probes) = start(&store, routes).await;
+        let [first, second] = serve_without_mqtt_5(&mut fixture, had_mqtt_5).await;
+        assert!(first.contains(&"b".to_owned()), "{first:?}");
+        assert!(had_mqtt_5 || second.is_empty(), "{second:?}");
+        assert_eq!(probes[1].seen() > 0, had_mqtt_5);
+        assert_eq!(load_stored_broker(&store).await.sessions.len(), 1);
+        fixture.kill().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

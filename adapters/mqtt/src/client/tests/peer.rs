@@ -16,7 +16,7 @@ pub(super) struct ScriptedBroker {
     stream: DuplexStream,
     decoder: Decoder,
     read: BytesMut,
-    version: Version,
+    pub(super) version: Version,
     /// The last CONNECT received.
     pub(super) connect: Option<Connect>,
     /// Every SUBSCRIBE so far.
