@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `convert` | converts a NATS message into an envelope |
 //! | `subscribe` | reads core subjects and replies to requesters |
+//! | `later_replies` | keeps the further replies to requests across a reload |
 //! | `fetcher` | sends pull requests to a consumer |
 //! | `download` | receives one large message on a connection of its own |
 //! | `consume` | reads a durable consumer, acknowledging after the route |
@@ -14,6 +15,7 @@ mod consume;
 mod convert;
 mod download;
 mod fetcher;
+mod later_replies;
 mod subscribe;
 mod watch;
 
@@ -23,6 +25,7 @@ use weida_engine::adapter::{ComponentContext, Retirement, RouteEndSpec};
 
 use self::consume::StreamSource;
 use self::convert::Converter;
+use self::later_replies::LaterRepliesByRoute;
 use self::subscribe::SubjectSource;
 use self::watch::{BucketSource, ForwardedKeys};
 use crate::client::{Broker, ConsumerSpec, RouteHandler};
@@ -60,6 +63,15 @@ pub(crate) fn source(
         ))
     } else {
         let retiring = cx.shared::<Retirement>().token();
-        Box::new(SubjectSource::new(endpoint, converter, source, retiring))
+        let later_replies = cx
+            .shared::<LaterRepliesByRoute>()
+            .get(&broker.name, &route.id);
+        Box::new(SubjectSource::new(
+            endpoint,
+            converter,
+            source,
+            later_replies,
+            retiring,
+        ))
     })
 }

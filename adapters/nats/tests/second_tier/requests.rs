@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_engine::metrics::BROKER_CONNECTS;
-use weida_engine::{DropCause, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure};
+use weida_engine::{
+    DropCause, MemoryRouteTable, Outcome, Refusal, Reply, ReplyQueues, RequestFailure,
+};
 use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 
@@ -23,6 +25,7 @@ with_both! {
     nats_requesters_get_replies_from_weida_peers;
     late_reply_and_departed_requester_are_harmless;
     multiple_replies_are_collected_into_one;
+    later_replies_outlast_a_restart_of_the_source;
 }
 
 async fn weida_peers_get_replies_from_nats_responders(version: Version) {
@@ -198,4 +201,34 @@ async fn multiple_replies_are_collected_into_one(version: Version) {
     assert_eq!(&*reply.payload, b"\x83\x42me\x42me\x42me");
     drop(responders);
     fixture.stop().await;
+}
+
+async fn later_replies_outlast_a_restart_of_the_source(version: Version) {
+    let server = Server::start(version).await;
+    let route_table = MemoryRouteTable::new();
+    let mut first = Reply::default();
+    let more = ReplyQueues::default().open(&mut first);
+    let _probe = route_table.add_ingress("in", Outcome::Reply(Box::new(first)));
+    let sources = vec![request_source("in", core("who"))];
+    let old = Fixture::reading(&server, route_table.clone(), sources.clone());
+    old.wait_connected("in").await;
+    let client = connect_client(&server).await;
+    let mut replies = client.0.subscribe("_INBOX.mine").await.unwrap();
+    let request = client.0.publish_with_reply("who", "_INBOX.mine", "".into());
+    request.await.unwrap();
+    timeout(TIMEOUT, replies.next()).await.unwrap().unwrap();
+
+    let new = Fixture::reading(&server, route_table, sources);
+    old.stop().await;
+    assert!(more.send(Reply {
+        payload: Bytes::from_static(b"later"),
+        ..Reply::default()
+    }));
+    // Unlike in a gateway, both sources ran at once, so only the old one may have been waiting for
+    // the reply. A request wakes the new one.
+    let answered = async { while client.0.request("who", "".into()).await.is_err() {} };
+    timeout(TIMEOUT, answered).await.unwrap();
+    let later = timeout(TIMEOUT, replies.next()).await.unwrap().unwrap();
+    assert_eq!(later.payload, "later");
+    new.stop().await;
 }

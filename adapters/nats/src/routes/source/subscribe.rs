@@ -10,7 +10,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{BoxStream, SelectAll, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -22,6 +21,7 @@ use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
 use super::download::{ADVICE, describe};
+use super::later_replies::LaterReplies;
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
 };
@@ -60,8 +60,7 @@ pub(crate) struct SubjectSource {
     acks: Vec<Ack>,
     /// Replies and errors that have not been written yet.
     replies: Vec<(Subject, Outcome)>,
-    /// The replies that follow a first one. The route's sink bounds their number and size.
-    later_replies: SelectAll<BoxStream<'static, (Subject, Outcome)>>,
+    later_replies: Arc<LaterReplies>,
     /// The old connection to a server in lame duck mode. It is read until the new connection has
     /// subscribed.
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
@@ -74,6 +73,7 @@ impl SubjectSource {
         endpoint: &RouteEndSpec<SourceConfig>,
         converter: Converter,
         source: SourceHandle,
+        later_replies: Arc<LaterReplies>,
         retiring: CancellationToken,
     ) -> Self {
         Self {
@@ -89,7 +89,7 @@ impl SubjectSource {
             next_tag: 0,
             acks: Vec::new(),
             replies: Vec::new(),
-            later_replies: SelectAll::new(),
+            later_replies,
             previous: None,
             retiring,
         }
@@ -215,6 +215,7 @@ impl SubjectSource {
             }
             tokio::select! {
                 () = self.source.acks(&mut self.acks) => self.queue_replies(),
+                Some(reply) = self.later_replies.next() => self.replies.push(reply),
                 exchanged = connection.drive_io() => exchanged?,
             }
         }
@@ -288,9 +289,7 @@ impl SubjectSource {
             if let Outcome::Reply(first) = &ack.outcome
                 && let Some(more) = first.more.take()
             {
-                let subject = subject.clone();
-                let more = more.map(move |reply| (subject.clone(), Outcome::Reply(reply)));
-                self.later_replies.push(more.boxed());
+                self.later_replies.add(subject.clone(), more);
             }
             // A filtered request, such as the echo on a two-way bridge, is meant for another
             // responder. An error would overtake its reply.
