@@ -208,7 +208,8 @@ impl GatewayState {
                     level.refuses_writes = true;
                 }
             }
-            if let Some((count @ 1.., bytes)) = route.dead_letters().map(|queue| queue.size()) {
+            let size = route.dead_letters().map(|queue| queue.counted_size());
+            if let Some((count @ 1.., bytes)) = size {
                 let name = route.name().as_str();
                 let max = route.config().dead_letter_bounds;
                 let count = count as u64;

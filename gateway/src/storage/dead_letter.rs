@@ -24,9 +24,15 @@ use weida_engine::adapter::DeadLetterOverflow;
 
 /// Maximum number of rows deleted in one batch.
 const DELETE_BATCH_ROWS: usize = 1024;
+/// The most parts that do not count toward `max_messages`. It bounds the index, and is more than
+/// one message can be split into.
+const MAX_UNCOUNTED_PARTS: usize = 100_000;
 
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
+///
+/// The parts of a split message count as one message. Once they are in the spool, the whole message
+/// is gone and cannot stand for them, and a single one would otherwise fill the queue.
 #[derive(Debug)]
 pub struct DeadLetterQueue {
     store: Arc<ScopedStore>,
@@ -43,6 +49,10 @@ pub(crate) struct DeadLetterIndex {
     overflow: Groups,
     /// The other dead letters, by the hash of their topic.
     topics: Groups,
+    /// The number of dead letters of each split message.
+    parts: HashMap<u64, usize>,
+    /// The sum of `parts`, without the first of each message.
+    further_parts: usize,
     hasher: RandomState,
     evicted: u64,
     last_eviction: Option<Instant>,
@@ -60,6 +70,8 @@ pub(crate) struct DeadLetterUsage {
     group: u64,
     /// The hash of the durable subscription that gave the message up because it was full.
     overflow_of: Option<u64>,
+    /// See [`MessageRow::part_of`]. `None` for the overflow of a subscription.
+    part_of: Option<u64>,
     /// Whether the payload is missing because it was too large or unreadable at the source. Such a
     /// dead letter cannot be replayed.
     lacks_payload: bool,
@@ -116,6 +128,7 @@ impl DeadLetterIndex {
         DeadLetterUsage {
             group: self.hasher.hash_one((&row.cause, words)),
             overflow_of,
+            part_of: if is_overflow { None } else { message.part_of() },
             lacks_payload: message.payload.is_empty()
                 && !was_read
                 && causes.iter().any(|cause| cause.as_str() == row.cause),
@@ -128,6 +141,13 @@ impl DeadLetterIndex {
         self.next_number = self.next_number.max(number + 1);
         self.rows.insert(number, usage);
         self.bytes += usage.bytes;
+        if let Some(whole) = usage.part_of {
+            let parts = self.parts.entry(whole).or_default();
+            *parts += 1;
+            if *parts > 1 {
+                self.further_parts += 1;
+            }
+        }
         let (groups, key) = self.groups_of(usage);
         let (bytes, numbers) = groups.entry(key).or_default();
         *bytes += usage.bytes;
@@ -137,6 +157,17 @@ impl DeadLetterIndex {
     fn remove(&mut self, number: u64) -> Option<DeadLetterUsage> {
         let usage = self.rows.remove(&number)?;
         self.bytes -= usage.bytes;
+        if let Some(whole) = usage.part_of {
+            match self.parts.get_mut(&whole) {
+                Some(parts) if *parts > 1 => {
+                    *parts -= 1;
+                    self.further_parts -= 1;
+                }
+                Some(_) | None => {
+                    self.parts.remove(&whole);
+                }
+            }
+        }
         let (groups, key) = self.groups_of(usage);
         let (bytes, numbers) = groups.get_mut(&key)?;
         *bytes -= usage.bytes;
@@ -155,6 +186,19 @@ impl DeadLetterIndex {
         }
     }
 
+    /// Returns how many dead letters do not count toward `max_messages`.
+    fn uncounted(&self) -> usize {
+        self.further_parts.min(MAX_UNCOUNTED_PARTS)
+    }
+
+    /// Returns whether a new dead letter would count toward `max_messages`.
+    fn would_count(&self, new: DeadLetterUsage) -> bool {
+        let is_further_part = new
+            .part_of
+            .is_some_and(|whole| self.parts.contains_key(&whole));
+        !is_further_part || self.further_parts >= MAX_UNCOUNTED_PARTS
+    }
+
     /// Returns the number and the size of either the overflow or the other dead letters.
     fn size_of(&self, is_overflow: bool) -> (usize, u64) {
         let count = self.overflow.values().map(|(_, rows)| rows.len()).sum();
@@ -162,7 +206,10 @@ impl DeadLetterIndex {
         if is_overflow {
             (count, bytes)
         } else {
-            (self.rows.len() - count, self.bytes - bytes)
+            (
+                self.rows.len() - count - self.uncounted(),
+                self.bytes - bytes,
+            )
         }
     }
 
@@ -179,7 +226,7 @@ impl DeadLetterIndex {
         let mut evicted = Vec::new();
         let is_overflow = new.overflow_of.is_some();
         while let (count @ 1.., bytes) = self.size_of(is_overflow) {
-            let too_many = count >= bounds.max_messages;
+            let too_many = count >= bounds.max_messages && self.would_count(new);
             if !too_many && bytes + new.bytes <= bounds.max_bytes {
                 break;
             }
@@ -235,6 +282,12 @@ impl DeadLetterQueue {
     pub fn size(&self) -> (usize, u64) {
         let index = self.index.lock();
         (index.rows.len(), index.bytes)
+    }
+
+    /// Like [`size`](Self::size), but counts the messages as `max_messages` does.
+    pub(crate) fn counted_size(&self) -> (usize, u64) {
+        let index = self.index.lock();
+        (index.rows.len() - index.uncounted(), index.bytes)
     }
 
     /// See [`RouteStore::overflow_room`](weida_engine::engine::RouteStore::overflow_room).
@@ -513,6 +566,7 @@ mod tests {
                     topic: 0,
                     group: 0,
                     overflow_of,
+                    part_of: None,
                     lacks_payload: false,
                 };
                 let evicted = index.evict_for(usage, &bounds)?;

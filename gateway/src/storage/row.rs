@@ -147,6 +147,11 @@ impl<'a> MessageRow<'a> {
         }
     }
 
+    /// Returns a number that all parts of one split message share, or `None` if this is no part.
+    pub(crate) fn part_of(&self) -> Option<u64> {
+        self.is_part.then_some(self.id.0)
+    }
+
     /// See [`Envelope::spooled_bytes`].
     pub(crate) fn spooled_bytes(&self) -> usize {
         let original = self.original.parts();

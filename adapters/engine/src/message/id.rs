@@ -1,6 +1,7 @@
 //! Message IDs, which let a destination detect duplicates.
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -37,6 +38,21 @@ impl MessageId {
         Self {
             process: *PROCESS,
             number: NEXT.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Returns a new unique ID for a part of this message. All its parts get the same prefix, which
+    /// other messages do not have.
+    #[must_use]
+    pub fn next_part(self) -> Self {
+        // The random prefix stays in the hash, because a redelivered message can keep its ID across
+        // a restart while the counter starts again.
+        let id = Self::next();
+        let mut hasher = DefaultHasher::new();
+        (id.process, self).hash(&mut hasher);
+        Self {
+            process: hasher.finish(),
+            number: id.number,
         }
     }
 

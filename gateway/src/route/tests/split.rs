@@ -194,3 +194,18 @@ async fn message_over_the_hop_limit_is_dead_lettered_whole() {
     assert_eq!(route.acks().await, [(0, AckAction::Acknowledge, outcome)]);
     assert_eq!(route.dead_letters().await, b"[");
 }
+
+#[tokio::test(start_paused = true)]
+async fn spooled_parts_that_fail_count_as_one_dead_letter() {
+    let disk = FaultyStore::new();
+    let bounds = "dead_letter = { max_messages = 2, on_full = 'block' }";
+    let keys = format!("{SPLIT}\n{SPILL}\n{bounds}");
+    // The queue is full after the second message, also if the route has restarted.
+    for (parts, stored) in [(300, 300), (200, 500), (1, 500)] {
+        let mut route = TestRoute::restart(&disk, &keys).await;
+        route.source.push(Some(0), message(&numbers(parts)));
+        assert_eq!(route.unacknowledged().await, 0);
+        assert_eq!(route.complete_all(REJECTED).await.len(), parts);
+        assert_eq!(route.handle.dead_letters().unwrap().size().0, stored);
+    }
+}

@@ -41,7 +41,7 @@ impl Envelope {
     /// Returns a part of this message. It has its own ID, and arrives in the same millisecond.
     #[must_use]
     pub fn part(&self, payload: Bytes) -> Self {
-        let id = MessageId::next();
+        let id = self.id.next_part();
         let millis = self.arrival_nanos() / NANOS_PER_MILLI;
         Self {
             payload,
