@@ -78,6 +78,7 @@ impl Adapter for KafkaAdapter {
             is_queue: true,
             acks_in_order: true,
             read_ahead: ReadAhead::BytesOfAnySize,
+            reads_whole: Some("Kafka batch"),
             rejections: Rejections::Unsupported,
             dead_letter_overflow: DeadLetterOverflow::Block,
             node: GraphNode::Broker(cx.instance().name.to_string()),

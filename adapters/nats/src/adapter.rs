@@ -92,6 +92,7 @@ impl Adapter for NatsAdapter {
             node: GraphNode::Broker(broker.name.to_string()),
             place: place(source.bucket.as_deref()),
             initial_status: Some(NOT_CONNECTED),
+            reads_whole: Some("NATS message"),
             ..SourceCaps::new(&NATS)
         };
         if source.bucket.is_some() {

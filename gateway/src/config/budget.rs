@@ -4,6 +4,9 @@
 //! writes to its spool. If the pools of all routes do not fit into the budget, the largest ones
 //! are lowered to a common limit. No pool borrows from another, so a stalled route cannot take the
 //! memory of the others.
+//!
+//! A message above both its route's size limit and its pool is read only to be dead-lettered. All
+//! routes share one [slot](weida_engine::engine::OversizeSlot) for such messages.
 
 use std::sync::Arc;
 
@@ -96,16 +99,35 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     while limit > MIN_POOL_BYTES && total(limit) > budget {
         limit /= 2;
     }
+    // The slot is rarely in use, so it borrows from the other half.
+    let slot = usize::try_from(budget / 2).unwrap_or(usize::MAX);
+    let slot = slot.min(RouteSettings::MAX_READ_BYTES);
     for route in routes {
         let pools = Pools::new(route, limit);
         Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer;
         route.window_bytes = pools.window;
         route.max_read_bytes = pools.largest_read;
+        route.max_oversize_bytes = match route.source.read_ahead {
+            ReadAhead::BytesOfAnySize | ReadAhead::Messages(_) => slot.max(pools.largest_read),
+            ReadAhead::Bytes | ReadAhead::MaxInFlight => pools.largest_read,
+        };
     }
 }
 
-/// Returns the most payload bytes that a route holds in memory.
-pub(super) fn max_bytes(route: &RouteConfig) -> u64 {
+/// Returns the most payload bytes that `routes` hold in memory, except for what their sources
+/// [read whole](weida_engine::adapter::SourceCaps::reads_whole).
+pub(super) fn max_bytes(routes: &[RouteConfig]) -> u64 {
+    let slot = routes
+        .iter()
+        .filter(|route| route.max_oversize_bytes > route.max_read_bytes)
+        .map(|route| route.max_oversize_bytes as u64)
+        .max()
+        .unwrap_or(0);
+    routes.iter().map(own_bytes).fold(slot, u64::saturating_add)
+}
+
+/// Returns the most payload bytes in the pools of a route.
+fn own_bytes(route: &RouteConfig) -> u64 {
     let pools = Pools {
         buffer: route.buffer.1,
         window: route.window_bytes,

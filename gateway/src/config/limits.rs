@@ -299,9 +299,8 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
 /// Returns the maximum memory use of sessions and of route buffers, in bytes.
 fn worst_case_memory(config: &Config) -> (u64, u64) {
     let sessions = config.components.iter().map(AnySpec::max_memory);
-    let routes = config.routes.iter().map(budget::max_bytes);
     let sessions = sessions.fold(0, u64::saturating_add);
-    (sessions, routes.fold(0, u64::saturating_add))
+    (sessions, budget::max_bytes(&config.routes))
 }
 
 fn rounded_size(bytes: u64) -> String {
@@ -335,5 +334,20 @@ pub fn summary(config: &Config) -> String {
     };
     let counts = counts.join(", ");
     let routes = rounded_size(routes);
-    format!("{counts}; at most {sessions}{routes} for route buffers")
+    let excess = describe_whole_reads(config);
+    format!("{counts}; at most {sessions}{routes} for route buffers{excess}")
+}
+
+/// Names what can exceed the memory for route buffers, because a broker decides on its size.
+fn describe_whole_reads(config: &Config) -> String {
+    let routes = config.routes.iter();
+    let mut units: Vec<&str> = routes
+        .filter_map(|route| route.source.reads_whole)
+        .collect();
+    if units.is_empty() {
+        return String::new();
+    }
+    units.sort_unstable();
+    units.dedup();
+    format!(", plus one {} per connection", units.join(" or "))
 }

@@ -201,6 +201,9 @@ pub struct SourceCaps {
     pub buffer: (usize, usize),
     /// How the source bounds what it reads ahead of the route.
     pub read_ahead: ReadAhead,
+    /// The unit that the source has to read whole even if it exceeds the route's share of the
+    /// memory, such as `Kafka batch`.
+    pub reads_whole: Option<&'static str>,
     /// The AMQP exchange that the source is bound to. The same topic in another exchange is a
     /// different topic. `None` for protocols without exchanges.
     pub namespace: Option<Box<str>>,
@@ -256,6 +259,7 @@ impl SourceCaps {
             out_of_order_reason: None,
             buffer: (4096, 16 << 20),
             read_ahead: ReadAhead::Bytes,
+            reads_whole: None,
             namespace: None,
             namespace_header: None,
             reply_prefixes: Vec::new(),
@@ -495,10 +499,10 @@ pub enum ReadAhead {
     /// As much as the route's buffer. The source does not read messages above the size limit.
     Bytes,
     /// Like `Bytes`, but the source reads messages up to
-    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes).
+    /// [`max_oversize_bytes`](crate::engine::RouteSettings::max_oversize_bytes).
     BytesOfAnySize,
     /// Like `BytesOfAnySize`, but the source asks its broker for this many messages.
     Messages(usize),
-    /// Like `Messages`, with the route's `max_in_flight`.
+    /// Like `Messages`, with the route's `max_in_flight`. Only the broker limits the size of one.
     MaxInFlight,
 }

@@ -42,6 +42,7 @@ struct Routes {
     ends: BTreeMap<RouteId, (RouteEnds, End)>,
     tasks: JoinSet<()>,
     dead_letter: Option<DeadLetterTarget>,
+    max_read_bytes: Option<usize>,
     demanded_filters: BTreeMap<RouteId, Vec<Filter>>,
     without_demand: Vec<RouteId>,
     rejects_subscriptions: bool,
@@ -111,16 +112,21 @@ impl MemoryRouteTable {
         EgressProbe(self.add(route, self.pass_through(in_flight), End::Sink))
     }
 
+    /// Sets [`RouteSettings::max_read_bytes`] for the probes that are added later.
+    pub fn set_max_read_bytes(&self, bytes: usize) {
+        self.routes.lock().max_read_bytes = Some(bytes);
+    }
+
     fn pass_through(&self, max_in_flight: usize) -> RouteSettings {
+        let routes = self.routes.lock();
         RouteSettings {
             pass_through: true,
             max_in_flight,
             buffer_bytes: usize::MAX / 2,
-            dead_letter: self
-                .routes
-                .lock()
-                .dead_letter
-                .unwrap_or(DeadLetterTarget::Discard),
+            max_read_bytes: routes
+                .max_read_bytes
+                .unwrap_or(RouteSettings::MAX_READ_BYTES),
+            dead_letter: routes.dead_letter.unwrap_or(DeadLetterTarget::Discard),
             ..RouteSettings::default()
         }
     }

@@ -31,9 +31,13 @@ pub struct RouteSettings {
     pub window_bytes: usize,
     /// The largest payload that the route delivers, in bytes.
     pub max_message_bytes: usize,
-    /// The largest message that a source reads from a broker, in bytes. It is at least
-    /// `max_message_bytes`. The dead letter of a larger one has no payload.
+    /// The largest message that fits into the source's own share of the memory, in bytes. It is at
+    /// least `max_message_bytes`.
     pub max_read_bytes: usize,
+    /// The largest message that a source reads while it holds the
+    /// [`OversizeSlot`](super::OversizeSlot), in bytes. It is at least `max_read_bytes`. The dead
+    /// letter of a larger one has no payload.
+    pub max_oversize_bytes: usize,
     /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
     /// The policy for a message that arrives while the buffer is full.
@@ -92,6 +96,7 @@ impl Default for RouteSettings {
             // With this, the window holds `max_in_flight` messages.
             max_message_bytes: 64 << 10,
             max_read_bytes: Self::MAX_READ_BYTES,
+            max_oversize_bytes: Self::MAX_READ_BYTES,
             max_in_flight: 256,
             overflow: Overflow::Block,
             store_first: false,

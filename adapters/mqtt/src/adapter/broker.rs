@@ -120,6 +120,7 @@ impl Adapter for MqttBroker {
             dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
+            reads_whole: Some("MQTT message"),
             ..super::source_caps(filters, source.qos.as_u8())
         };
         if cx.instance().options.mqtt.clean_start {

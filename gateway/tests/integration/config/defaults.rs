@@ -3,7 +3,7 @@
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
 use weida_engine::engine::{Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass};
-use weida_gateway::config::{DeadLetterTo, RouteConfig};
+use weida_gateway::config::{DeadLetterTo, RouteConfig, summary};
 
 use super::pairs::ENDS;
 use super::{codes, load_with};
@@ -170,5 +170,26 @@ fn buffer_and_window_follow_the_memory_limit() {
             settings.max_read_bytes,
         ];
         assert_eq!(bytes, mebibytes.map(|size| size << 20), "{keys}");
+    }
+}
+
+#[test]
+fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
+    let limits = "overflow = 'spill'\n[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'";
+    let settings = route(QUEUE, TO_CLIENTS, limits).settings();
+    assert_eq!(settings.max_oversize_bytes, 20 << 20);
+    // The buffer and the spool's writes have 9 MiB each, and the window with one message 16 MiB.
+    for (from, end) in [
+        (QUEUE, " 54 MiB for route buffers"),
+        (
+            STREAM,
+            " 34 MiB for route buffers, plus one NATS message per connection",
+        ),
+    ] {
+        let Ok((config, _)) = load_with(&file(from, TO_CLIENTS, limits), &[]) else {
+            panic!("{from} is invalid");
+        };
+        let summary = summary(&config);
+        assert!(summary.ends_with(end), "{summary}");
     }
 }
