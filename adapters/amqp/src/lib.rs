@@ -51,6 +51,7 @@ mod setup;
 mod stream;
 mod text;
 mod topic;
+mod unread;
 
 use weida_engine::adapter::AnyAdapter;
 

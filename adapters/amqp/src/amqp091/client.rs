@@ -37,4 +37,4 @@ pub(crate) use connection::{
 };
 pub(crate) use download::Pace;
 pub(crate) use open::open;
-pub(crate) use read_window::{Body, ReadWindow};
+pub(crate) use read_window::{Body, ReadWindow, WindowLimits};

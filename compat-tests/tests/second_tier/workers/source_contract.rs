@@ -15,6 +15,8 @@ use super::fixture::{BATCH, Fixture, Source, Worker, create_stream};
 /// With this limit, the window of a source holds [`WINDOW_MIB`] messages of the default size.
 const LIMITS: &str = "[limits]\nmemory_high = '64MiB'\n";
 const WINDOW_MIB: usize = 8;
+/// The size of the slot for oversized messages with that limit.
+const SLOT_MIB: usize = 12;
 /// It covers two reports of the lag.
 const NOTICED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -189,11 +191,27 @@ impl Route {
         let Some(client) = self.fixture.source.rabbit_client() else {
             return;
         };
-        for mebibytes in [2, WINDOW_MIB + 1] {
+        for mebibytes in [2, WINDOW_MIB + 1, WINDOW_MIB + 1, SLOT_MIB + 1] {
             client.put("in", &" ".repeat(mebibytes << 20)).await;
         }
         self.fixture.expect_all("oversized messages").await;
-        self.wait_for("routes/work", |route| route["dead_letters"] == 2)
+        self.wait_for("routes/work", |route| route["dead_letters"] == 4)
+            .await;
+        let letters = self.worker.api("deadletters").await.to_string();
+        assert_eq!(letters.matches("payload was not kept").count(), 1);
+        if matches!(self.fixture.source, Source::RabbitStream(_)) {
+            return;
+        }
+        self.wait_for("routes/work", |route| {
+            route["reason"].to_string().contains("stays at the broker")
+        })
+        .await;
+        self.fixture.expect_all("behind an unread message").await;
+
+        self.worker.stop().await;
+        let ample = self.tables.replace(LIMITS, "");
+        self.worker.start_again(&ample).await;
+        self.wait_for("routes/work", |route| route["dead_letters"] == 5)
             .await;
         let letters = self.worker.api("deadletters").await.to_string();
         assert_eq!(letters.matches("payload was not kept").count(), 1);

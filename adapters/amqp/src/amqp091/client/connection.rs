@@ -25,7 +25,7 @@ use super::convert::{from_properties, short_string, table, to_properties};
 use super::download::Pace;
 use super::error::{ClientError, map_error};
 use super::heartbeat::HeartbeatMonitor;
-use super::read_window::{ReadWindow, ReadWindows};
+use super::read_window::{ReadWindow, ReadWindows, WindowLimits};
 use super::returns::ReturnTracker;
 use crate::amqp091::client::value::{Properties, ReceivedMessage, Table};
 use crate::amqp091::config::{Exchange, Queue};
@@ -106,15 +106,9 @@ impl Connection {
         })
     }
 
-    /// Limits the deliveries of a new channel to `max_bytes` in memory, or one of `max_body_bytes`.
-    pub(crate) fn read_window(
-        &self,
-        channel: &Channel,
-        max_bytes: usize,
-        max_body_bytes: usize,
-    ) -> ReadWindow {
-        self.windows
-            .open(channel.inner.id(), max_bytes, max_body_bytes)
+    /// Limits the bytes that the deliveries of a new channel have in memory.
+    pub(crate) fn read_window(&self, channel: &Channel, limits: WindowLimits) -> ReadWindow {
+        self.windows.open(channel.inner.id(), limits)
     }
 
     /// Returns the connection's future events. Call this only once, because `lapin` buffers events

@@ -531,6 +531,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::amqp091::client::read_window::WindowLimits;
 
     fn heartbeat() -> HeartbeatMonitor {
         HeartbeatMonitor::new(std::time::Duration::from_secs(10))
@@ -653,7 +654,12 @@ mod tests {
             let reader = ChunkedReader { rest: &wire, chunk };
             let mut stream =
                 SanitizedStream::new(reader, 4096, ReturnTracker::default(), heartbeat());
-            let _window = stream.windows().open(1, 10, 10);
+            let limits = WindowLimits {
+                total: 10,
+                body: 10,
+                oversize: 10,
+            };
+            let _window = stream.windows().open(1, limits);
             let mut out = Vec::new();
             stream.read_to_end(&mut out).await.unwrap();
             assert_eq!(out, expected, "{chunk}");

@@ -2,22 +2,37 @@
 //!
 //! A prefetch count does not limit bytes, `lapin` buffers all that it reads, and other routes need
 //! the socket. So the frame sanitizer asks here for each content header, and skips a body that does
-//! not fit. `lapin` then sees an empty message.
+//! not fit. `lapin` then sees an empty message. A body that exceeds the window by itself is read if
+//! the [`OversizeSlot`] is free.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use weida_engine::engine::OversizeSlot;
 
 /// What became of the body of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Body {
     /// It has this many bytes, and is in memory.
     Read(usize),
-    /// It has this many bytes, which would not fit even alone.
+    /// It is in memory, in the [`OversizeSlot`].
+    InSlot,
+    /// It has this many bytes, which would not fit even there.
     TooLarge(usize),
     /// The window was full. The message must return to its queue.
     NoRoom,
+}
+
+/// The limits of a window, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WindowLimits {
+    /// The most that the bodies have together.
+    pub(crate) total: usize,
+    /// The largest body that an empty window takes.
+    pub(crate) body: usize,
+    /// The largest body that is read into the [`OversizeSlot`].
+    pub(crate) oversize: usize,
 }
 
 /// The windows of one connection, by channel.
@@ -30,8 +45,7 @@ pub(crate) struct ReadWindow(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    max_bytes: usize,
-    max_body_bytes: usize,
+    limits: WindowLimits,
     /// Delivery tags count up from 1 on each channel.
     last_tag: u64,
     /// The deliveries that have not been released, which the prefetch count bounds.
@@ -40,14 +54,19 @@ struct State {
     largest_body: usize,
     /// Whether a body has found no room. Later ones are skipped too, so that none overtakes it.
     is_overrun: bool,
+    /// The slot, while no body has used it.
+    reserved_slot: Option<OversizeSlot>,
+    /// The slot, while a body is in it.
+    used_slot: Option<OversizeSlot>,
+    /// Whether a body has found the slot taken.
+    needs_slot: bool,
 }
 
 impl ReadWindows {
-    /// Limits a channel that has had no delivery. An empty window takes up to `max_body_bytes`.
-    pub(super) fn open(&self, channel: u16, max_bytes: usize, max_body_bytes: usize) -> ReadWindow {
+    /// Limits a channel that has had no delivery.
+    pub(super) fn open(&self, channel: u16, limits: WindowLimits) -> ReadWindow {
         let state = Arc::new(Mutex::new(State {
-            max_bytes,
-            max_body_bytes,
+            limits,
             ..State::default()
         }));
         self.0.lock().insert(channel, Arc::downgrade(&state));
@@ -64,26 +83,38 @@ impl ReadWindows {
         state.last_tag += 1;
         let tag = state.last_tag;
         state.bodies.insert(tag, body);
-        matches!(body, Body::Read(_))
+        matches!(body, Body::Read(_) | Body::InSlot)
     }
 }
 
 impl State {
     fn place(&mut self, bytes: usize) -> Body {
-        let is_too_large = bytes > self.max_body_bytes;
-        if !is_too_large {
+        let fits_window = bytes <= self.limits.body;
+        if fits_window {
             self.largest_body = self.largest_body.max(bytes);
             let total = self.held_bytes.saturating_add(bytes);
-            self.is_overrun |= self.held_bytes > 0 && total > self.max_bytes;
+            self.is_overrun |= self.held_bytes > 0 && total > self.limits.total;
         }
         if self.is_overrun {
             Body::NoRoom
-        } else if is_too_large {
-            Body::TooLarge(bytes)
-        } else {
+        } else if fits_window {
             self.held_bytes += bytes;
             Body::Read(bytes)
+        } else if bytes <= self.limits.oversize {
+            self.place_in_slot()
+        } else {
+            Body::TooLarge(bytes)
         }
+    }
+
+    fn place_in_slot(&mut self) -> Body {
+        let Some(slot) = self.reserved_slot.take().or_else(OversizeSlot::try_acquire) else {
+            self.is_overrun = true;
+            self.needs_slot = true;
+            return Body::NoRoom;
+        };
+        self.used_slot = Some(slot);
+        Body::InSlot
     }
 }
 
@@ -97,13 +128,26 @@ impl ReadWindow {
     pub(crate) fn release(&self, tag: u64) -> Option<Body> {
         let mut state = self.0.lock();
         let body = state.bodies.remove(&tag)?;
-        if let Body::Read(bytes) = body {
-            state.held_bytes -= bytes;
+        match body {
+            Body::Read(bytes) => state.held_bytes -= bytes,
+            Body::InSlot => state.used_slot = None,
+            Body::TooLarge(_) | Body::NoRoom => {}
         }
         Some(body)
     }
 
-    /// If a body has found no room, reads bodies again and returns the size of the largest so far.
+    /// Keeps the slot for the next body that needs it. `None` frees a slot that none has used.
+    pub(crate) fn reserve_slot(&self, slot: Option<OversizeSlot>) {
+        self.0.lock().reserved_slot = slot;
+    }
+
+    /// Returns whether a body has found the [`OversizeSlot`] taken.
+    pub(crate) fn needs_slot(&self) -> bool {
+        self.0.lock().needs_slot
+    }
+
+    /// If a body has found no room, reads bodies again and returns the size of the largest that
+    /// fits into the window.
     /// Call this only while the channel has no consumer.
     pub(crate) fn take_overrun(&self) -> Option<usize> {
         let mut state = self.0.lock();
@@ -118,7 +162,12 @@ mod tests {
     #[test]
     fn no_body_is_read_after_one_that_found_no_room() {
         let windows = ReadWindows::default();
-        let window = windows.open(1, 100, 200);
+        let limits = WindowLimits {
+            total: 100,
+            body: 200,
+            oversize: 200,
+        };
+        let window = windows.open(1, limits);
         let admit = |tag, bytes| {
             let is_read = windows.admit(1, bytes);
             let body = window.body(tag).unwrap();
@@ -138,5 +187,29 @@ mod tests {
         assert!(windows.admit(2, 1000), "another channel");
         assert_eq!(window.take_overrun(), Some(150));
         assert_eq!(admit(8, 60), Body::Read(60));
+    }
+
+    #[test]
+    fn channels_take_turns_with_oversized_bodies() {
+        let windows = ReadWindows::default();
+        let limits = WindowLimits {
+            total: 100,
+            body: 100,
+            oversize: 500,
+        };
+        let [first, second] = [1, 2].map(|channel| windows.open(channel, limits));
+        assert!(windows.admit(1, 500));
+        assert!(windows.admit(1, 100), "the slot is not part of the window");
+        assert!(!windows.admit(2, 101));
+        assert_eq!(second.body(1), Some(Body::NoRoom));
+        assert!(second.needs_slot() && !first.needs_slot());
+
+        assert_eq!(first.release(1), Some(Body::InSlot));
+        second.reserve_slot(OversizeSlot::try_acquire());
+        second.take_overrun();
+        assert!(!windows.admit(1, 101));
+        assert!(windows.admit(2, 101));
+        assert!(!windows.admit(2, 501));
+        assert_eq!(second.body(3), Some(Body::TooLarge(501)));
     }
 }

@@ -10,15 +10,19 @@
 mod acks;
 mod session;
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
+use weida_engine::engine::OversizeSlot;
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, Topic, Untrusted,
@@ -29,7 +33,7 @@ use super::headers::{PropertyMapper, cc_keys};
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
 use crate::amqp091::client::topology::argument_table;
-use crate::amqp091::client::{Body, Pace, ReadWindow};
+use crate::amqp091::client::{Body, Pace, ReadWindow, WindowLimits};
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
     ManagedConnection, Queue, QueueSource, ReceivedMessage, Value,
@@ -44,6 +48,9 @@ const REDECLARE_DELAY: Duration = Duration::from_secs(3);
 /// The prefetch count for which a source asks even if that many messages of the largest size would
 /// not fit into its window. It is lowered when they do not.
 const MIN_PREFETCH: usize = 16;
+/// How long a new channel keeps the [`OversizeSlot`] for a returned message, which another consumer
+/// may have taken.
+const SLOT_RESERVATION: Duration = Duration::from_secs(5);
 
 /// The source of one route.
 pub(crate) struct QueueConsumer {
@@ -64,6 +71,10 @@ pub(crate) struct QueueConsumer {
     has_created_queue: bool,
     /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
     needs_slow_pace: bool,
+    /// Whether the last channel has returned a message because the [`OversizeSlot`] was taken.
+    needs_slot: bool,
+    /// Whether the channel holds a message that is [too large to read](crate::unread).
+    holds_unread: Arc<AtomicBool>,
 }
 
 impl QueueConsumer {
@@ -98,6 +109,8 @@ impl QueueConsumer {
             missing_since: None,
             has_created_queue: false,
             needs_slow_pace: false,
+            needs_slot: false,
+            holds_unread: Arc::default(),
             config,
         })
     }
@@ -183,12 +196,19 @@ impl QueueConsumer {
         drain: Duration,
     ) -> ControlFlow<()> {
         self.needs_slow_pace = false;
+        self.holds_unread = Arc::default();
+        let holds_unread = Arc::clone(&self.holds_unread);
+        let downloads_ended = async {
+            connection.downloads_ended().await;
+            // The next channel would download that message again.
+            if holds_unread.load(Ordering::Relaxed) {
+                pending::<()>().await;
+            }
+        };
         let end = tokio::select! {
             end = self.consume(&connection, stop, drain) => end,
             // This also ends a dead connection, which has no heartbeats at this pace.
-            () = connection.downloads_ended(), if connection.pace() == Pace::Slow => {
-                Ok(SessionEnd::Released)
-            }
+            () = downloads_ended, if connection.pace() == Pace::Slow => Ok(SessionEnd::Released),
         };
         drop(connection);
         match end {
@@ -242,6 +262,9 @@ impl QueueConsumer {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<SessionEnd, ClientError> {
+        let Some(slot) = stop.run_until_cancelled(self.wait_for_slot()).await else {
+            return Ok(SessionEnd::Stopped);
+        };
         let Some(opened) = stop.run_until_cancelled(self.open(connection)).await else {
             return Ok(SessionEnd::Stopped);
         };
@@ -251,17 +274,11 @@ impl QueueConsumer {
         // The broker's response to a declaration would end a long download.
         let is_watched = topology.needs_watching() && connection.pace() == Pace::Normal;
         let downloads = connection.report_downloads(&channel, self.handle.fork());
-        let settings = self.handle.settings();
-        // Messages cannot return to a queue that ends with its consumer.
-        let max_bytes = if ends_with_consumer(&self.config) {
-            usize::MAX
-        } else {
-            settings.window_bytes
-        };
-        let window = connection.read_window(&channel, max_bytes, settings.max_read_bytes);
+        let window = connection.read_window(&channel, self.window_limits());
         let mut session = ConsumeSession::new(self, &channel, &window, &queue);
         let end = tokio::select! {
             biased;
+            never = reserve_slot(&window, slot) => match never {},
             end = session.run(stop, drain) => end,
             never = topology.watch(connection, &route), if is_watched => match never {},
             never = downloads => match never {},
@@ -271,8 +288,41 @@ impl QueueConsumer {
         channel.close().await;
         drop(session);
         self.lower_prefetch(&window);
+        self.needs_slot = window.needs_slot();
         self.needs_slow_pace = end.is_err() && connection.needs_slow_pace(&channel);
         end
+    }
+
+    /// Waits for the [`OversizeSlot`] if a returned message needs it. Without this, the message
+    /// could use up its delivery limit while other routes have the slot.
+    async fn wait_for_slot(&mut self) -> Option<OversizeSlot> {
+        if !std::mem::take(&mut self.needs_slot) {
+            return None;
+        }
+        if let Some(slot) = OversizeSlot::try_acquire() {
+            return Some(slot);
+        }
+        let waiting = ConnectionState::Reconnecting(OversizeSlot::WAITING.into());
+        self.handle.set_state(waiting);
+        Some(OversizeSlot::acquire().await)
+    }
+
+    fn window_limits(&self) -> WindowLimits {
+        let settings = self.handle.settings();
+        let oversize = settings.max_oversize_bytes;
+        // Messages cannot return to a queue that ends with its consumer.
+        if ends_with_consumer(&self.config) {
+            return WindowLimits {
+                total: usize::MAX,
+                body: oversize,
+                oversize,
+            };
+        }
+        WindowLimits {
+            total: settings.window_bytes,
+            body: settings.max_read_bytes,
+            oversize,
+        }
     }
 
     /// Lowers the prefetch count if deliveries have overrun `window`, and returns whether they have.
@@ -438,6 +488,16 @@ impl QueueConsumer {
         }
         Ok(())
     }
+}
+
+/// Lets `window` keep `slot` for [`SLOT_RESERVATION`].
+async fn reserve_slot(window: &ReadWindow, slot: Option<OversizeSlot>) -> Infallible {
+    if slot.is_some() {
+        window.reserve_slot(slot);
+        sleep(SLOT_RESERVATION).await;
+        window.reserve_slot(None);
+    }
+    pending().await
 }
 
 /// Returns whether the broker deletes the queue, and its messages, with its last consumer.

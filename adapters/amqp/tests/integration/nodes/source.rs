@@ -8,7 +8,7 @@ use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
 use weida_engine::config::Count;
-use weida_engine::engine::DeadLetterTarget;
+use weida_engine::engine::{DeadLetterTarget, OversizeSlot};
 use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
 };
@@ -275,21 +275,56 @@ async fn message_without_a_subject_gets_the_default_topic() {
     harness.stop().await;
 }
 
-/// The dead letter has no payload, so the broker's own dead-lettering must apply as well.
 #[tokio::test]
-async fn message_too_large_to_buffer_is_dead_lettered_and_rejected() {
+async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload() {
+    const BYTES: usize = 24 << 20;
+    let route_table = MemoryRouteTable::new();
+    route_table.store_dead_letters();
+    route_table.set_max_read_bytes(1 << 20);
+    let _probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
+    let slot = OversizeSlot::acquire().await;
+    let send = async {
+        let id = peer.send(link, &message("a", &"x".repeat(BYTES))).await;
+        peer.outcome(id).await
+    };
+    let free_slot = async {
+        let waiting = ConnectionState::Reconnecting(OversizeSlot::WAITING.into());
+        let is_waiting = || harness.route_table.state_of("in").as_ref() == Some(&waiting);
+        assert!(eventually(is_waiting, TIMEOUT).await);
+        assert!(harness.route_table.dead_letters().is_empty());
+        drop(slot);
+    };
+    let (outcome, ()) = tokio::join!(send, free_slot);
+    assert_eq!(outcome, DeliveryState::Accepted);
+    let (letter, _) = harness.route_table.dead_letters().remove(0);
+    assert_eq!(letter.payload.len(), BYTES);
+    assert!(OversizeSlot::try_acquire().is_some());
+    drop(peer);
+    harness.stop().await;
+}
+
+/// The dead letter has no payload, so the broker has the only copy.
+#[tokio::test]
+async fn message_too_large_to_buffer_stays_at_the_broker_and_stops_no_other() {
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let (harness, mut peer, link) =
         Harness::attach_source(route_table, source(Pattern::Push)).await;
-    let id = peer.send_bytes(link, vec![0; 129 << 20].into()).await;
-    let DeliveryState::Rejected(Some(error)) = peer.outcome(id).await else {
-        panic!("not rejected");
+    peer.send_bytes(link, vec![0; 129 << 20].into()).await;
+    let good = peer.send(link, &message("a", "good")).await;
+    // This would fail on an outcome for the first message.
+    assert_eq!(peer.outcome(good).await, DeliveryState::Accepted);
+    let is_named = || {
+        let state = harness.route_table.state_of("in");
+        matches!(state, Some(ConnectionState::Reconnecting(reason))
+            if reason.contains("stays at the broker"))
     };
-    assert_eq!(error.description.as_deref(), Some("too_large"));
-    let id = peer.send(link, &message("a", "good")).await;
-    assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
+    assert!(eventually(is_named, TIMEOUT).await);
+    let good = peer.send(link, &message("a", "good")).await;
+    assert_eq!(peer.outcome(good).await, DeliveryState::Accepted);
     let causes = harness
         .route_table
         .dead_letters()
@@ -298,7 +333,7 @@ async fn message_too_large_to_buffer_is_dead_lettered_and_rejected() {
     assert_eq!(Vec::from_iter(causes), [DropCause::TooLarge]);
     assert_eq!(
         (probe.seen(), harness.route_table.counters("in").received),
-        (1, 2)
+        (2, 3)
     );
     drop(peer);
     harness.stop().await;

@@ -15,6 +15,7 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ use crate::amqp091::{
 };
 use crate::metrics::gauge_value;
 use crate::stream::{STREAM_OFFSET, StreamMessage, Verdict};
+use crate::unread;
 
 /// How long a resumed source waits for in-flight messages before it consumes again.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -95,6 +97,8 @@ pub(super) struct ConsumeSession<'a> {
     replies: FuturesUnordered<BoxFuture<'static, (u64, AckAction)>>,
     /// This session's share of the `prefetch_used` gauge.
     gauge: i64,
+    /// The state to report while the session consumes.
+    state: ConnectionState,
 }
 
 impl<'a> ConsumeSession<'a> {
@@ -119,6 +123,7 @@ impl<'a> ConsumeSession<'a> {
             requesters: HashMap::new(),
             replies: FuturesUnordered::new(),
             gauge: 0,
+            state: ConnectionState::Connected,
         }
     }
 
@@ -228,7 +233,7 @@ impl<'a> ConsumeSession<'a> {
                 let options = self.source.consume_options();
                 self.consumer = Some(self.channel.consume(self.queue, options).await?);
                 self.source.position.on_subscribed(Instant::now());
-                self.source.report(ConnectionState::Connected);
+                self.source.report(self.state.clone());
                 self.phase = Phase::Consuming;
             }
         }
@@ -308,9 +313,14 @@ impl<'a> ConsumeSession<'a> {
     }
 
     fn on_ack(&mut self, mut ack: Ack) {
-        let is_incomplete = matches!(self.window.release(ack.tag), Some(Body::TooLarge(_)));
-        // Our dead letter has no payload, so the queue's own dead-lettering must still apply.
-        if is_incomplete && ack.action == AckAction::Acknowledge {
+        if let Some(Body::TooLarge(bytes)) = self.window.release(ack.tag)
+            && ack.action == AckAction::Acknowledge
+        {
+            // A stream keeps the payload anyway, and a requester gets an error.
+            let is_stream = self.is_stream || self.source.position.is_known();
+            if !is_stream && !self.source.config.route.is_request {
+                return self.leave_at_broker(bytes);
+            }
             ack.action = AckAction::Reject;
         }
         let is_final = ack.action != AckAction::Requeue || self.source.is_at_most_once();
@@ -329,6 +339,14 @@ impl<'a> ConsumeSession<'a> {
             Some(requester) if is_final => self.reply(requester, &ack),
             Some(_) | None => self.settle(ack.tag, ack.action),
         }
+    }
+
+    /// Reports a delivery that this channel will never settle. See [`unread`].
+    fn leave_at_broker(&mut self, bytes: usize) {
+        self.state = ConnectionState::Reconnecting(unread::left_at_broker(bytes).into());
+        self.source.holds_unread.store(true, Ordering::Relaxed);
+        self.source.metrics.dead_lettered.inc();
+        self.source.report(self.state.clone());
     }
 
     fn settle(&mut self, tag: u64, action: AckAction) {

@@ -17,11 +17,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
+use weida_engine::engine::OversizeSlot;
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
 
 use super::NodeReader;
 use crate::amqp10::client::{BrokerConnection, ClientError};
 use crate::amqp10::codec::{DeliveryState, Message, Value};
+use crate::amqp10::config::listener::SECTION_OVERHEAD_BYTES;
 use crate::amqp10::routes::client::prefetch::{MessageLock, Prefetch};
 use crate::amqp10::routes::client::replies::ReplySender;
 use crate::amqp10::routes::client::streams::StreamKind;
@@ -33,6 +35,7 @@ use crate::amqp10::routes::mapping::{
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::metrics::{add, gauge_value};
 use crate::stream::{StreamPosition, Verdict};
+use crate::unread;
 
 /// The time without a transfer after which withdrawn credit may be restored. A transfer under the
 /// old credit would overtake the released messages. A flow with `echo` cannot replace this wait,
@@ -56,6 +59,8 @@ struct UnsettledEntry {
     delivery: Delivery,
     bytes: usize,
     lock: Option<MessageLock>,
+    /// Held while the route has a message that exceeds its own share of the memory.
+    _slot: Option<OversizeSlot>,
 }
 
 /// One receiving link with its messages.
@@ -82,6 +87,12 @@ pub(super) struct ReceivingLink<'a> {
     requests: BTreeMap<AckTag, (ReplyTo, Option<u8>)>,
     replies: ReplySender,
     next_tag: AckTag,
+    /// The slot for the incomplete message, if that has outgrown the route's share of the memory.
+    slot: Option<OversizeSlot>,
+    /// Whether the incomplete message cannot grow until the link has the slot.
+    awaits_slot: bool,
+    /// The state to report unless the link awaits the slot.
+    connection_state: ConnectionState,
 }
 
 impl<'a> ReceivingLink<'a> {
@@ -107,6 +118,9 @@ impl<'a> ReceivingLink<'a> {
             requests: BTreeMap::new(),
             replies: ReplySender::new(&reader.link_name),
             next_tag: 0,
+            slot: None,
+            awaits_slot: false,
+            connection_state: ConnectionState::Connected,
             reader,
         }
     }
@@ -159,6 +173,7 @@ impl<'a> ReceivingLink<'a> {
             if partial_bytes > before {
                 self.source.report_progress();
             }
+            self.update_slot(partial_bytes);
             self.send_replies(connection, now);
             connection.machine().set_full(self.is_full());
             let is_idle = self.state == ReceiveState::Suspended
@@ -193,6 +208,7 @@ impl<'a> ReceivingLink<'a> {
                     drain_deadline = Some(Instant::now() + drain);
                 }
                 () = self.source.acks(&mut acks) => {}
+                slot = OversizeSlot::acquire(), if self.awaits_slot => self.slot = Some(slot),
                 progress = connection.poll_io() => progress?,
                 () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
@@ -203,7 +219,45 @@ impl<'a> ReceivingLink<'a> {
     /// Returns whether the session window must not be extended. What it already allows takes the
     /// other half of the route's window.
     fn is_full(&self) -> bool {
-        self.unsettled_bytes >= self.source.settings().window_bytes / 2
+        self.awaits_slot || self.unsettled_bytes >= self.source.settings().window_bytes / 2
+    }
+
+    /// Returns whether a message of this size needs the [`OversizeSlot`].
+    fn needs_slot(&self, bytes: usize) -> bool {
+        bytes.saturating_sub(SECTION_OVERHEAD_BYTES) > self.source.settings().max_read_bytes
+    }
+
+    /// Takes or frees the slot for the incomplete message, which has `partial_bytes` so far.
+    fn update_slot(&mut self, partial_bytes: usize) {
+        let needs_slot = self.needs_slot(partial_bytes);
+        if !needs_slot {
+            self.slot = None;
+        } else if self.slot.is_none() {
+            self.slot = OversizeSlot::try_acquire();
+        }
+        let awaits_slot = needs_slot && self.slot.is_none();
+        if std::mem::replace(&mut self.awaits_slot, awaits_slot) != awaits_slot {
+            self.report_state();
+        }
+    }
+
+    fn report_state(&self) {
+        let state = if self.awaits_slot {
+            ConnectionState::Reconnecting(OversizeSlot::WAITING.into())
+        } else {
+            self.connection_state.clone()
+        };
+        self.reader.set_state(state);
+    }
+
+    /// Reports a delivery that this link will never settle. See [`unread`].
+    fn leave_at_broker(&mut self, bytes: usize) {
+        let route = &self.reader.config.route.name;
+        let reason = unread::left_at_broker(bytes);
+        warn!(%route, reason, "message is undeliverable");
+        self.reader.metrics.set_problem(route, Some(&reason));
+        self.connection_state = ConnectionState::Reconnecting(reason.into());
+        self.report_state();
     }
 
     fn apply_window(&self, connection: &mut BrokerConnection) {
@@ -338,12 +392,18 @@ impl<'a> ReceivingLink<'a> {
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
+        let slot = if self.needs_slot(bytes) {
+            self.slot.take()
+        } else {
+            None
+        };
         self.unsettled.insert(
             tag,
             UnsettledEntry {
                 delivery,
                 bytes,
                 lock,
+                _slot: slot,
             },
         );
         reader.metrics.prefetch_used.inc();
@@ -403,6 +463,7 @@ impl<'a> ReceivingLink<'a> {
             delivery,
             bytes,
             lock,
+            ..
         }) = self.unsettled.remove(&tag)
         else {
             return;
@@ -417,12 +478,20 @@ impl<'a> ReceivingLink<'a> {
                 self.apply_window(connection);
             }
         }
-        // Our dead letter has no payload, so the broker's own dead-lettering must still apply.
-        if state == DeliveryState::Accepted && delivery.discarded_bytes.is_some() {
+        let reader = self.reader;
+        let metrics = &reader.metrics;
+        metrics.prefetch_used.dec();
+        if let Some(unread_bytes) = delivery.discarded_bytes
+            && state == DeliveryState::Accepted
+        {
+            // A stream keeps the payload anyway, and a requester gets an error.
+            let is_stream = self.stream.is_some() && self.position.is_known();
+            let may_drop = reader.config.is_at_most_once() || reader.config.route.is_request;
+            if !is_stream && !may_drop && !delivery.settled {
+                return self.leave_at_broker(unread_bytes);
+            }
             state = rejected(DropCause::TooLarge);
         }
-        let metrics = &self.reader.metrics;
-        metrics.prefetch_used.dec();
         add(&metrics.nacked, state != DeliveryState::Accepted);
         connection.machine().settle(self.link, &delivery, state);
     }
