@@ -68,6 +68,36 @@ impl BatchReader {
         self.chunk_bytes + self.decoder.as_ref().map_or(0, |_| DECODER_BYTES)
     }
 
+    /// Returns how many bytes decompressing the next record takes. That is 0 if it is in memory.
+    pub(super) fn next_bytes(&mut self) -> krafka::Result<usize> {
+        if self.remaining <= 0 || self.decoder.is_none() {
+            return Ok(0);
+        }
+        let (length, fields) = self.peek()?;
+        Ok(if length > fields.len() { length } else { 0 })
+    }
+
+    /// Discards the records before this offset, which is relative to the batch.
+    pub(super) fn seek(&mut self, offset_delta: i64) -> krafka::Result<()> {
+        while self.remaining > 0 {
+            let (_, fields) = self.peek()?;
+            if i64::from(empty_record(fields)?.offset_delta) >= offset_delta {
+                break;
+            }
+            self.next(0)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the next record, and what `chunk` has after that length.
+    fn peek(&mut self) -> krafka::Result<(usize, &[u8])> {
+        self.fill(MAX_PREFIX_BYTES)?;
+        let mut fields = &self.chunk[..];
+        let length = usize::try_from(decode_signed_varint(&mut fields)?)
+            .map_err(|_| damaged("a record has a negative length"))?;
+        Ok((length, fields))
+    }
+
     /// Returns the next record. If decompressing it would take more than `max_bytes`, it has only
     /// its offset and timestamp, and comes with its size.
     pub(super) fn next(
@@ -78,19 +108,15 @@ impl BatchReader {
             return Ok(None);
         }
         self.remaining -= 1;
-        self.fill(MAX_PREFIX_BYTES)?;
-        let mut fields = &self.chunk[..];
-        let length = usize::try_from(decode_signed_varint(&mut fields)?)
-            .map_err(|_| damaged("a record has a negative length"))?;
-        let size = self.chunk.len() - fields.len() + length;
+        let (length, fields) = self.peek()?;
+        let buffered = fields.len();
+        let length_bytes = self.chunk.len() - buffered;
+        let size = length_bytes + length;
         if length <= max_bytes || size <= self.chunk.len() {
             self.fill(size)?;
             return Ok(Some((Record::decode(&mut self.chunk)?, None)));
         }
-        let _attributes: u8 = fields.try_get_u8().map_err(damaged)?;
-        let record = Record::new(None, Some(Bytes::new()))
-            .with_timestamp_delta(decode_signed_varlong(&mut fields)?)
-            .with_offset_delta(decode_signed_varint(&mut fields)?);
+        let record = empty_record(&self.chunk[length_bytes..])?;
         self.skip(size)?;
         Ok(Some((record, Some(length))))
     }
@@ -140,6 +166,14 @@ impl fmt::Debug for BatchReader {
             .field("remaining", &self.remaining)
             .finish_non_exhaustive()
     }
+}
+
+/// Returns a record with only the timestamp and the offset from the start of `fields`.
+fn empty_record(mut fields: &[u8]) -> krafka::Result<Record> {
+    let _attributes: u8 = fields.try_get_u8().map_err(damaged)?;
+    Ok(Record::new(None, Some(Bytes::new()))
+        .with_timestamp_delta(decode_signed_varlong(&mut fields)?)
+        .with_offset_delta(decode_signed_varint(&mut fields)?))
 }
 
 fn damaged(detail: impl fmt::Display) -> KrafkaError {
@@ -273,6 +307,17 @@ mod tests {
             }
             assert!(reader.next(LIMIT).unwrap().is_none());
         }
+    }
+
+    #[test]
+    fn size_of_a_record_is_known_before_it_is_decompressed() {
+        let mut reader = open(&encode(Compression::Lz4)).unwrap();
+        assert_eq!(reader.next_bytes().unwrap(), 0);
+        reader.seek(4).unwrap();
+        assert!(reader.next_bytes().unwrap() > 2 * LIMIT);
+        assert!(reader.bytes() <= LIMIT + DECODER_BYTES);
+        let (record, skipped) = reader.next(3 * LIMIT).unwrap().unwrap();
+        assert_eq!((record.value.unwrap().len(), skipped), (2 * LIMIT, None));
     }
 
     #[test]

@@ -78,6 +78,15 @@ impl FetchedRecords {
         self.batch.as_ref().map_or(0, BatchReader::bytes)
     }
 
+    /// Returns the least `max_bytes` with which [`next_record`](Self::next_record) keeps the content
+    /// of the next record.
+    pub(crate) fn next_bytes(&mut self) -> krafka::Result<usize> {
+        let Some(batch) = &mut self.batch else {
+            return Ok(0);
+        };
+        Ok(batch.next_bytes()?.saturating_sub(KEY_AND_HEADER_BYTES))
+    }
+
     /// Returns the next record of the open batch. Skips the content of a compressed one whose value
     /// exceeds `max_bytes`.
     pub(crate) fn next_record(
@@ -98,7 +107,7 @@ impl FetchedRecords {
             let offset = header
                 .base_offset
                 .saturating_add(record.offset_delta.into());
-            // A broker returns the whole batch that contains the requested offset.
+            // The offsets of a damaged batch can step back.
             if offset >= self.position {
                 break (offset, record, skipped_bytes);
             }
@@ -138,7 +147,10 @@ impl FetchedRecords {
                 continue;
             }
             let batch = self.encoded.split_to(header.total_size());
-            self.batch = Some(BatchReader::new(header, &batch)?);
+            let mut batch = BatchReader::new(header, &batch)?;
+            // A broker returns the whole batch that contains the requested offset.
+            batch.seek(self.position.saturating_sub(header.base_offset))?;
+            self.batch = Some(batch);
             return Ok(true);
         }
         Ok(false)
