@@ -84,7 +84,7 @@ impl MqttServer {
             listeners.push(listener_task);
         }
         let store = stored.map(|(stored, lease)| {
-            restore(&contexts, stored.loaded, &cx.process.clock);
+            restore(&contexts, stored.loaded, stored.writer.clock());
             (stored.writer, stored.bodies, lease)
         });
         let task = ServerTask {

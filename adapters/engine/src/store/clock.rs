@@ -29,7 +29,11 @@ const WRITE_PERIOD: Duration = Duration::from_secs(29);
 /// A timestamp is in milliseconds, so a duration can be added to it. Timestamps of different boots
 /// cannot be compared or subtracted.
 #[derive(Debug, Clone)]
-pub struct StoreClock(Arc<Shared>);
+pub struct StoreClock {
+    shared: Arc<Shared>,
+    /// Added to the timestamps of boot 0. See [`Self::with_legacy_offset`].
+    legacy_shift: i64,
+}
 
 #[derive(Debug)]
 struct Shared {
@@ -84,7 +88,10 @@ impl StoreClock {
     #[must_use]
     pub fn take_over(last: Option<ClockReading>) -> Self {
         let clock = Self::start(last);
-        clock.0.reading.send_modify(ClockReading::confirm_downtime);
+        clock
+            .shared
+            .reading
+            .send_modify(ClockReading::confirm_downtime);
         clock
     }
 
@@ -96,6 +103,7 @@ impl StoreClock {
     }
 
     fn new(last: Option<ClockReading>, system: SystemClocks) -> Self {
+        let last = last.map(ClockReading::upgrade);
         let saved_at = last.as_ref().map(ClockReading::timestamp);
         let reading = match last {
             Some(last) => last.resume(system),
@@ -104,12 +112,28 @@ impl StoreClock {
         let millis = reading.timestamp();
         let (boot, saved_at) = split(saved_at.unwrap_or(millis));
         let next_save = saved_at + to_millis(Self::SAVE_INTERVAL);
-        Self(Arc::new(Shared {
+        let shared = Arc::new(Shared {
             start: Instant::now(),
             millis,
             stopped_at: stamp(boot, next_save.min(split(millis).1)),
             reading: watch::Sender::new(reading),
-        }))
+        });
+        Self {
+            shared,
+            legacy_shift: 0,
+        }
+    }
+
+    /// Returns the same clock for an adapter that had a clock of its own in an earlier release, so
+    /// that the rows of that release keep their age. The system clock was `offset` milliseconds
+    /// ahead of the adapter's, which is 0 for Unix times.
+    #[must_use]
+    pub fn with_legacy_offset(&self, offset: i64) -> Self {
+        let own = self.shared.reading.borrow().legacy_offset();
+        Self {
+            shared: Arc::clone(&self.shared),
+            legacy_shift: own.map_or(0, |own| offset.saturating_sub(own)),
+        }
     }
 
     /// Reads the system clock, and returns its first step if it has just happened. Call this about
@@ -129,7 +153,7 @@ impl StoreClock {
     fn observe(&self, system: SystemClocks) -> Option<FirstStep> {
         let (_, at) = split(self.millis(Instant::now()));
         let mut step = None;
-        self.0.reading.send_if_modified(|reading| {
+        self.shared.reading.send_if_modified(|reading| {
             let was_provisional = reading.is_provisional();
             step = reading.observe(at, system);
             was_provisional != reading.is_provisional()
@@ -140,16 +164,16 @@ impl StoreClock {
     /// Returns the reading of the last [`check`](Self::check), for the next start.
     #[must_use]
     pub fn reading(&self) -> ClockReading {
-        self.0.reading.borrow().clone()
+        self.shared.reading.borrow().clone()
     }
 
     /// Returns the timestamp of `at`.
     #[must_use]
     pub fn millis(&self, at: Instant) -> u64 {
-        let (boot, start) = split(self.0.millis);
-        let millis = match at.checked_duration_since(self.0.start) {
+        let (boot, start) = split(self.shared.millis);
+        let millis = match at.checked_duration_since(self.shared.start) {
             Some(after) => start.saturating_add(to_millis(after)),
-            None => start.saturating_sub(to_millis(self.0.start - at)),
+            None => start.saturating_sub(to_millis(self.shared.start - at)),
         };
         stamp(boot, millis)
     }
@@ -159,7 +183,7 @@ impl StoreClock {
     #[must_use]
     pub fn instant(&self, millis: u64) -> Instant {
         let after = self.since_start(millis).max(0).unsigned_abs();
-        self.0.start + Duration::from_millis(after.min(100 * YEAR_MILLIS))
+        self.shared.start + Duration::from_millis(after.min(100 * YEAR_MILLIS))
     }
 
     /// Returns how long before `now` a timestamp is, or zero if it is later.
@@ -170,30 +194,45 @@ impl StoreClock {
     }
 
     fn since_start(&self, millis: u64) -> i64 {
-        let (_, start) = split(self.0.millis);
-        self.0.reading.borrow().corrected(millis) - start.cast_signed()
+        let (_, start) = split(self.shared.millis);
+        self.corrected(millis).saturating_sub(start.cast_signed())
+    }
+
+    /// Returns the milliseconds of a timestamp on the scale of this boot.
+    fn corrected(&self, timestamp: u64) -> i64 {
+        let millis = self.shared.reading.borrow().corrected(timestamp);
+        match split(timestamp) {
+            (0, _) => millis.saturating_add(self.legacy_shift),
+            _ => millis,
+        }
     }
 
     /// Returns when the clock started.
     #[must_use]
     pub fn started_at(&self) -> Instant {
-        self.0.start
+        self.shared.start
     }
 
     /// Returns the latest timestamp at which the previous run can have stopped.
     #[must_use]
     pub fn stopped_at(&self) -> u64 {
-        self.0.stopped_at
+        self.shared.stopped_at
     }
 
     /// Returns a handle to a timestamp whose `Instant` may still change, and otherwise `None`.
     #[must_use]
     pub fn provisional(&self, millis: u64) -> Option<ProvisionalTime> {
-        let is_earlier_boot = split(millis).0 < split(self.0.millis).0;
-        (is_earlier_boot && self.0.reading.borrow().is_provisional()).then(|| ProvisionalTime {
+        let is_earlier_boot = split(millis).0 < split(self.shared.millis).0;
+        (is_earlier_boot && !self.is_settled()).then(|| ProvisionalTime {
             clock: self.clone(),
             millis,
         })
+    }
+
+    /// Returns whether no time is [provisional](Self::provisional).
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        !self.shared.reading.borrow().is_provisional()
     }
 
     /// Waits until no time is [provisional](Self::provisional). That may never happen.
@@ -201,7 +240,7 @@ impl StoreClock {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn settled(&self) {
-        let mut readings = self.0.reading.subscribe();
+        let mut readings = self.shared.reading.subscribe();
         // `self` owns the sender, so the channel stays open.
         drop(readings.wait_for(|reading| !reading.is_provisional()).await);
     }
@@ -213,22 +252,22 @@ impl StoreClock {
         if self.provisional(millis).is_none() {
             return Duration::ZERO;
         }
-        Duration::from_millis(self.0.reading.borrow().lag())
+        Duration::from_millis(self.shared.reading.borrow().lag())
     }
 
     /// Returns the first step of the boot in which a timestamp was taken, if there was one.
     #[must_use]
     pub fn first_step_of(&self, millis: u64) -> Option<FirstStep> {
-        self.0.reading.borrow().step_of(split(millis).0)
+        self.shared.reading.borrow().step_of(split(millis).0)
     }
 
     /// Converts a timestamp to milliseconds since the Unix epoch, for display.
     #[must_use]
     pub fn unix_millis(&self, millis: u64) -> u64 {
         let lag = to_millis(self.lag(millis));
-        let reading = self.0.reading.borrow();
+        let offset = self.shared.reading.borrow().offset();
         // Whole seconds keep the result stable between two calls.
-        let unix = reading.corrected(millis) + reading.offset() / 1000 * 1000;
+        let unix = self.corrected(millis) + offset / 1000 * 1000;
         unix.max(0).unsigned_abs() + lag
     }
 
@@ -246,8 +285,8 @@ impl StoreClock {
     }
 
     fn next_multiple(&self, period: Duration, now: Instant) -> Instant {
-        let elapsed = now.saturating_duration_since(self.0.start).as_secs();
+        let elapsed = now.saturating_duration_since(self.shared.start).as_secs();
         let period = period.as_secs();
-        self.0.start + Duration::from_secs((elapsed / period + 1) * period)
+        self.shared.start + Duration::from_secs((elapsed / period + 1) * period)
     }
 }

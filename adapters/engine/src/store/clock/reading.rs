@@ -195,6 +195,10 @@ pub struct ClockReading {
     before_boot: Option<Offsets>,
     #[serde(default)]
     steps: Vec<FirstStep>,
+    /// The last offset of a release in which adapters had clocks of their own, if one has written
+    /// to this store. Boot 0 is then reserved for its timestamps.
+    #[serde(default)]
+    legacy_offset: Option<i64>,
 }
 
 impl ClockReading {
@@ -208,7 +212,21 @@ impl ClockReading {
             awaits_step: true,
             before_boot: None,
             steps: Vec::new(),
+            legacy_offset: None,
         }
+    }
+
+    /// Separates new timestamps from those of an earlier release, if it wrote this reading.
+    pub(super) fn upgrade(mut self) -> Self {
+        if self.highest.is_empty() {
+            self.legacy_offset = Some(self.offset());
+            self.boot = 1;
+        }
+        self
+    }
+
+    pub(super) const fn legacy_offset(&self) -> Option<i64> {
+        self.legacy_offset
     }
 
     /// Returns whether the system clock has stepped between this reading and a `later` one.

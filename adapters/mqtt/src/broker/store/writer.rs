@@ -119,6 +119,11 @@ impl StoreWriter {
         Self::new(Arc::clone(&self.store), self.clock.clone())
     }
 
+    /// Returns the clock of the stored timestamps.
+    pub(crate) const fn clock(&self) -> &StoreClock {
+        &self.clock
+    }
+
     /// Sets or deletes a row. `is_new` means that the caller knows of no existing row.
     pub(super) fn put(
         &self,
