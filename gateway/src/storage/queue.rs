@@ -82,6 +82,10 @@ impl QueueStorage for QueueStore {
         })
     }
 
+    fn has_provisional_times(&self) -> bool {
+        !self.spool.clock().is_settled()
+    }
+
     fn record_key(&self, id: u64) -> Bytes {
         Table::Subscription.key(self.spool.store.hash, id)
     }

@@ -39,6 +39,13 @@ pub trait QueueStore<M>: Send + Sync + 'static {
     /// chooses how many. An empty page is the end. After an error, the queue calls this again.
     fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>>;
 
+    /// Returns whether the times in the [`index`](Self::index) may still become earlier, because
+    /// the system clock has not been set since the boot. When that ends, the queue reads the index
+    /// again.
+    fn has_provisional_times(&self) -> bool {
+        false
+    }
+
     /// Writes messages and syncs them. After an error, all or none of them may exist.
     fn append(&self, messages: Vec<(u64, Arc<M>)>) -> StoreFuture<'_, ()>;
 

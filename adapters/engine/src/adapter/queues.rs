@@ -122,6 +122,9 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
     /// end of the spool.
     fn index(&self, from: u64) -> BoxFuture<'_, Result<Vec<SpooledMessage>, StoreError>>;
 
+    /// Returns whether the times in the index may still become earlier.
+    fn has_provisional_times(&self) -> bool;
+
     /// Returns the key of the record `id`.
     fn record_key(&self, id: u64) -> Bytes;
 

@@ -47,6 +47,15 @@ pub(super) struct StoredOutgoing {
 }
 
 impl OutboxItem {
+    /// Returns when the message expires. For one that was stored before this boot, the first step
+    /// of the system clock can make that earlier.
+    pub(super) fn expiry(&self) -> Option<Instant> {
+        let stored = self.stored.as_ref().and_then(StoredOutgoing::message);
+        stored
+            .and_then(|message| message.expires_at())
+            .or(self.expires_at)
+    }
+
     /// Returns whether this message was restored from a row that holds only its identifier.
     pub(super) fn is_id_only(&self) -> bool {
         self.pending.is_none()
@@ -113,6 +122,15 @@ impl OutboxStore {
         Some(self.write(message, publish.qos, seq, is_only_copy))
     }
 
+    /// Stores a message from the rows of another session under sequence number `seq`.
+    pub(super) fn adopt(&self, message: &Message, seq: u64) -> Option<StoredOutgoing> {
+        if !self.persister.is_durable() {
+            return None;
+        }
+        let qos = message.publish().qos;
+        Some(self.write(Arc::new(message.duplicate()), qos, seq, true))
+    }
+
     fn write(
         &self,
         message: Arc<Message>,
@@ -164,5 +182,32 @@ impl OutboxStore {
     /// Deletes the row of a completed message.
     pub(super) fn delete(&self, stored: &StoredOutgoing) {
         self.persister.delete_copy(&stored.copy, false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use weida_engine::store::StoreClock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn first_step_of_the_clock_ages_a_restored_message() {
+        const SHUTDOWN: u64 = 1_800_000_000_000;
+        let before = StoreClock::boot_at(None, SHUTDOWN);
+        let clock = StoreClock::boot_at(Some(before.reading()), SHUTDOWN);
+        let restored = Message::restored(Publish::default(), Some(SHUTDOWN + 90_000), &clock);
+        let copy = MessageCopy::new(Arc::new(restored.duplicate()), QoS::AtLeastOnce);
+        let item = OutboxItem {
+            pending: None,
+            suspected_disconnects: 0,
+            expires_at: restored.expires_at(),
+            stored: Some(StoredOutgoing::restored(copy, true)),
+        };
+        assert!(clock.check_at(SHUTDOWN + 60_000).is_some());
+        let expected = Instant::now() + Duration::from_secs(30);
+        assert_eq!(item.expiry(), Some(expected));
     }
 }

@@ -185,9 +185,7 @@ impl ClientSession {
             pending: None,
             suspected_disconnects: 0,
             expires_at,
-            stored: self
-                .outbox_store
-                .store(&publish, seq, true, expires_at, Instant::now()),
+            stored: self.outbox_store.adopt(message, seq),
         };
         self.outbox.push(publish, sent);
     }

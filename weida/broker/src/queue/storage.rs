@@ -34,13 +34,25 @@ impl<C: Codec> Queue<C> {
     /// # Cancel safety
     /// Dropping the future is like a crash: recently acknowledged messages stay in the store.
     pub async fn run(&self, stop: CancellationToken) {
+        let is_provisional = self.store.has_provisional_times();
         if stop.run_until_cancelled(self.load()).await.is_none() {
             return;
         }
         self.update(|state, _| state.resume_appends());
         self.loaded.cancel();
         let overflow = stop.run_until_cancelled(Box::pin(self.relieve_full_subscriptions()));
-        tokio::join!(self.append(&stop), self.maintain(&stop), overflow);
+        let correction = async {
+            if is_provisional {
+                let correcting = Box::pin(self.correct_times());
+                let _: Option<()> = stop.run_until_cancelled(correcting).await;
+            }
+        };
+        tokio::join!(
+            self.append(&stop),
+            self.maintain(&stop),
+            overflow,
+            correction
+        );
         self.save().await;
         self.update(|state, _| {
             state.fail_appends();
@@ -86,6 +98,22 @@ impl<C: Codec> Queue<C> {
             };
             from = last.seq + 1;
             page.into_iter().for_each(|entry| state.restore(entry));
+        }
+    }
+
+    /// Reads the index again once its times are final.
+    async fn correct_times(&self) {
+        while self.store.has_provisional_times() {
+            sleep(EXPIRY_INTERVAL).await;
+        }
+        let mut from = 0;
+        loop {
+            let page = self.retry(|| self.store.index(from)).await;
+            let Some(last) = page.last() else {
+                return;
+            };
+            from = last.seq + 1;
+            self.state.lock().correct_times(&page);
         }
     }
 

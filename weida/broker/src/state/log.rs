@@ -123,6 +123,20 @@ impl<C: Codec> Log<C> {
         self.insert(seq, row);
     }
 
+    /// Replaces the times of a message, if it is still there.
+    pub(super) fn correct_times(&mut self, entry: &IndexEntry) {
+        let Some(row) = self.rows.get_mut(&entry.seq) else {
+            return;
+        };
+        if let Some(at) = row.expires_at {
+            self.expiring.remove(&(at, entry.seq));
+        }
+        row.received_at = entry.received_at;
+        row.expires_at = entry.expires_at;
+        self.expiring
+            .extend(row.expires_at.map(|at| (at, entry.seq)));
+    }
+
     /// Adds a holder to each message from `from` on that `hold` accepts.
     pub(super) fn hold_from(&mut self, from: u64, mut hold: impl FnMut(u64, &Row) -> bool) {
         for (seq, row) in self.rows.range_mut(from..) {

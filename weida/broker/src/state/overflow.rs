@@ -8,6 +8,7 @@ use super::group::Group;
 use super::log::Row;
 use super::{GroupId, OfferError, QueueState};
 use crate::codec::Codec;
+use crate::store::IndexEntry;
 
 /// How long a full subscription may settle nothing and still make the others wait.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(60);
@@ -153,6 +154,13 @@ impl<C: Codec> QueueState<C> {
                 self.overfull.remove(&id);
                 self.end_overflow(id, Overflow::Failed);
             }
+        }
+    }
+
+    /// Replaces the times of the messages in a page of the index.
+    pub(crate) fn correct_times(&mut self, page: &[IndexEntry]) {
+        for entry in page {
+            self.log.correct_times(entry);
         }
     }
 

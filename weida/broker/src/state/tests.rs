@@ -566,6 +566,21 @@ fn expired_messages_leave_without_a_consumer_unless_one_holds_them() {
 }
 
 #[test]
+fn message_expires_by_its_corrected_time() {
+    let mut queue = Fixture::new(false);
+    let mut entry = queue.entry(0);
+    entry.expires_at = Some(queue.now + Duration::from_secs(60));
+    queue.state.restore(entry);
+    assert_eq!(queue.state.expire_messages(queue.now), 0);
+    let mut entry = queue.entry(0);
+    entry.expires_at = Some(queue.now);
+    let page = [entry, queue.entry(7)];
+    queue.state.correct_times(&page);
+    assert_eq!(queue.state.expire_messages(queue.now), 1);
+    assert_eq!(queue.state.size().0, 0);
+}
+
+#[test]
 fn resend_is_stored_once_per_key_and_name() {
     let mut queue = Fixture::new(false);
     assert!(queue.offer_numbered(1, "p", 5) && !queue.offer_numbered(1, "p", 5));

@@ -71,6 +71,14 @@ impl Message {
         }
     }
 
+    /// Returns a message with the same content and expiry that is not in the store yet.
+    pub(crate) fn duplicate(&self) -> Self {
+        Self {
+            provisional_expiry: self.provisional_expiry.clone(),
+            ..Self::with_expiry(self.publish.clone(), self.received_at, self.expires_at)
+        }
+    }
+
     /// Returns the location in the store, calling `choose` if none is set yet.
     pub(crate) fn store_as(&self, choose: impl FnOnce() -> ContentLocation) -> ContentLocation {
         *self.stored.get_or_init(choose)

@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let dup = publish.dup;
         let now = self.now;
         let next = self.session.outbox.next_item();
-        let expires_at = next.and_then(|sent| sent.expires_at);
+        let expires_at = next.and_then(|sent| sent.expiry());
         if !dup && expires_at.is_some_and(|at| at <= now) {
             self.fail_next(qos, Outcome::Expired, "the message expired".into());
             return Ok(());

@@ -106,6 +106,10 @@ impl QueueStore<Envelope> for GatewayStore {
         })
     }
 
+    fn has_provisional_times(&self) -> bool {
+        self.storage.has_provisional_times()
+    }
+
     fn append(&self, messages: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
         Box::pin(async { Ok(self.storage.spool().append(messages).await?) })
     }
