@@ -31,7 +31,9 @@ mod requests;
 mod socket;
 mod tls;
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +45,7 @@ use axum::routing::{delete, get, post, put};
 use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
+use weida_engine::adapter::{BindRetries, MaybeBound};
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
@@ -60,6 +63,7 @@ use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::monitor::GatewayState;
 use crate::storage::log::is_full_or_read_only;
+use crate::telemetry::logging::error_chain;
 
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
@@ -70,6 +74,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a request body, in bytes.
 pub(crate) const MAX_BODY: usize = 1 << 20;
 
+/// The names of the two sockets in [`BindRetries`].
+pub(crate) const ADMIN_BIND_KEY: &str = "admin.bind";
+pub(crate) const ADMIN_SOCKET_KEY: &str = "admin.socket";
+
 /// The running admin server.
 #[derive(Debug)]
 pub struct AdminServer {
@@ -77,7 +85,6 @@ pub struct AdminServer {
     access: Arc<AccessControl>,
     stop: CancellationToken,
     thread: Option<std::thread::JoinHandle<()>>,
-    _socket_file: Option<SocketFile>,
 }
 
 /// An error while starting the admin server.
@@ -89,7 +96,7 @@ pub enum AdminError {
         /// The configured address.
         address: SocketAddr,
         /// The underlying I/O error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The Unix socket cannot be bound.
     #[error("admin API cannot listen on {}", path.display())]
@@ -97,7 +104,7 @@ pub enum AdminError {
         /// The configured path.
         path: PathBuf,
         /// The underlying I/O error.
-        source: std::io::Error,
+        source: io::Error,
     },
 }
 
@@ -105,7 +112,7 @@ impl AdminServer {
     /// Binds the configured sockets and starts the server thread.
     ///
     /// # Errors
-    /// Fails if a socket cannot be bound, or the thread cannot be spawned.
+    /// Fails if a socket cannot be bound and may not wait for that, or if the thread cannot be spawned.
     pub fn start(
         config: &config::AdminConfig,
         state: Arc<GatewayState>,
@@ -114,36 +121,31 @@ impl AdminServer {
             address: config.bind,
             source,
         };
-        let listener = std::net::TcpListener::bind(config.bind).map_err(address_error)?;
-        listener.set_nonblocking(true).map_err(address_error)?;
-        weida_net::extend_backlog(&listener).map_err(address_error)?;
-        let address = listener.local_addr().map_err(address_error)?;
+        let (tcp, address) = match bind_tcp(config.bind) {
+            Ok(listener) => {
+                let address = listener.local_addr().map_err(address_error)?;
+                (MaybeBound::Bound(listener), address)
+            }
+            Err(source) => {
+                let error = address_error(source);
+                let retries = state.bind_retries();
+                let retry = retries.begin(ADMIN_BIND_KEY, &error_chain(&error));
+                (MaybeBound::Waiting(retry.ok_or(error)?), config.bind)
+            }
+        };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(address_error)?;
-        let socket = config.socket.as_ref().map(SocketFile::bind).transpose();
-        let socket = match (socket, &config.socket) {
-            (Ok(socket), _) => socket.map(|(listener, file)| (listener, Some(file))),
-            (Err(error), Some(socket_config))
-                if socket_config.required && !is_full_or_read_only(&error) =>
-            {
-                let path = socket_config.path.clone();
-                return Err(AdminError::Socket {
-                    path,
-                    source: error,
-                });
-            }
-            (Err(error), _) => {
-                warn!(
-                    code = "ADM004", err = %error,
-                    "failed to create the admin socket; `routes` and other commands will \
-                     need a token"
-                );
-                None
-            }
+        let local = match &config.socket {
+            Some(socket) => bind_local(socket, state.bind_retries())?,
+            None => None,
         };
-        let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
+        let sockets = Sockets {
+            address,
+            tcp,
+            local: config.socket.clone().zip(local),
+        };
         let tls = config.tls.as_ref();
         let certificates = tls.map(|tls| ServerTls::load_or_refuse(tls, &[]));
         let access = AccessControl::new(config, certificates);
@@ -154,7 +156,7 @@ impl AdminServer {
         let thread = std::thread::Builder::new()
             .name("admin".into())
             .spawn(move || {
-                runtime.block_on(serve(listener, local, router, server_access, stopped));
+                runtime.block_on(serve(sockets, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();
             })
@@ -164,7 +166,6 @@ impl AdminServer {
             access,
             stop,
             thread: Some(thread),
-            _socket_file: file,
         })
     }
 
@@ -179,6 +180,51 @@ impl AdminServer {
     pub fn access(&self) -> &Arc<AccessControl> {
         &self.access
     }
+}
+
+/// A Unix socket and its file.
+type LocalSocket = (UnixListener, SocketFile);
+
+/// The sockets of the server, with the addresses at which they are tried again.
+struct Sockets {
+    address: SocketAddr,
+    tcp: MaybeBound<TcpListener>,
+    local: Option<(config::AdminSocket, MaybeBound<LocalSocket>)>,
+}
+
+fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    listener.set_nonblocking(true)?;
+    weida_net::extend_backlog(&listener)?;
+    Ok(listener)
+}
+
+/// Binds the Unix socket. Returns `None` if the gateway runs without it.
+fn bind_local(
+    config: &config::AdminSocket,
+    retries: &BindRetries,
+) -> Result<Option<MaybeBound<LocalSocket>>, AdminError> {
+    let source = match SocketFile::bind(config) {
+        Ok(socket) => return Ok(Some(MaybeBound::Bound(socket))),
+        Err(source) => source,
+    };
+    let is_disk_at_fault = is_full_or_read_only(&source);
+    let path = config.path.clone();
+    let error = AdminError::Socket { path, source };
+    let cause = error_chain(&error);
+    if (config.required || is_disk_at_fault)
+        && let Some(retry) = retries.begin(ADMIN_SOCKET_KEY, &cause)
+    {
+        return Ok(Some(MaybeBound::Waiting(retry)));
+    }
+    if config.required && !is_disk_at_fault {
+        return Err(error);
+    }
+    warn!(
+        code = "ADM004", err = %cause,
+        "failed to create the admin socket; `routes` and other commands will need a token"
+    );
+    Ok(None)
 }
 
 impl Drop for AdminServer {
@@ -294,38 +340,58 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .with_state(state)
 }
 
+/// Serves one socket until `stop` is cancelled.
+async fn serve_socket(
+    socket: io::Result<AdminSocket>,
+    certificates: Option<ServerTls>,
+    router: Router,
+    stop: CancellationToken,
+) {
+    let served = async {
+        let listener = AdminListener::new(socket?, MAX_CONNECTIONS).with_tls(certificates);
+        let service = router.into_make_service_with_connect_info::<ClientInfo>();
+        let server = axum::serve(listener, service).with_graceful_shutdown(stop.cancelled_owned());
+        server.await
+    };
+    let result: io::Result<()> = served.await;
+    if let Err(error) = result {
+        warn!(code = "ADM001", err = %error, "admin API server failed");
+    }
+}
+
 async fn serve(
-    listener: std::net::TcpListener,
-    local: Option<std::os::unix::net::UnixListener>,
+    sockets: Sockets,
     router: Router,
     access: Arc<AccessControl>,
     stop: CancellationToken,
 ) {
-    let tcp = tokio::net::TcpListener::from_std(listener).map(AdminSocket::Tcp);
-    let local =
-        local.map(|listener| tokio::net::UnixListener::from_std(listener).map(AdminSocket::Unix));
+    let Sockets {
+        address,
+        tcp,
+        local,
+    } = sockets;
     let router = router.layer(from_fn(listener::close_old_connection));
     let mut servers = tokio::task::JoinSet::new();
-    let sockets = [
-        Some((tcp, access.certificates().cloned())),
-        local.map(|socket| (socket, None)),
-    ];
-    for (socket, certificates) in sockets.into_iter().flatten() {
-        let socket = match socket {
-            Ok(socket) => socket,
-            Err(error) => {
-                warn!(code = "ADM001", err = %error, "admin API server failed");
-                continue;
+    if let Some((config, local)) = local {
+        let router = router.clone();
+        let stop = stop.clone();
+        servers.spawn(async move {
+            let bound = local.socket(|| SocketFile::bind(&config));
+            if let Some((listener, _file)) = stop.run_until_cancelled(bound).await {
+                let socket = tokio::net::UnixListener::from_std(listener).map(AdminSocket::Unix);
+                serve_socket(socket, None, router, stop.clone()).await;
             }
-        };
-        let listener = AdminListener::new(socket, MAX_CONNECTIONS).with_tls(certificates);
-        let service = router
-            .clone()
-            .into_make_service_with_connect_info::<ClientInfo>();
-        let stopped = stop.clone().cancelled_owned();
-        let server = axum::serve(listener, service).with_graceful_shutdown(stopped);
-        servers.spawn(server.into_future());
+        });
     }
+    let certificates = access.certificates().cloned();
+    let stop_tcp = stop.clone();
+    servers.spawn(async move {
+        let bound = tcp.socket(|| bind_tcp(address));
+        if let Some(listener) = stop_tcp.run_until_cancelled(bound).await {
+            let socket = tokio::net::TcpListener::from_std(listener).map(AdminSocket::Tcp);
+            serve_socket(socket, certificates, router, stop_tcp.clone()).await;
+        }
+    });
     stop.cancelled().await;
     // The servers only exit on shutdown: `AdminListener` retries accept errors.
     let drained = async {

@@ -117,7 +117,7 @@ impl Cluster {
         });
         let addresses = address::choose(&self.config, &self.settings).await;
         let transport =
-            Transport::start(self.lease, addresses, &resources.identity, observed.clone());
+            Transport::start(self.lease, addresses, key_of(&resources)?, observed.clone());
         let transport = Box::pin(transport).await?;
         let mut profile = self.profile(&resources, startup.admin.address())?;
         profile.address = Some(transport.address.clone());
@@ -232,11 +232,11 @@ impl Cluster {
         let config = &self.config;
         let state = &resources.state;
         // The private key is the last block. The certificates may differ between the gateways.
-        let pem = Zeroizing::new(resources.identity.to_pem().map_err(fatal)?);
+        let pem = Zeroizing::new(key_of(resources)?.to_pem().map_err(fatal)?);
         let key = pem.rsplit("-----BEGIN").next().unwrap_or_default();
         let secret = key_hash(&[b"login throttle", key.as_bytes()]);
         state.bans().security().set_throttle_secret(secret);
-        let fingerprint = state.fingerprint().to_string();
+        let fingerprint = state.fingerprint_text();
         let settings = [
             ("`gateway.name`", config.gateway.name.clone()),
             ("the key in `identity.key_file`", fingerprint),
@@ -274,4 +274,10 @@ impl Cluster {
             ..self.config.store.clone()
         }
     }
+}
+
+/// Returns the key by which the members accept each other. A member does not start without it.
+fn key_of(resources: &Resources) -> Result<&weida::Identity, RunError> {
+    let missing = || RunError::fatal("the gateway's key is unavailable".to_owned());
+    resources.identity.as_ref().ok_or_else(missing)
 }

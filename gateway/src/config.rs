@@ -38,7 +38,9 @@ pub(crate) use self::admin::IMAGE_VARIABLE;
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
 pub use self::cluster_table::{ClusterConfig, HostPort};
+pub(crate) use self::last_run::UnchangedTables;
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
+pub(crate) use self::load::load_for_reload;
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
     credential_files, load, load_files, load_for_start, load_offline, load_text,
@@ -104,6 +106,16 @@ impl Config {
     #[must_use]
     pub fn is_in_cluster(&self) -> bool {
         self.settings.cluster_lease.is_some()
+    }
+
+    /// Returns whether the key at `path` names something that is [unavailable](Self::unavailable).
+    pub(crate) fn lacks(&self, path: &str) -> bool {
+        self.unavailable.iter().any(|lack| lack.path == path)
+    }
+
+    /// Returns whether `other` lacks everything that this configuration lacks.
+    pub(crate) fn lacks_no_more_than(&self, other: &Self) -> bool {
+        self.unavailable.iter().all(|lack| other.lacks(&lack.path))
     }
 
     /// Runs `work`, which builds parts of the gateway. In a cluster, that can be long after the

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use weida_core::Fingerprint;
 use weida_engine::adapter::clients::ClientRegistry;
 use weida_engine::adapter::pressure::PressureLevel;
-use weida_engine::adapter::{Peers, Queues};
+use weida_engine::adapter::{BindRetries, Peers, Queues};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{Pressure, Rejection};
 
@@ -84,7 +84,9 @@ pub struct GatewayState {
     registry: OnceLock<Weak<RouteRegistry>>,
     monitor: Monitor,
     name: Arc<str>,
-    fingerprint: Fingerprint,
+    /// Empty while the key is unreadable.
+    fingerprint: OnceLock<Fingerprint>,
+    bind_retries: BindRetries,
     started: Instant,
     start_time: SystemTime,
     tracer: ArcSwap<Tracer>,
@@ -107,10 +109,16 @@ pub struct GatewayState {
 impl GatewayState {
     /// Creates the state of a process without routes or components, and registers its metrics.
     #[must_use]
-    pub fn new(name: Arc<str>, fingerprint: Fingerprint, metrics: MetricsScope) -> Arc<Self> {
+    pub fn new(
+        name: Arc<str>,
+        fingerprint: impl Into<Option<Fingerprint>>,
+        metrics: MetricsScope,
+    ) -> Arc<Self> {
+        let fingerprint: Option<Fingerprint> = fingerprint.into();
         let state = Arc::new(Self {
             name,
-            fingerprint,
+            fingerprint: fingerprint.map(OnceLock::from).unwrap_or_default(),
+            bind_retries: BindRetries::default(),
             started: Instant::now(),
             start_time: SystemTime::now(),
             tracer: ArcSwap::default(),
@@ -148,10 +156,26 @@ impl GatewayState {
         &self.name
     }
 
-    /// Returns the fingerprint of the gateway's weida key.
+    /// Returns the fingerprint of the gateway's weida key, or `None` while the key is unreadable.
     #[must_use]
-    pub fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        self.fingerprint.get().copied()
+    }
+
+    /// Returns the fingerprint as text, or `unavailable`.
+    pub(crate) fn fingerprint_text(&self) -> String {
+        let text = self.fingerprint().map(|key| key.to_string());
+        text.unwrap_or_else(|| "unavailable".to_owned())
+    }
+
+    /// Sets the fingerprint of a key that was unreadable at startup.
+    pub(crate) fn set_fingerprint(&self, fingerprint: Fingerprint) {
+        self.fingerprint.get_or_init(|| fingerprint);
+    }
+
+    /// Returns the listeners and admin sockets that wait for their address.
+    pub(crate) const fn bind_retries(&self) -> &BindRetries {
+        &self.bind_retries
     }
 
     /// Returns the bans.
@@ -241,7 +265,7 @@ impl GatewayState {
     pub(crate) fn record_lifecycle(&self, event: &str) {
         let fields = json!({
             "version": env!("CARGO_PKG_VERSION"),
-            "fingerprint": self.fingerprint.to_string(),
+            "fingerprint": self.fingerprint_text(),
             "config_hash": self.reloads.loaded().settings.hash(),
         });
         self.audit().record(event, "gateway", fields);

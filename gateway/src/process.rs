@@ -2,8 +2,8 @@
 //!
 //! Startup locks the data directory, opens the store, loads the identity, starts the admin API
 //! (live, but not ready), and then starts the routes and components. An unreachable broker does not
-//! delay startup. A listener that cannot bind its address aborts only the first start of a
-//! configuration. In a cluster, the gateway joins after the admin API has started, and starts its
+//! delay startup. A listener that cannot bind its address aborts the start only if it is new or
+//! edited. In a cluster, the gateway joins after the admin API has started, and starts its
 //! routes and components when it takes over.
 
 mod event_loop;
@@ -32,7 +32,7 @@ use tracing::info;
 use weida_core::Fingerprint;
 use weida_engine::config::files::{FileSnapshot, is_in_snapshot};
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{Pressure, TaskScope};
+use weida_engine::{GatewayId, Pressure, TaskScope};
 
 use self::files::FileDigests;
 pub(crate) use self::host::DataDir;
@@ -42,8 +42,8 @@ use self::resources::Resources;
 use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
 use self::takeover::Takeover;
-use crate::admin::{AccessControl, AdminServer};
-use crate::config::{COPY_FOLDER, Config, ConfigSource};
+use crate::admin::{ADMIN_BIND_KEY, ADMIN_SOCKET_KEY, AccessControl, AdminServer};
+use crate::config::{COPY_FOLDER, Config, ConfigSource, UnchangedTables};
 pub use crate::monitor::BoundAddress;
 use crate::monitor::GatewayState;
 use crate::storage;
@@ -64,8 +64,8 @@ const ADDRESS_IN_USE_HELP: &str =
 /// A gateway that has started.
 #[derive(Clone, Debug)]
 pub struct Started {
-    /// The fingerprint of the gateway's weida identity.
-    pub fingerprint: Fingerprint,
+    /// The fingerprint of the gateway's weida identity, or `None` if its key is unreadable.
+    pub fingerprint: Option<Fingerprint>,
     /// The bound listener addresses, including ports that the system chose.
     pub listeners: Vec<BoundAddress>,
     /// The address of the admin API.
@@ -350,13 +350,29 @@ pub(crate) async fn serve(
     }
 }
 
-/// Loads or creates the identity, and opens the audit log.
-fn create_resources(
-    config: &Config,
-    metrics: MetricsScope,
-    failed: CancellationToken,
-) -> Result<Resources, RunError> {
+/// The gateway's key and ID at startup.
+struct Keys {
+    /// `None` if the key is unreadable.
+    identity: Option<weida::Identity>,
+    /// The key before a rotation that has just replaced it.
+    replaced: Option<Fingerprint>,
+    id: GatewayId,
+    is_id_new: bool,
+}
+
+/// Loads or creates the key and the ID.
+fn load_keys(config: &Config) -> Result<Keys, RunError> {
     let settings = &config.settings.identity;
+    let data_dir = &config.gateway.data_dir;
+    // No file is created or replaced, and only weida needs the key.
+    if config.lacks("identity.key_file") || config.lacks("identity.cert_file") {
+        return Ok(Keys {
+            identity: identity::load_unchecked(settings).ok(),
+            replaced: None,
+            id: identity::read_gateway_id(data_dir).map_err(storage_failure)?,
+            is_id_new: false,
+        });
+    }
     // A key that a rotation is about to replace must not enter the snapshot.
     let previous = if is_in_snapshot(&settings.key_file) {
         identity::load(settings).ok()
@@ -367,15 +383,55 @@ fn create_resources(
     let is_id_new = previous.is_none() && matches!(settings.key_file.try_exists(), Ok(false));
     let identity = identity::load_or_create(settings).map_err(fatal)?;
     let fingerprint = identity.fingerprint().map_err(fatal)?;
-    let data_dir = &config.gateway.data_dir;
     let first = previous.unwrap_or(fingerprint);
-    let id = identity::gateway_id(data_dir, first, is_id_new).map_err(storage_failure)?;
+    Ok(Keys {
+        identity: Some(identity),
+        replaced: previous.filter(|previous| *previous != fingerprint),
+        id: identity::gateway_id(data_dir, first, is_id_new).map_err(storage_failure)?,
+        is_id_new,
+    })
+}
 
+/// Lets the listeners and the admin API wait for their addresses if they have run before.
+fn allow_bind_retries(config: &Config, unchanged: &UnchangedTables, state: &GatewayState) {
+    for listener in config.listeners() {
+        if unchanged.contains(&format!("listener.{}", listener.name)) {
+            state.bind_retries().allow(&listener.name);
+        }
+    }
+    for key in [ADMIN_BIND_KEY, ADMIN_SOCKET_KEY] {
+        if unchanged.contains(key) {
+            state.bind_retries().allow(key);
+        }
+    }
+}
+
+/// Loads or creates the identity, and opens the audit log.
+fn create_resources(
+    config: &Config,
+    metrics: MetricsScope,
+    failed: CancellationToken,
+) -> Result<Resources, RunError> {
+    let settings = &config.settings.identity;
+    let Keys {
+        identity,
+        replaced,
+        id,
+        is_id_new,
+    } = load_keys(config)?;
+    let fingerprint = identity.as_ref().and_then(|key| key.fingerprint().ok());
     let state = GatewayState::new(Arc::clone(&config.settings.name), fingerprint, metrics);
-    state.set_audit(AuditLog::open(&config.audit).map_err(storage_failure)?);
-    if let Some(previous) = previous.filter(|previous| *previous != fingerprint) {
+    let unchanged = config.unchanged_tables();
+    allow_bind_retries(config, &unchanged, &state);
+    let audit = if unchanged.contains("telemetry") {
+        AuditLog::open_or_retry(&config.audit)
+    } else {
+        AuditLog::open(&config.audit)
+    };
+    state.set_audit(audit.map_err(storage_failure)?);
+    if let Some(replaced) = replaced {
         let keys =
-            serde_json::json!({ "from": previous.to_string(), "to": fingerprint.to_string() });
+            serde_json::json!({ "from": replaced.to_string(), "to": state.fingerprint_text() });
         state.audit().record("identity", "gateway", keys);
     }
     let key_file = settings.key_file.clone();
@@ -413,7 +469,7 @@ fn announce_ready(gateway: &Gateway, admin: SocketAddr) -> Started {
         code = "LIF001",
         version = env!("CARGO_PKG_VERSION"),
         name = state.name(),
-        %fingerprint,
+        fingerprint = %state.fingerprint_text(),
         listeners = listeners.len(),
         routes = gateway.config.routes.len(),
         %admin,

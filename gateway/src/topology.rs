@@ -165,7 +165,7 @@ impl Topology {
             tasks,
             credentials,
             sockets,
-            is_lenient: _,
+            unchanged: _,
         } = prepared;
         if let Some(persistence) = self.routes.persistence() {
             persistence.store().set_max_bytes(config.store.max_bytes);

@@ -15,6 +15,7 @@
 //! shutdown  cancel the task's token, and wait for the task
 //! ```
 
+mod bind_retries;
 mod caps;
 pub mod clients;
 mod component;
@@ -41,6 +42,7 @@ pub mod status;
 
 use std::future::{Future, ready};
 
+pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
     DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, PayloadEncoder,
     Place, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Support, TextTemplate,

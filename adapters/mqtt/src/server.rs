@@ -78,7 +78,8 @@ impl MqttServer {
         let mut listeners = Vec::new();
         for (state, context) in states.into_iter().zip(&contexts) {
             context.admission.set_limits(&config.limits);
-            let socket = BoundSocket::new(&context.config, cx.sockets.inherited(&context.name))?;
+            let inherited = cx.sockets.inherited(&context.name);
+            let socket = BoundSocket::new(&context.config, inherited, cx)?;
             let (handle, listener_task) = ListenerHandle::new(state, socket);
             server.listeners().push(handle);
             listeners.push(listener_task);

@@ -247,14 +247,16 @@ impl Listener {
     ) -> Result<Option<BoxFuture<'static, ()>>, ComponentError> {
         let namespace = &self.namespace;
         let address = self.port.configured;
-        let Some((socket, tls)) = self.port.unopened.lock().take() else {
-            return Ok(None);
+        let (socket, tls) = match &mut *self.port.unopened.lock() {
+            Some((socket, tls)) => (socket.take(), tls.clone()),
+            None => return Ok(None),
         };
         let binding = match socket {
             Some(socket) => namespace.paths.bind_quic_socket(socket, tls.clone()).await,
             None => namespace.paths.bind_quic(address, tls.clone()).await,
         };
         let binding = Arc::new(binding.map_err(|error| bind_error(self.name(), address, error))?);
+        *self.port.unopened.lock() = None;
         info!(listener = self.name(), addr = %binding.local_addr(), "listening");
         let metrics = BindingMetrics::new(&namespace.metrics, &binding);
         let address = binding.local_addr();
@@ -277,6 +279,11 @@ impl Listener {
         Ok(Some(Box::pin(tcp.run())))
     }
 
+    /// Returns the token that is cancelled when a reload gives up this listener's address.
+    pub(crate) fn closed(&self) -> &CancellationToken {
+        &self.port.closed
+    }
+
     /// Stops the parts of this listener that none of the `next` listeners reuses. Returns a task
     /// that closes the socket, if the socket is not reused.
     pub(crate) fn retire(&self, next: &[Self]) -> Option<BoxFuture<'static, ()>> {
@@ -286,8 +293,8 @@ impl Listener {
             Some(_) => self.refresh_metrics(),
             None => self.namespace.removed.cancel(),
         }
-        let binding = Arc::clone(&self.port.binding.get()?.0);
         self.port.closed.cancel();
+        let binding = Arc::clone(&self.port.binding.get()?.0);
         Some(Box::pin(async move { binding.close().await }))
     }
 

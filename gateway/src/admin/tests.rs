@@ -465,7 +465,7 @@ fn incomplete_requests_do_not_block_probes() {
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
         let mut rest = Vec::new();
-        let _: std::io::Result<usize> = stream.read_to_end(&mut rest);
+        let _: io::Result<usize> = stream.read_to_end(&mut rest);
         assert!(!rest.starts_with(b"HTTP/1.1 200"));
     }
     assert_ne!(get(server.address(), "/readyz", "").1, "");
@@ -577,9 +577,9 @@ fn malformed_requests_are_rejected() {
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
         // The server may close the connection before the whole request is written.
-        let _: std::io::Result<()> = stream.write_all(request);
+        let _: io::Result<()> = stream.write_all(request);
         let mut response = Vec::new();
-        let _: std::io::Result<usize> = stream.read_to_end(&mut response);
+        let _: io::Result<usize> = stream.read_to_end(&mut response);
         let text = String::from_utf8_lossy(&response).into_owned();
         text.split(' ')
             .nth(1)

@@ -14,6 +14,7 @@ use weida_engine::report;
 
 #[cfg(feature = "cluster")]
 use super::cluster_table;
+use super::last_run::{ARRAYS, TABLES};
 use super::settings::Settings;
 use super::{
     Config, RouteConfig, StoreEngine, SyncMode, acl, admin, budget, instances, limits, machine,
@@ -24,7 +25,7 @@ use super::{
 pub const DEFAULT_FILE: &str = "gateway.toml";
 
 /// Prefix of the environment variables that override configuration keys.
-pub(super) const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
+const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
 /// Maximum size of a configuration file. This is enough for a few thousand routes.
 const MAX_FILE_BYTES: u64 = MIB;
 /// Maximum number of files in `conf.d`.
@@ -33,26 +34,6 @@ const MAX_FILES: usize = 256;
 /// The errors about secrets, certificates, other files and the size of the machine.
 const ENVIRONMENT_ERRORS: [&str; 9] = [
     "E012", "E013", "E025", "E026", "E046", "E052", "E060", "E070", "E071",
-];
-
-const TABLES: [&str; 8] = [
-    "gateway",
-    "admin",
-    "store",
-    "limits",
-    "telemetry",
-    "identity",
-    "link",
-    "cluster",
-];
-const ARRAYS: [&str; 7] = [
-    "broker",
-    "route",
-    "listener",
-    "acl",
-    "credential",
-    "peer",
-    "tenant",
 ];
 
 /// The inputs from which a configuration is loaded.
@@ -141,8 +122,8 @@ pub fn load_text(input: &ConfigInput, text: String) -> Result<(Config, Diagnosti
     load_from(input, Some(text))
 }
 
-/// Like [`load`], or [`load_text`] with a `text`, for the start of the gateway. If this is the
-/// configuration that last ran, what is [unavailable](Diagnostics::unavailable) is only a warning.
+/// Like [`load`], or [`load_text`] with a `text`, for the start of the gateway. In a table that has
+/// run before, what is [unavailable](Diagnostics::unavailable) is only a warning.
 ///
 /// # Errors
 ///
@@ -151,14 +132,34 @@ pub fn load_for_start(
     input: &ConfigInput,
     text: Option<String>,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
-    load_from(input, text.clone()).or_else(|errors| {
-        let mut out = Diagnostics::lenient();
-        let files = read_files(input, text, &mut out);
-        match load_files(input, files, &FileSnapshot::default(), out) {
-            Ok((config, warnings)) if config.has_run_before() => Ok((config, warnings)),
-            Ok(_) | Err(_) => Err(errors),
-        }
-    })
+    match load_lenient(input, text.clone()) {
+        Some(loaded) => Ok(loaded),
+        None => load_from(input, text),
+    }
+}
+
+/// Like [`load`], for a reload of `active`. What that lacks may still be missing, so that one lost
+/// file does not prevent all other changes.
+///
+/// # Errors
+///
+/// Returns all diagnostics if one of them is an error.
+pub(crate) fn load_for_reload(active: &Config) -> Result<(Config, Diagnostics), Diagnostics> {
+    let input = &active.loaded.input;
+    if !active.unavailable.is_empty()
+        && let Some((config, warnings)) = load_lenient(input, None)
+        && config.lacks_no_more_than(active)
+    {
+        return Ok((config, warnings));
+    }
+    load(input)
+}
+
+fn load_lenient(input: &ConfigInput, text: Option<String>) -> Option<(Config, Diagnostics)> {
+    let mut out = Diagnostics::lenient();
+    let files = read_files(input, text, &mut out);
+    let loaded = load_files(input, files, &FileSnapshot::default(), out).ok()?;
+    loaded.0.may_run_degraded().then_some(loaded)
 }
 
 /// Like [`load`], for a command that does not run the gateway. Secrets, certificates and other
@@ -281,6 +282,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         adapters: &input.adapters,
         instances: &instances,
         settings: &settings,
+        data_dir: &gateway.data_dir,
     };
     let (mut routes, disabled_routes) = route::load(scope, out);
     budget::apply(&mut routes, memory.map(|memory| memory.high));

@@ -146,6 +146,13 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
     if let Some(chain) = &table.cert_file {
         let location = section.value("cert_file");
         check::key_pair(chain, location, &key_file, key_location, out);
+    } else if out.is_lenient()
+        && let Some(problem) = key_problem(&key_file, data_dir)
+    {
+        report!(out, unavailable "E013" at key_location,
+            "cannot use the gateway's key in {}: {problem}", key_file.display();
+            help: "restore the file; to get a new key, delete it and run `weida-gateway identity \
+                   init`");
     }
     let mut trust = Vec::new();
     for (index, entry) in table.trust.iter().enumerate() {
@@ -167,6 +174,22 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
         cert_file: table.cert_file.map(|file| file.to_path_buf()),
         trust,
     }
+}
+
+/// Returns why the key with which a gateway has run is unusable. An operator deletes the key in the
+/// data folder to get a new one. Elsewhere, a key is missing because its disk is.
+fn key_problem(key_file: &Path, data_dir: &Path) -> Option<String> {
+    let is_deleted = key_file
+        .symlink_metadata()
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
+    if is_deleted && key_file.starts_with(data_dir) {
+        return None;
+    }
+    if let Err(error) = files::open_regular(key_file) {
+        return Some(error.to_string());
+    }
+    let key = weida::Identity::from_pem_file(key_file).fingerprint();
+    key.err().map(|error| error.to_string())
 }
 
 /// The store for spooled messages, dead letters, sessions and retained messages.

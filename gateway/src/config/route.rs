@@ -16,6 +16,7 @@ mod table;
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use weida_engine::report;
 use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
+pub(super) use self::expressions::descriptor_copy;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
     EndTarget, HeaderChanges, Protobuf, RateLimit, Report, Retry, RouteOptions,
@@ -48,6 +50,7 @@ pub(super) struct RouteScope<'a> {
     /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
     pub(super) settings: &'a GatewaySettings,
+    pub(super) data_dir: &'a Path,
 }
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.

@@ -256,6 +256,12 @@ fn topology_alarms(
         let failure = component.failure.get().cloned();
         current.extend(failure.map(|cause| alarm("component_down", &component.name, cause)));
     }
+    for (name, cause) in state.bind_retries().waiting() {
+        current.push(alarm("component_down", &name, cause));
+    }
+    if let Some(cause) = state.audit().failure() {
+        current.push(alarm("unavailable", "telemetry.audit", cause));
+    }
     if !state.is_persisting_sessions() {
         current.push(alarm(
             "sessions_not_kept",

@@ -231,6 +231,11 @@ pub fn load(config: &IdentitySettings) -> Result<weida::Identity, IdentityError>
     if !files::is_in_snapshot(&config.key_file) {
         check_readable(&config.key_file)?;
     }
+    load_unchecked(config)
+}
+
+/// Like [`load`], without checking who can read the key.
+pub(super) fn load_unchecked(config: &IdentitySettings) -> Result<weida::Identity, IdentityError> {
     let read = |path: &Path| {
         files::read_small(path, MIB).map_err(|source| IdentityError::Unreadable {
             path: path.to_owned(),
@@ -300,18 +305,28 @@ pub(crate) fn gateway_id(
         source,
     };
     if !is_new_key && path.try_exists().map_err(io)? {
-        let text = std::fs::read_to_string(&path).map_err(io)?;
-        let id = u64::from_str_radix(text.trim(), 16).map_err(|_invalid| {
-            io(std::io::Error::other(
-                "expected 16 hexadecimal digits; restore or delete the file",
-            ))
-        })?;
-        return Ok(GatewayId(id.to_be_bytes()));
+        return read_gateway_id(data_dir);
     }
     let mut id = [0; 8];
     id.copy_from_slice(&fingerprint.as_bytes()[..8]);
     save_gateway_id(data_dir, GatewayId(id))?;
     Ok(GatewayId(id))
+}
+
+/// Returns the ID that [`gateway_id`] has saved.
+pub(super) fn read_gateway_id(data_dir: &Path) -> Result<GatewayId, IdentityError> {
+    let path = data_dir.join(ID_FILE);
+    let io = |source| IdentityError::Io {
+        path: path.clone(),
+        source,
+    };
+    let text = std::fs::read_to_string(&path).map_err(io)?;
+    let id = u64::from_str_radix(text.trim(), 16).map_err(|_invalid| {
+        io(std::io::Error::other(
+            "expected 16 hexadecimal digits; restore or delete the file",
+        ))
+    })?;
+    Ok(GatewayId(id.to_be_bytes()))
 }
 
 /// Makes `id` the result of later calls of [`gateway_id`].

@@ -23,7 +23,9 @@ use super::resources::Resources;
 use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
-use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, load_files, needs_restart};
+use crate::config::{
+    CANNOT_APPLY_CODE, Config, MemoryLimits, load_files, load_for_reload, needs_restart,
+};
 use crate::monitor::{GatewayState, ReloadResult};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
@@ -102,11 +104,17 @@ impl Preparer {
         let active = &self.config;
         let config = match trigger {
             Trigger::Timer => recovered(active).unwrap_or_else(|| Arc::clone(active)),
-            Trigger::Request => match load(&active.loaded.input) {
+            Trigger::Request => match load_for_reload(active) {
                 Ok((config, _warnings)) => Arc::new(config),
                 Err(diagnostics) => return Err(diagnostics.entries().to_vec()),
             },
         };
+        if self.state.fingerprint().is_none()
+            && let Ok(key) = super::identity::load_unchecked(&active.settings.identity)
+            && let Ok(fingerprint) = key.fingerprint()
+        {
+            self.state.set_fingerprint(fingerprint);
+        }
         // The watched files are read again, and the gateway's key never is.
         let snapshot = FileSnapshot::default();
         let identity = &active.settings.identity;
@@ -213,9 +221,8 @@ fn recovered(active: &Config) -> Option<Arc<Config>> {
         Diagnostics::lenient(),
     );
     let (config, _warnings) = loaded.ok()?;
-    let is_known = |new: &Diagnostic| active.unavailable.iter().any(|old| old.path == new.path);
-    let is_better = config.unavailable.len() < active.unavailable.len()
-        && config.unavailable.iter().all(is_known);
+    let is_better =
+        config.unavailable.len() < active.unavailable.len() && config.lacks_no_more_than(active);
     is_better.then(|| Arc::new(config))
 }
 

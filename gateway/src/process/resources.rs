@@ -23,8 +23,9 @@ use crate::topology::{Topology, TopologyContext};
 #[derive(Debug)]
 pub(crate) struct Resources {
     pub(crate) state: Arc<GatewayState>,
-    /// A key that is replaced on disk takes effect at the next start.
-    pub(crate) identity: Identity,
+    /// A key that is replaced on disk takes effect at the next start. `None` if it was unreadable;
+    /// the weida component then tries to read it.
+    pub(crate) identity: Option<Identity>,
     /// The ID in the data folder.
     pub(crate) gateway_id: GatewayId,
     /// Whether this process has created that ID.
@@ -58,11 +59,14 @@ impl Resources {
             store: store.clone(),
             pressure: self.pressure.clone(),
             security: Arc::clone(self.state.bans().security()),
+            bind_retries: self.state.bind_retries().clone(),
             ..Process::default()
         });
-        process
-            .shared::<OnceLock<Identity>>()
-            .get_or_init(|| self.identity.clone());
+        if let Some(identity) = &self.identity {
+            process
+                .shared::<OnceLock<Identity>>()
+                .get_or_init(|| identity.clone());
+        }
         let cx = TopologyContext {
             process,
             state: Arc::clone(&state),

@@ -56,6 +56,8 @@ pub struct AuditLog {
     /// The number of lines in the queue.
     queued: Arc<AtomicUsize>,
     file: Option<PathBuf>,
+    /// Why the log could not be opened, or the last line could not be written.
+    failure: Arc<Mutex<Option<String>>>,
 }
 
 /// The rejections of the current minute.
@@ -79,6 +81,11 @@ struct Writer {
     done: Receiver<()>,
 }
 
+/// Returns the message of the alarm for `error`. A full or read-only disk has the store's alarms.
+fn describe_failure(error: &io::Error) -> Option<String> {
+    (!is_full_or_read_only(error)).then(|| format!("cannot write the audit log: {error}"))
+}
+
 impl AuditLog {
     /// Opens or creates the log, and starts its writer thread.
     ///
@@ -86,15 +93,31 @@ impl AuditLog {
     /// Fails if the file cannot be opened, unless the disk is full or read-only, or if the thread
     /// cannot be spawned.
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
+        match ChainWriter::open_main(settings) {
+            Err(error) if !is_full_or_read_only(&error) => Err(error),
+            main => Self::start(settings, main),
+        }
+    }
+
+    /// Like [`open`](Self::open), but fails only if the thread cannot be spawned.
+    pub(crate) fn open_or_retry(settings: &AuditSettings) -> io::Result<Self> {
+        Self::start(settings, ChainWriter::open_main(settings))
+    }
+
+    /// Returns the error that keeps lines from being written, until a line is written.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    fn start(settings: &AuditSettings, main: io::Result<ChainWriter>) -> io::Result<Self> {
         let (lines, queue) = sync_channel::<Line>(QUEUE_LINES);
         let (done_tx, done) = sync_channel(1);
         let written = Arc::<AtomicU64>::default();
         let lost = Arc::<AtomicU64>::default();
-        let mut main = match ChainWriter::open_main(settings) {
-            // Each line tries again.
-            Err(error) if is_full_or_read_only(&error) => None,
-            opened => Some(opened?),
-        };
+        let failure = Arc::new(Mutex::new(main.as_ref().err().and_then(describe_failure)));
+        let last_failure = Arc::clone(&failure);
+        // Without a writer, each line tries to open one.
+        let mut main = main.ok();
         let written_count = Arc::clone(&written);
         let lost_count = Arc::clone(&lost);
         let queued = Arc::<AtomicUsize>::default();
@@ -126,6 +149,7 @@ impl AuditLog {
                             .and_then(|chain| overflow.insert(chain).write(line)),
                         _ => chain.write(line),
                     });
+                    *last_failure.lock() = result.as_ref().err().and_then(describe_failure);
                     if let Err(error) = result {
                         lost_count.fetch_add(1, Ordering::Relaxed);
                         warn!(code = "AUD002", err = %error, "failed to write audit log entry");
@@ -141,6 +165,7 @@ impl AuditLog {
             lost,
             rejections: Mutex::default(),
             queued,
+            failure,
             file: match &settings.to {
                 AuditDestination::File(path) => Some(path.clone()),
                 AuditDestination::Stderr => None,

@@ -21,7 +21,7 @@ use weida_login::{Credentials, PreparedCredentials};
 use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
 use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name};
-use crate::config::{CANNOT_APPLY_CODE, Config};
+use crate::config::{CANNOT_APPLY_CODE, Config, UnchangedTables};
 use crate::route::registry::{RouteRegistry, RouteSet};
 use crate::storage::addresses::BrokerAddresses;
 
@@ -43,9 +43,8 @@ pub struct PreparedTopology {
     pub(super) tasks: Vec<(usize, Task)>,
     pub(super) credentials: PreparedCredentials,
     pub(super) sockets: Arc<ListenerSockets>,
-    /// Whether a component that fails is left out. This is so at the start of a configuration that
-    /// has run before.
-    pub(super) is_lenient: bool,
+    /// At startup, the tables that have run before. If their component fails, it is left out.
+    pub(super) unchanged: UnchangedTables,
 }
 
 /// The reason why a valid configuration cannot run.
@@ -157,14 +156,19 @@ impl ReloadPlanner {
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
         let credentials = self.routes.process().shared::<Credentials>();
-        let is_lenient = self.active.config.is_none() && config.has_run_before();
-        let credentials = if is_lenient {
+        let is_startup = self.active.config.is_none();
+        let unchanged = if is_startup {
+            config.unchanged_tables()
+        } else {
+            UnchangedTables::default()
+        };
+        let credentials = if is_startup && !config.unavailable.is_empty() {
             credentials.prepare_lenient(&config.credentials)
         } else {
             credentials.prepare(&config.credentials)
         };
         let mut prepared = PreparedTopology {
-            is_lenient,
+            unchanged,
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &rebuilt_routes),
             components: Vec::new(),
@@ -233,7 +237,7 @@ impl ReloadPlanner {
                         prepared.tasks.push((prepared.components.len(), task));
                         handle
                     }
-                    Err(error) if prepared.is_lenient && !error.stops_start => {
+                    Err(error) if prepared.may_start_without(spec, &error) => {
                         lifetime.fail_to_open(spec.name(), &error);
                         Arc::new(Unbuilt)
                     }
@@ -263,6 +267,10 @@ impl ReloadPlanner {
 }
 
 impl PreparedTopology {
+    fn may_start_without(&self, component: &AnySpec, error: &ComponentError) -> bool {
+        self.unchanged.contains_component(component) && !error.stops_start
+    }
+
     /// Returns whether committing would start a component.
     pub(crate) const fn starts_components(&self) -> bool {
         !self.tasks.is_empty()
@@ -283,14 +291,13 @@ impl PreparedTopology {
     /// one that it replaces.
     ///
     /// # Errors
-    /// Returns the error of the first component that cannot open, unless the configuration has run
-    /// before.
+    /// Returns the error of the first component that cannot open, unless it has run before.
     pub async fn open(&mut self) -> Result<(), PrepareError> {
         for (index, task) in std::mem::take(&mut self.tasks) {
             let RunningComponent { spec, lifetime, .. } = &self.components[index];
             match task.open().await {
                 Ok(task) => self.tasks.push((index, task)),
-                Err(error) if self.is_lenient && !error.stops_start => {
+                Err(error) if self.may_start_without(spec, &error) => {
                     lifetime.fail_to_open(spec.name(), &error);
                 }
                 Err(error) => return Err(PrepareError::new(spec, error)),

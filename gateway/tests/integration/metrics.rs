@@ -242,7 +242,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         let peer = Runtime::new(RuntimeConfig::default()).unwrap();
         let send = async |path: &str, topic: &str| {
             let pusher = peer.pusher(Trust::by_address());
-            let url = format!("weida://{}@{weida}{path}", started.fingerprint);
+            let url = format!("weida://{}@{weida}{path}", started.fingerprint.unwrap());
             pusher.connect(&url).await.unwrap();
             let meta = weida::TransferMeta::default().with_topic(topic);
             let mut transfer = pusher.open(meta).await.unwrap();

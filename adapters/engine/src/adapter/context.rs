@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use weida_core::Filter;
 
 use crate::access::auth::Security;
+use crate::adapter::bind_retries::{BindRetries, BindRetry};
 use crate::adapter::clients::ClientRegistry;
 use crate::adapter::status::BrokerStatus;
 use crate::metrics::MetricsScope;
@@ -83,6 +84,8 @@ pub struct Process {
     pub security: Arc<Security>,
     /// The connected clients of listeners without a session table.
     pub client_registry: ClientRegistry,
+    /// The listeners that wait for their address.
+    pub bind_retries: BindRetries,
     /// The values of [`ComponentContext::shared`].
     pub shared: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
@@ -137,6 +140,16 @@ impl ComponentContext {
             status: BrokerStatus::default(),
             is_startup: false,
         }
+    }
+
+    /// Lets a component with several listeners start although one cannot bind its address. Returns
+    /// `None` if the failure must fail the component, as in a reload or for a new listener.
+    #[must_use]
+    pub fn retry_bind(&self, listener: &str, cause: &str) -> Option<BindRetry> {
+        if !self.is_startup {
+            return None;
+        }
+        self.process.bind_retries.begin(listener, cause)
     }
 
     /// Returns a handle that feeds messages into a route.

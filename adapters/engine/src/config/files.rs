@@ -58,18 +58,7 @@ pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a file of at most 1 MiB, or reports error E013.
-pub fn read(
-    path: &Path,
-    location: impl Borrow<Location>,
-    out: &mut Diagnostics,
-) -> Option<Vec<u8>> {
-    let report = |(message, help)| out.error("E013", location, message, help);
-    read_or_explain(path).map_err(report).ok()
-}
-
-/// Like [`read`], for a file that is read again when it is used. It is reported as
-/// [unavailable](Diagnostics::unavailable).
+/// Reads a file of at most 1 MiB, or reports it as [unavailable](Diagnostics::unavailable).
 pub fn read_if_available(
     path: &Path,
     location: impl Borrow<Location>,
@@ -102,11 +91,12 @@ pub(super) fn is_public(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & forbidden != 0)
 }
 
-/// Reports error E012 if every user of the machine has access to the file.
+/// Reports E012 if every user of the machine has access to the file. A renewal can cause that while
+/// the gateway runs, so it counts as [unavailable](Diagnostics::unavailable). The file stays in use.
 pub fn check_private(path: &Path, location: impl Borrow<Location>, out: &mut Diagnostics) {
     if is_public(path) {
         let path = path.display();
-        report!(out, error "E012" at location, "every user of this machine can access {path}";
+        report!(out, unavailable "E012" at location, "every user of this machine can access {path}";
             help: "run `chmod o-rwx {path}`");
     }
 }

@@ -22,16 +22,16 @@ type SecretText = Arc<Zeroizing<String>>;
 /// The secrets that exist in this process, for [`Secret::redact_all`].
 static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
 
-/// Returns the stand-in for a secret whose file is unreadable. No client can guess it, and its 40
+/// Returns the stand-in for a secret whose file or variable is missing. No client can guess it, and its 40
 /// hexadecimal digits are valid as every kind of secret.
 ///
-/// Each file has its own, because a broker receives its password, and must not learn the admin
+/// Each `source` has its own, because a broker receives its password, and must not learn the admin
 /// token from it.
-fn placeholder(path: &Path) -> String {
+fn placeholder(source: &Path) -> String {
     static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| rand::rng().random());
     let digest = Sha256::new()
         .chain_update(*KEY)
-        .chain_update(path.as_os_str().as_encoded_bytes())
+        .chain_update(source.as_os_str().as_encoded_bytes())
         .finalize();
     let mut digits = format!("{digest:x}");
     digits.truncate(40);
@@ -231,21 +231,33 @@ pub(super) fn resolve(
     let value = Location::new(&entry.node.origin, key.path.clone());
     match entry.key.strip_prefix(name) {
         Some("_env") => {
-            let secret = context.variable(text).map(Secret::new);
-            if secret.is_none() && is_variable_name(text) {
-                report!(out, error "E013" at value, "the environment variable {text} is not set";
-                    help: "set {text} where the gateway starts, or use `{name}_file` instead");
-            } else if secret.is_none() {
-                // The text is probably the secret itself. The excerpt of `key` omits it.
-                report!(out, error "E013" at key,
-                    "`{name}_env` takes the NAME of an environment variable, but no variable of \
-                     the given name is set";
-                    help: "put the secret in a variable and write only its name, without `$`, as \
-                           in `{name}_env = \"{}\"`", name.to_ascii_uppercase());
+            if let Some(secret) = context.variable(text) {
+                return Some(Secret::new(secret));
             }
+            if is_variable_name(text) {
+                let mut found = diagnostics(context);
+                report!(found, unavailable "E013" at value,
+                    "the environment variable {text} is not set";
+                    help: "set {text} where the gateway starts, or use `{name}_file` instead");
+                out.extend(found);
+                let source = format!("${text}");
+                let stand_in = || Secret::new(placeholder(Path::new(&source)));
+                return context.is_lenient.then(stand_in);
+            }
+            // The text is probably the secret itself. The excerpt of `key` omits it.
+            report!(out, error "E013" at key,
+                "`{name}_env` takes the NAME of an environment variable, but no variable of \
+                 the given name is set";
+                help: "put the secret in a variable and write only its name, without `$`, as \
+                       in `{name}_env = \"{}\"`", name.to_ascii_uppercase());
+            None
+        }
+        Some("_file") => {
+            let mut found = diagnostics(context);
+            let secret = from_file(text, &value, context, &mut found);
+            out.extend(found);
             secret
         }
-        Some("_file") => from_file(text, &value, context, out),
         _ => {
             let message = format!("`{name}` is a secret, but is written in the configuration");
             let placeholder = text
@@ -264,6 +276,15 @@ pub(super) fn resolve(
                 help: "{help}; or set `allow_inline_secrets = true` in `[gateway]`");
             None
         }
+    }
+}
+
+/// Returns an empty list that is as lenient as `context`. The list of one table never is.
+fn diagnostics(context: &Context) -> Diagnostics {
+    if context.is_lenient {
+        Diagnostics::lenient()
+    } else {
+        Diagnostics::default()
     }
 }
 
@@ -287,15 +308,9 @@ fn from_file(
         }
         Err(problem) => problem,
     };
-    if !context.is_lenient {
-        out.error("E013", value, message, help);
-        return None;
-    }
-    // `out` collects the diagnostics of one table, and is not lenient itself.
-    let mut warning = Diagnostics::lenient();
-    warning.unavailable("E013", value, message, help);
-    out.extend(warning);
-    Some(Secret::new(placeholder(&path).as_str()).with_file(&path))
+    out.unavailable("E013", value, message, help);
+    let stand_in = || Secret::new(placeholder(&path)).with_file(&path);
+    context.is_lenient.then(stand_in)
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ impl MqttServer {
             sockets.push(if unchanged {
                 None
             } else {
-                Some(BoundSocket::new(&context.config, None)?)
+                Some(BoundSocket::new(&context.config, None, cx)?)
             });
         }
         Ok(PreparedConfig {

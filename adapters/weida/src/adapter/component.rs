@@ -15,7 +15,8 @@ use tracing::{error, info};
 use weida::Trust;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    ComponentError, Incident, Links, Peers, PreparedReload, Process, Reload, ReloadPlan, Task,
+    BindRetry, ComponentError, Incident, Links, Peers, PreparedReload, Process, Reload, ReloadPlan,
+    Task,
 };
 use weida_engine::config::{Bind, Limits, NamedPeer};
 use weida_engine::metrics::MetricsScope;
@@ -84,8 +85,9 @@ impl WeidaComponent {
         *cx.shared::<Inspector>().0.lock() = Arc::downgrade(&shared);
         let component = Self(Arc::clone(&shared));
         let peers = cx.shared::<Peers>();
+        let cx = cx.clone();
         let task = Task::after(async move {
-            shared.open_listeners().await?;
+            shared.open_listeners(&cx).await?;
             let weak = Arc::downgrade(&shared);
             peers.set(move || {
                 let shared = weak.upgrade();
@@ -105,11 +107,24 @@ impl ComponentState {
         self.active.lock().listeners.clone()
     }
 
-    async fn open_listeners(&self) -> Result<(), ComponentError> {
+    async fn open_listeners(self: &Arc<Self>, cx: &ComponentContext) -> Result<(), ComponentError> {
         for listener in self.listeners() {
-            self.open(&listener).await?;
+            if let Err(error) = self.open(&listener).await {
+                let retry = cx.retry_bind(listener.name(), &error.message);
+                let opening = Arc::clone(self).open_later(listener, retry.ok_or(error)?);
+                self.queued.lock().push(Box::pin(opening));
+            }
         }
         Ok(())
+    }
+
+    /// Opens a listener once its address is available.
+    async fn open_later(self: Arc<Self>, listener: Listener, retry: BindRetry) {
+        tokio::select! {
+            () = retry.run(|| self.open(&listener)) => {}
+            () = listener.closed().cancelled() => {}
+            () = self.context.stop_sources.cancelled() => {}
+        }
     }
 
     async fn open(&self, listener: &Listener) -> Result<(), ComponentError> {

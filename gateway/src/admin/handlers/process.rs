@@ -115,7 +115,7 @@ impl Status {
             state: state_name.to_owned(),
             name: state.name().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            fingerprint: state.fingerprint().to_string(),
+            fingerprint: state.fingerprint_text(),
             generation: state.reloads().generation(),
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
@@ -408,7 +408,7 @@ pub(in crate::admin) async fn identity(
     // `identity rotate` writes the next key while the process runs.
     let next = tokio::task::spawn_blocking(move || state.next_key()).await;
     let (next_key, activation) = next.ok().flatten().unzip();
-    let keys = std::iter::once(fingerprint).chain(next_key);
+    let keys = fingerprint.into_iter().chain(next_key);
     let format_time = |at| humantime::format_rfc3339_seconds(at).to_string();
     Json(IdentityView {
         fingerprints: keys.map(|key| key.to_string()).collect(),

@@ -15,7 +15,7 @@ fn tls_request(
     authority: &TestCa,
     identity: Option<&TestCert>,
     request: &str,
-) -> std::io::Result<(u16, String)> {
+) -> io::Result<(u16, String)> {
     tls_request_with_headers(address, authority, identity, request, "")
 }
 
@@ -26,7 +26,7 @@ fn tls_request_with_headers(
     identity: Option<&TestCert>,
     request: &str,
     headers: &str,
-) -> std::io::Result<(u16, String)> {
+) -> io::Result<(u16, String)> {
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from(authority.der().to_vec());
     roots.add(authority).unwrap();
@@ -60,7 +60,7 @@ fn tls_request_with_headers(
     let read = stream.read_to_end(&mut response);
     let response = String::from_utf8(response).unwrap();
     let Some(code) = response.split(' ').nth(1) else {
-        let eof = || std::io::ErrorKind::UnexpectedEof.into();
+        let eof = || io::ErrorKind::UnexpectedEof.into();
         return Err(read.err().unwrap_or_else(eof));
     };
     let (_, body) = response.split_once("\r\n\r\n").unwrap();
@@ -127,7 +127,7 @@ fn client_certificate_replaces_the_token() {
     plaintext.write_all(b"GET /livez HTTP/1.1\r\n\r\n").unwrap();
     let mut response = Vec::new();
     // The connection may be reset.
-    let _: std::io::Result<usize> = plaintext.read_to_end(&mut response);
+    let _: io::Result<usize> = plaintext.read_to_end(&mut response);
     assert!(!response.starts_with(b"HTTP"));
     // Reloaded certificates apply from the next connection.
     let new_ca = TestCa::new().unwrap();

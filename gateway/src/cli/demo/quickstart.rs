@@ -356,10 +356,14 @@ impl Addresses {
         let token = Some(config.with_file_name(serving::TOKEN_FILE));
         Self {
             token: token.filter(|file| !started.admin.ip().is_loopback() && file.exists()),
-            fingerprint: started.fingerprint.to_string(),
+            fingerprint: started.state.fingerprint_text(),
             endpoints: Endpoints {
                 mqtt: bound("mqtt"),
-                weida: format!("weida://{}@{}", started.fingerprint, bound("weida")),
+                weida: format!(
+                    "weida://{}@{}",
+                    started.state.fingerprint_text(),
+                    bound("weida")
+                ),
                 amqp: found("amqp10"),
                 zmq: found("zmq"),
                 nats,

@@ -271,6 +271,7 @@ impl<'a> RouteLoader<'a> {
             &destination,
             ordering_key.as_ref(),
             max_message_bytes,
+            self.scope.data_dir,
             out,
         )
         .map(Arc::new);

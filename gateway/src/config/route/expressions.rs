@@ -1,8 +1,10 @@
 //! Compiles the expressions of a route.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use weida_engine::config::{Diagnostics, Location, files};
+use sha2::{Digest as _, Sha256};
+use weida_engine::config::{Diagnostics, Location, MIB, files};
 use weida_engine::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
@@ -19,6 +21,7 @@ pub(super) fn compile_route(
     destination: &[(Template, Location)],
     ordering_key: Option<&Template>,
     max_message_bytes: usize,
+    data_dir: &Path,
     out: &mut Diagnostics,
 ) -> Option<Pipeline> {
     let section = &draft.section;
@@ -34,7 +37,7 @@ pub(super) fn compile_route(
         check_replaced_headers(draft, template, location, out);
     }
     check_withheld_headers(draft, destination, ordering_key, out);
-    let [input_type, output_type] = message_types(draft, out).unwrap_or_default();
+    let [input_type, output_type] = message_types(draft, data_dir, out).unwrap_or_default();
     let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
         let expression = compile(text, result, options, location.clone(), out)?;
         let fields = expression.fields_of("protobuf").unwrap_or_default();
@@ -128,8 +131,20 @@ pub(super) fn check_report_of_parts<'a>(
     }
 }
 
+/// Returns where the data folder keeps the content with which the descriptor file `path` last ran.
+pub(in crate::config) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
+    let digits = format!("{digest:x}");
+    data_dir.join(format!("last-descriptors-{digits:.16}"))
+}
+
 /// Returns the types of `protobuf.read` and `protobuf.write`.
-fn message_types(draft: &RouteDraft, out: &mut Diagnostics) -> Option<[Option<MessageType>; 2]> {
+fn message_types(
+    draft: &RouteDraft,
+    data_dir: &Path,
+    out: &mut Diagnostics,
+) -> Option<[Option<MessageType>; 2]> {
     let section = &draft.section;
     let protobuf = draft.options.protobuf.as_ref()?;
     if draft.options.transform.is_none() && protobuf.write.is_some() {
@@ -138,11 +153,34 @@ fn message_types(draft: &RouteDraft, out: &mut Diagnostics) -> Option<[Option<Me
             help: "to convert JSON with the same fields, add `transform = 'json'`");
     }
     let path = &protobuf.descriptor_file;
-    let descriptors = files::read(path, section.value("protobuf.descriptor_file"), out)?;
     let names = [
         ("protobuf.read", &protobuf.read),
         ("protobuf.write", &protobuf.write),
     ];
+    let location = section.value("protobuf.descriptor_file");
+    let is_usable = |descriptors: &[u8]| {
+        let mut wanted = [&protobuf.read, &protobuf.write].into_iter().flatten();
+        wanted.all(|name| MessageType::new(descriptors, name).is_ok())
+    };
+    let read_usable = |path: &Path| {
+        let descriptors = files::read_small(path, MIB).ok()?;
+        is_usable(&descriptors).then_some(descriptors)
+    };
+    let descriptors = if out.is_lenient()
+        && read_usable(path).is_none()
+        && let Some(copy) = read_usable(&descriptor_copy(data_dir, path))
+    {
+        report!(out, unavailable "E013" at location,
+            "{} is unreadable or incomplete, so the route uses its last content", path.display();
+            help: "restore the file");
+        copy
+    } else {
+        // Without its types, the route must not run at all.
+        let mut strict = Diagnostics::default();
+        let descriptors = files::read_if_available(path, location, &mut strict);
+        out.extend(strict);
+        descriptors?
+    };
     Some(names.map(|(key, name)| {
         let name = name.as_ref()?;
         let report = |error| {

@@ -53,7 +53,8 @@ impl TableChecker<'_> {
         let principal = if let Some(curve) = &options.curve {
             self.reject(&["auth", "allow_plaintext_password"], WITH_CURVE);
             if let Some(path) = &curve.allowed_keys_file {
-                options.allowed_keys = self.read_allowed_keys(path);
+                // Without a usable file, no key is allowed.
+                options.allowed_keys = Some(self.read_allowed_keys(path).unwrap_or_default());
                 caps.files.push(path.to_path_buf());
             }
             PrincipalKind::CurveKey
@@ -187,14 +188,15 @@ impl TableChecker<'_> {
         let secret = curve.secret_key.as_ref();
         if secret.is_some_and(|secret| parse_key(secret.expose()).is_none()) {
             let location = self.section.key("curve.secret_key").without_excerpt();
-            report!(self.out, error "E046" at location,
+            // The component cannot be built with it.
+            report!(self.out, unavailable "E046" at location,
                 "the secret key is not a CURVE key"; help: "{KEY_HELP}");
         }
     }
 
     fn read_allowed_keys(&mut self, path: &Path) -> Option<BTreeSet<CurveKey>> {
         let location = self.section.value("curve.allowed_keys_file");
-        let bytes = files::read(path, &location, self.out)?;
+        let bytes = files::read_if_available(path, &location, self.out)?;
         let mut keys = BTreeSet::new();
         for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines().map(str::trim)) {
             // `#` is also a character of Z85, so a comment needs the space.
@@ -202,7 +204,7 @@ impl TableChecker<'_> {
                 continue;
             }
             let Some(key) = parse_key(line) else {
-                report!(self.out, error "E046" at location,
+                report!(self.out, unavailable "E046" at location,
                     "line {number} of {} is not a CURVE key", path.display(); help: "{KEY_HELP}");
                 return None;
             };
