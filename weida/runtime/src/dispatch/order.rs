@@ -98,16 +98,12 @@ async fn read_head(
     };
     let mut read = Box::pin(stream.read_head(connection.clone(), reader, permit));
     // The later streams may be using up the flow-control window that this head needs, so they
-    // overtake it before it times out.
-    let patience = connection.limits().header_timeout();
-    let in_time = if connection.waits_for_heads() {
-        connection.unless_stalled(patience, &mut read).await
-    } else {
-        // Progress does not extend this wait. A sender repeats the lost head of a large message
-        // only after its earlier ones, and other topics must not wait for that whole backlog.
-        connection.exec().timeout(patience / 2, &mut read).await
-    };
-    let Some(read) = in_time else {
+    // overtake it once the connection has stalled, and before the head times out.
+    let mut patience = connection.limits().header_timeout();
+    if !connection.waits_for_heads() {
+        patience /= 2;
+    }
+    let Some(read) = connection.unless_stalled(patience, &mut read).await else {
         return Turn::Unordered(Box::pin(async move {
             if let Some(delivery) = read.await.and_then(|head| head.dispatch(&connection)) {
                 delivery.deliver().await;

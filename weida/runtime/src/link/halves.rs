@@ -14,7 +14,7 @@ use tokio::io::ReadBuf;
 
 use super::error::{RecvError, SendError};
 use super::inproc::{PipeReader, PipeWriter};
-use super::priority::DefaultPriority;
+use super::priority::{self, DefaultPriority};
 use super::unix::{UnixRecv, UnixSend};
 use crate::exec::{count_written_message, poll_once};
 
@@ -39,6 +39,7 @@ enum SendKind {
 
 impl SendHalf {
     pub(crate) fn quic(stream: quinn::SendStream) -> Self {
+        drop(stream.set_priority(priority::initial()));
         Self {
             stream: SendKind::Quic(stream),
             ended: false,
@@ -151,7 +152,7 @@ impl SendHalf {
     pub(crate) fn set_priority(&mut self, priority: i32) {
         self.priority = None;
         match &mut self.stream {
-            SendKind::Quic(stream) => drop(stream.set_priority(priority)),
+            SendKind::Quic(stream) => drop(stream.set_priority(priority::explicit(priority))),
             SendKind::Inproc(_) | SendKind::Unix(_) => {}
         }
     }

@@ -85,8 +85,8 @@ impl OutgoingTransfer {
     /// transfers with equal values take turns. Each dialed path has its own connection, so
     /// priorities do not apply across paths.
     ///
-    /// By default, transfers of up to 1 KiB have priority 0. Those of up to 64 KiB follow one after
-    /// the other, and then the larger ones.
+    /// By default, transfers of up to 8 KiB are sent one after the other, between the priorities 1
+    /// and 0. Those of up to 64 KiB follow behind priority 0, and then the larger ones.
     pub fn set_priority(&mut self, priority: i32) {
         if let Some(stream) = &mut self.stream {
             stream.set_priority(priority);

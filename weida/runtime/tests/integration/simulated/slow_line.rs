@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use weida::{ClientTls, EndpointAddr, Handshake, RuntimeConfig, SimLink, TransferMeta, Trust};
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, with_timeout};
 
 #[tokio::test(start_paused = true)]
 async fn earlier_transfers_finish_first_and_a_small_one_overtakes() {
@@ -57,6 +57,55 @@ async fn earlier_transfers_finish_first_and_a_small_one_overtakes() {
     let early = Vec::from_iter(arrivals.iter().filter(|(_, seconds)| *seconds < 20));
     assert!(early.len() >= COUNT / 4, "{arrivals:?}");
     assert!(early.iter().any(|(size, _)| *size < SIZE), "{arrivals:?}");
+}
+
+/// The line needs a minute for each backlog, which is longer than any timeout of the receiver.
+#[tokio::test(start_paused = true)]
+async fn backlog_on_a_lossy_line_arrives_in_order_and_from_the_start() {
+    const BACKLOG_BYTES: usize = 480_000;
+
+    for size in [500, 2000, 6000, 20_000] {
+        for seed in 0..2 {
+            let fixture = Fixture::start(seed).await;
+            let puller = fixture.listener().puller("/push").unwrap();
+            let (runtime, _) = fixture.client();
+            let pusher = runtime.pusher(Trust::by_address());
+            pusher.connect(&fixture.url("/push")).await.unwrap();
+            fixture.net.set_link(SimLink {
+                latency: Duration::from_millis(150),
+                bytes_per_second: Some(8000),
+                loss: 0.03,
+                queue_bytes: 16_000,
+                mtu: 1500,
+                ..SimLink::default()
+            });
+            let start = Instant::now();
+            let count = BACKLOG_BYTES / size;
+            let body = |number: usize| number.to_be_bytes().repeat(size / 8);
+            let send = async {
+                for number in 0..count {
+                    pusher.send(&body(number)).await.unwrap();
+                }
+            };
+            let receive = async {
+                let mut arrivals = Vec::new();
+                for number in 0..count {
+                    let message = with_timeout(puller.recv_message(size)).await.unwrap();
+                    let is_in_order = message.payload() == body(number);
+                    assert!(is_in_order, "size {size}, seed {seed}, message {number}");
+                    arrivals.push(start.elapsed());
+                }
+                arrivals
+            };
+            let ((), arrivals) = tokio::join!(send, receive);
+            let quarter = arrivals[count / 4];
+            let all = arrivals[count - 1];
+            assert!(
+                quarter < all / 2,
+                "size {size}, seed {seed}: {quarter:?} of {all:?}"
+            );
+        }
+    }
 }
 
 /// Sends 4 MB over a line of 5 Mbit/s and 80 ms. Returns the share of the line that they have used,
