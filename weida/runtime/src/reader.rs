@@ -9,27 +9,42 @@ mod fair_queue;
 mod lanes;
 mod payload;
 
+use std::collections::VecDeque;
 use std::task::Poll;
 
 use weida_core::Result;
 
+use self::fair_queue::MAX_READS_PER_PEER;
 pub use self::fair_queue::{FairQueue, ReadPermit, SenderKey};
 pub use self::lanes::{PayloadReader, ReadOrder, ReadTransfer};
 pub use self::payload::PayloadError;
 use crate::exec::poll_once;
 use crate::transfer::{Acker, IncomingTransfer, Message};
 
+/// Number of unread transfers at which those of lost connections are first looked for.
+const FIRST_SWEEP_AT: usize = 2048;
+
 /// The transfers that an endpoint has taken from its queue, and has not returned yet.
+///
+/// `unread` has no total limit, because one peer could reach it and stop the others. The stream
+/// limit of each open connection bounds it, and the transfers of lost connections are swept out.
 pub(crate) struct EndpointReader<T> {
     unread: FairQueue<SenderKey, (IncomingTransfer, T)>,
-    reader: PayloadReader<T>,
+    /// Transfers of lost connections. They need no permit, because reading them never waits.
+    swept: VecDeque<(IncomingTransfer, T)>,
+    /// The length of `unread` at which the next sweep runs.
+    sweep_at: usize,
+    reader: PayloadReader<(T, Option<ReadPermit>)>,
     order: ReadOrder,
 }
 
 impl<T: Send + 'static> EndpointReader<T> {
-    pub(crate) fn new(order: ReadOrder) -> Self {
+    /// Creates a reader that reads at most `share` transfers of one peer at once.
+    pub(crate) fn new(order: ReadOrder, share: usize) -> Self {
         Self {
-            unread: FairQueue::new(usize::MAX),
+            unread: FairQueue::with_max_reads(share),
+            swept: VecDeque::new(),
+            sweep_at: FIRST_SWEEP_AT,
             reader: PayloadReader::default(),
             order,
         }
@@ -37,14 +52,18 @@ impl<T: Send + 'static> EndpointReader<T> {
 
     /// Returns the next transfer that has been read. `recv` receives further ones.
     ///
+    /// With [`ReadOrder::Any`], a transfer comes with a permit, and counts toward the share of its
+    /// peer until the caller drops that. If the caller `is_full`, the share is one transfer.
+    ///
     /// # Cancel safety
     ///
     /// This method is cancel safe if `recv` is.
     pub(crate) async fn next<F>(
         &mut self,
         max_bytes: usize,
+        is_full: bool,
         recv: impl Fn() -> F,
-    ) -> Result<ReadTransfer<T>>
+    ) -> Result<ReadTransfer<(T, Option<ReadPermit>)>>
     where
         F: Future<Output = Result<(IncomingTransfer, T)>>,
     {
@@ -53,11 +72,14 @@ impl<T: Send + 'static> EndpointReader<T> {
             if let Poll::Ready(Some(read)) = poll_once(self.reader.next(true)) {
                 return Ok(read);
             }
-            while let Some((permit, (transfer, context))) =
-                self.unread.pop_for(self.reader.is_full())
-            {
+            while let Some((permit, (transfer, context))) = self.next_unread(is_full) {
+                let (lane_permit, caller_permit) = match self.order {
+                    ReadOrder::Any => (None, permit),
+                    ReadOrder::Topic | ReadOrder::Connection => (permit, None),
+                };
+                let context = (context, caller_permit);
                 let reader = &mut self.reader;
-                let read = reader.start(transfer, self.order, Some(permit), max_bytes, context);
+                let read = reader.start(transfer, self.order, lane_permit, max_bytes, context);
                 if let Some(read) = read {
                     return Ok(read);
                 }
@@ -65,13 +87,35 @@ impl<T: Send + 'static> EndpointReader<T> {
             tokio::select! {
                 biased;
                 Some(read) = self.reader.next(true) => return Ok(read),
-                received = recv(), if !self.unread.is_full() => {
+                received = recv() => {
                     let (transfer, context) = received?;
-                    let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
-                    self.unread.push(sender, (transfer, context));
+                    self.push(transfer, context);
                 }
             }
         }
+    }
+
+    fn push(&mut self, transfer: IncomingTransfer, context: T) {
+        let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
+        self.unread.push(sender, (transfer, context));
+        if self.unread.len() >= self.sweep_at {
+            let is_lost = |(transfer, _): &(IncomingTransfer, T)| {
+                transfer.connection_handle().link().is_closed()
+            };
+            self.swept.extend(self.unread.take_matching(is_lost));
+            self.sweep_at = FIRST_SWEEP_AT.max(2 * self.unread.len());
+        }
+    }
+
+    fn next_unread(
+        &mut self,
+        is_full: bool,
+    ) -> Option<(Option<ReadPermit>, (IncomingTransfer, T))> {
+        if let Some(unread) = self.swept.pop_front() {
+            return Some((None, unread));
+        }
+        let (permit, unread) = self.unread.pop_for(is_full || self.reader.is_full())?;
+        Some((Some(permit), unread))
     }
 }
 
@@ -80,7 +124,7 @@ pub(crate) struct MessageReader(tokio::sync::Mutex<EndpointReader<()>>);
 
 impl MessageReader {
     pub(crate) fn new() -> Self {
-        Self(EndpointReader::new(ReadOrder::Topic).into())
+        Self(EndpointReader::new(ReadOrder::Topic, MAX_READS_PER_PEER).into())
     }
 
     /// Returns the next complete message, and refuses those that cannot be read.
@@ -94,7 +138,7 @@ impl MessageReader {
         };
         let mut reader = self.0.lock().await;
         loop {
-            let read = reader.next(max_bytes, &recv).await?;
+            let read = reader.next(max_bytes, false, &recv).await?;
             let acker = Acker::new(&read.transfer, None);
             match read.payload {
                 Ok(payload) => {

@@ -44,13 +44,15 @@ use weida_core::{Error, ErrorCode, Result};
 
 use crate::connection::Connection;
 use crate::endpoint::{Replier, Requester};
-use crate::reader::{EndpointReader, ReadOrder};
+use crate::reader::{EndpointReader, ReadOrder, ReadPermit};
 use crate::transfer::{IncomingMeta, IncomingRequest, TransferMeta};
 
 /// Maximum size of a reply that a [`Requester`] reads as a service, in bytes.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
-/// Maximum number of requests that [`Replier::serve`] works on at once.
+/// Number of calls of [`Replier::serve`] from which only a peer without one gets another.
 const MAX_CALLS: usize = 256;
+/// Maximum number of one peer's requests that are being read or answered.
+const MAX_CALLS_PER_PEER: usize = MAX_CALLS / 2;
 /// How long the connection of a requester may stall while its reply is written.
 const REPLY_STALL_TIME: Duration = Duration::from_secs(30);
 
@@ -112,9 +114,10 @@ impl Replier {
     /// Answers requests with `service` until the runtime shuts down. The
     /// [module](crate::service) has an example.
     ///
-    /// Up to 256 calls run concurrently, in the task that awaits this method. A call is dropped if
-    /// its requester cancels. If it fails, the error is logged and the requester gets
-    /// [`Error::NoReply`]. A request of more than `max_bytes` gets [`Error::Rejected`].
+    /// Calls run concurrently, in the task that awaits this method: up to 128 for one peer, and 256
+    /// in total. Beyond that, each further peer still gets one. A call is dropped if its requester
+    /// cancels. If it fails, the error is logged and the requester gets [`Error::NoReply`]. A
+    /// request of more than `max_bytes` gets [`Error::Rejected`].
     ///
     /// # Errors
     ///
@@ -141,36 +144,37 @@ impl Replier {
         S::Response: Into<OutgoingMessage>,
         S::Error: Display,
     {
-        let mut reader = EndpointReader::new(ReadOrder::Any);
+        let mut reader = EndpointReader::new(ReadOrder::Any, MAX_CALLS_PER_PEER);
         let mut calls = FuturesUnordered::new();
         let accept = || async {
             let mut request = self.accept().await?;
             Ok((request.take_body(), request))
         };
         loop {
+            let is_full = calls.len() >= MAX_CALLS;
             let next = async {
                 let ready = poll_fn(|cx| service.poll_ready(cx).map_err(service_failure));
                 ready.await?;
                 // Receiving fails only when the runtime has shut down.
-                Ok::<_, Error>(reader.next(max_bytes, &accept).await.ok())
+                Ok::<_, Error>(reader.next(max_bytes, is_full, &accept).await.ok())
             };
-            let has_capacity = calls.len() < MAX_CALLS;
             let read = tokio::select! {
                 biased;
                 Some(()) = calls.next() => continue,
-                read = next, if has_capacity => read?,
+                read = next => read?,
             };
             let Some(read) = read else {
                 return Ok(());
             };
+            let (request, permit) = read.context;
             let Ok(payload) = read.payload else {
-                read.context.refuse(ErrorCode::Rejected).await;
+                request.refuse(ErrorCode::Rejected).await;
                 continue;
             };
             let connection = read.transfer.connection_handle().clone();
             let meta = read.transfer.meta().clone();
             let call = service.call(IncomingMessage { meta, payload });
-            calls.push(answer(read.context, connection, call));
+            calls.push(answer(request, permit, connection, call));
         }
     }
 }
@@ -181,6 +185,7 @@ fn service_failure(error: impl Display) -> Error {
 
 async fn answer<R: Into<OutgoingMessage>, E: Display>(
     request: IncomingRequest,
+    _permit: Option<ReadPermit>,
     connection: Connection,
     call: impl Future<Output = Result<R, E>>,
 ) {

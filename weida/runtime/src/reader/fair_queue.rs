@@ -12,7 +12,7 @@ use weida_core::PeerIdentity;
 use crate::connection::ConnectionId;
 
 /// Maximum number of one peer's transfers that a receiver reads at once.
-const MAX_READS_PER_PEER: usize = 16;
+pub(super) const MAX_READS_PER_PEER: usize = 16;
 /// Maximum number of queued transfers per peer. Further ones are rejected.
 const MAX_QUEUED_PER_PEER: usize = 2048;
 /// Maximum number of queued transfers in total. Further ones are left with their connections.
@@ -74,11 +74,16 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
     /// Creates a queue for a receiver with this `capacity`. One peer can read at most half that
     /// many transfers at once, but always at least one.
     pub fn new(capacity: usize) -> Self {
+        Self::with_max_reads((capacity / 2).clamp(1, MAX_READS_PER_PEER))
+    }
+
+    /// Creates a queue that gives each peer at most `max_reads` permits at once.
+    pub(crate) fn with_max_reads(max_reads: usize) -> Self {
         Self {
             peers: HashMap::new(),
             order: VecDeque::new(),
             queued: 0,
-            max_reads: (capacity / 2).clamp(1, MAX_READS_PER_PEER),
+            max_reads,
         }
     }
 
@@ -123,6 +128,23 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
                 !peer.queued.is_empty()
             })
         });
+    }
+
+    /// Removes and returns the queued transfers that match `is_taken`, in each peer's order.
+    pub(super) fn take_matching(&mut self, is_taken: impl Fn(&T) -> bool) -> VecDeque<T> {
+        let mut taken = VecDeque::new();
+        for peer in self.peers.values_mut() {
+            for transfer in std::mem::take(&mut peer.queued) {
+                if is_taken(&transfer) {
+                    taken.push_back(transfer);
+                } else {
+                    peer.queued.push_back(transfer);
+                }
+            }
+        }
+        // This recounts the transfers, and ends the turns of peers that have none.
+        self.retain(|_, _| true);
+        taken
     }
 
     /// Returns the number of queued transfers.

@@ -113,3 +113,46 @@ async fn served_service_answers_concurrently_and_its_failure_is_no_reply() {
     server.runtime.close_now().await;
     with_timeout(serving.join_all()).await.remove(0).unwrap();
 }
+
+#[cfg(feature = "tower")]
+#[tokio::test]
+async fn slow_calls_of_some_peers_do_not_stop_another() {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tower::{BoxError, ServiceExt as _};
+    use weida::service::IncomingMessage;
+
+    let server = Server::start().await;
+    let replier = server.listener.replier("/x").unwrap();
+    let slow_calls = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&slow_calls);
+    let service = tower::service_fn(move |request: IncomingMessage| {
+        let counter = Arc::clone(&counter);
+        async move {
+            if request.payload == "slow" {
+                counter.fetch_add(1, Ordering::Relaxed);
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, BoxError>(request.payload)
+        }
+    });
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(async move { replier.serve(8, service).await.unwrap() });
+    let connect = || {
+        let requester = client().requester(Trust::by_address());
+        requester.connect_lazy(&server.url("/x")).unwrap();
+        requester
+    };
+    for expected in [128, 256, 257] {
+        let greedy = connect();
+        for _ in 0..300 {
+            let call = greedy.clone().oneshot(b"slow".to_vec());
+            tasks.spawn(async move { drop(call.await) });
+        }
+        weida_testkit::wait_until(|| slow_calls.load(Ordering::Relaxed) >= expected).await;
+        let reply = with_timeout(connect().oneshot("quick")).await;
+        assert_eq!(reply.unwrap().payload, "quick");
+        assert_eq!(slow_calls.load(Ordering::Relaxed), expected);
+    }
+}

@@ -124,3 +124,34 @@ async fn concurrent_sends_beyond_the_flow_control_window_all_arrive() {
         assert!(sent.iter().all(Result::is_ok), "{sent:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_one_peer_does_not_stop_another() {
+    /// More than a `FairQueue` takes before it is full.
+    const BACKLOG: u32 = 33_000;
+
+    let limits = Limits {
+        max_concurrent_uni_streams: 2 * BACKLOG,
+        ..Limits::default()
+    };
+    let fixture = Fixture::with_limits(4, limits).await;
+    let puller = fixture.listener().puller("/push").unwrap();
+    let greedy = connect(&fixture, Limits::default()).await;
+    let other = connect(&fixture, Limits::default()).await;
+    let send = async {
+        // These use all the reads of their peer.
+        let mut unfinished = Vec::new();
+        for number in 0..16 {
+            let meta = topic(&number.to_string());
+            unfinished.push(greedy.open(meta).await.unwrap());
+        }
+        for _ in 0..BACKLOG {
+            greedy.send(b"greedy").await.unwrap();
+        }
+        sleep(Duration::from_secs(5)).await;
+        other.send(b"other").await.unwrap();
+        unfinished
+    };
+    let (_unfinished, first) = tokio::join!(send, with_timeout(puller.recv_message(64)));
+    assert_eq!(first.unwrap().payload(), b"other");
+}
