@@ -442,6 +442,47 @@ fn assert_metadata(meta: &weida::IncomingMeta, producer: &ClientTls) {
 }
 
 #[tokio::test]
+async fn unconfirmed_pushes_behind_an_unfinished_one_wait_for_room() {
+    const MAX_MESSAGES: u64 = 5;
+
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let listener = runtime.listener();
+    let _binding = listener.bind_inproc("full-queue").unwrap();
+    let url = "weida+inproc://full-queue/jobs";
+    let limits = QueueLimits {
+        max_messages: MAX_MESSAGES,
+        ..QueueLimits::default()
+    };
+    let store: Arc<dyn QueueStore<Message>> = Arc::new(MemoryStore::default());
+    let queue: Arc<Queue> = Queue::new("/jobs", QueueKind::Shared, limits, store);
+    let test = async {
+        let client = Client::new();
+        let pusher = client.runtime.pusher(Trust::by_address());
+        pusher.connect(url).await.unwrap();
+        let mut first = pusher.open(TransferMeta::default()).await.unwrap();
+        first.write_all(b"0").await.unwrap();
+        for number in 1..50 {
+            pusher.send(number.to_string().as_bytes()).await.unwrap();
+        }
+        // Once this is stored, the queue has taken the earlier transfers.
+        let other = TransferMeta::default().with_topic("other");
+        pusher.send_confirmed(other, b"other").await.unwrap();
+        first.finish().unwrap();
+        assert!(eventually(|| queue.stats().messages >= MAX_MESSAGES, TIMEOUT).await);
+
+        let consumer = client.consume(url, None).await;
+        receive(&consumer, "other").await.ack().await.unwrap();
+        for number in 0..50 {
+            let message = receive(&consumer, &number.to_string()).await;
+            assert!(queue.stats().messages <= MAX_MESSAGES);
+            message.ack().await.unwrap();
+        }
+    };
+    let test = async { timeout(TIMEOUT, Box::pin(test)).await.unwrap() };
+    queue.run_on(&listener, test).await.unwrap();
+}
+
+#[tokio::test]
 async fn queue_keeps_headers_topic_and_sender() {
     let client = Client::new();
     with_queue(QueueKind::Shared, &Arc::default(), async |_, url| {

@@ -195,6 +195,10 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     /// This method is cancel safe.
     pub(super) async fn advance(&mut self) {
         let has_capacity = self.has_capacity();
+        let queue = self.queue;
+        let may_read = move |responder: &Responder| {
+            has_capacity && (responder.can_respond() || !queue.state.lock().is_full())
+        };
         let inlet = &mut self.inlet;
         let results = &mut self.results;
         let routed = poll_fn(|cx| match inlet {
@@ -207,7 +211,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             () = routed => self.confirm_routed(),
             Some(()) = self.reports.next() => {}
             Some(()) = self.blocked_replies.next() => {}
-            Some(received) = self.reader.next(has_capacity) => self.push(received),
+            Some(received) = self.reader.next_if(may_read) => self.push(received),
         }
     }
 

@@ -67,6 +67,20 @@ impl<C: Codec, T: Send + 'static> PayloadReader<C, T> {
     pub async fn next(&mut self, has_capacity: bool) -> Option<ReceivedTransfer<C::Message, T>> {
         self.reader.next(has_capacity).await.map(decode::<C, T>)
     }
+
+    /// See [`relay::PayloadReader::next_if`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn next_if(
+        &mut self,
+        has_capacity: impl Fn(&T) -> bool,
+    ) -> Option<ReceivedTransfer<C::Message, T>> {
+        let next = self
+            .reader
+            .next_if(move |(_, context)| has_capacity(context));
+        next.await.map(decode::<C, T>)
+    }
 }
 
 impl<C: Codec, T> fmt::Debug for PayloadReader<C, T> {

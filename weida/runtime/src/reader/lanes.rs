@@ -136,8 +136,17 @@ impl<T: Send + 'static> PayloadReader<T> {
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self, has_capacity: bool) -> Option<ReadTransfer<T>> {
+        self.next_if(|_| has_capacity).await
+    }
+
+    /// Like [`next`](Self::next), but asks `has_capacity` for each transfer, with its context.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn next_if(&mut self, has_capacity: impl Fn(&T) -> bool) -> Option<ReadTransfer<T>> {
         loop {
-            while has_capacity && let Some(mut read) = self.ready.pop_front() {
+            while let Some(mut read) = self.take_ready(&has_capacity) {
                 if read.payload.read_available() {
                     return Some(self.advance_lane(read));
                 }
@@ -150,6 +159,12 @@ impl<T: Send + 'static> PayloadReader<T> {
             self.read_ahead(&read);
             self.continue_reading(read);
         }
+    }
+
+    fn take_ready(&mut self, has_capacity: impl Fn(&T) -> bool) -> Option<Read<T>> {
+        let mut ready = self.ready.iter();
+        let index = ready.position(|read| has_capacity(&read.context))?;
+        self.ready.remove(index)
     }
 
     fn continue_reading(&self, mut read: Read<T>) {
