@@ -206,6 +206,9 @@ impl Runtime {
     /// Like [`dial`](Self::dial), but sends the QUIC packets over `stream`, whose other end is in
     /// [`Binding::serve_tunnel`](crate::Binding::serve_tunnel).
     ///
+    /// A Tokio socket stops working when its Tokio runtime shuts down. To deliver what was sent
+    /// through the tunnel, call [`shutdown`](Self::shutdown) before `main` returns.
+    ///
     /// # Errors
     ///
     /// Also fails if the stream ends.

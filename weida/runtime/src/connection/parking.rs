@@ -110,7 +110,7 @@ async fn replenish(group: &SocketGroup, mut parked: Option<LazyUnixSocket>) {
             }
             Err(error) => {
                 tracing::debug!(%error, "spare connection lost");
-                exec.sleep(backoff).await;
+                exec.delay(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }

@@ -180,7 +180,7 @@ async fn open(connection: Connection) -> Result<SendHalf> {
         match connection.open_uni().await {
             Err(Error::NoParkedConnection) if tries > 0 => {
                 tries -= 1;
-                connection.exec().sleep(PARKED_RETRY_INTERVAL).await;
+                connection.exec().delay(PARKED_RETRY_INTERVAL).await;
             }
             opened => return opened,
         }

@@ -6,7 +6,7 @@
 //! the saved futures until all weida runtimes have ended, while the Tokio runtime's shutdown waits.
 //!
 //! The futures continue where they stopped, but the old runtime no longer delivers their I/O events
-//! and timers. UDP sockets, quinn's timers and `Exec::timeout` therefore register again.
+//! and timers. Sockets, quinn's timers and `Exec::timeout` therefore register again.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -31,7 +31,7 @@ pub(super) async fn connect(exec: &Exec, path: &Path) -> io::Result<LazyUnixSock
         match LazyUnixSocket::connect(exec, &addr) {
             Ok(socket) => return Ok(socket),
             Err(error) if is_resource_exhaustion(&error) => {
-                exec.sleep(backoff).await;
+                exec.delay(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             Err(error) => return Err(error),

@@ -27,6 +27,8 @@ pub(crate) struct LazyUnixSocket {
     registered: OnceLock<UnixStream>,
     /// The descriptor before registration. Each call holds the lock.
     unregistered: Mutex<Option<OwnedFd>>,
+    /// A duplicate for the Tokio runtime to which the tasks move at exit.
+    moved: OnceLock<UnixStream>,
     exec: Exec,
 }
 
@@ -36,6 +38,7 @@ impl LazyUnixSocket {
         Self {
             registered: OnceLock::new(),
             unregistered: Mutex::new(Some(fd)),
+            moved: OnceLock::new(),
             exec: exec.clone(),
         }
     }
@@ -135,7 +138,7 @@ impl LazyUnixSocket {
     /// Clears the cached readiness for `interest`, so that the next wait needs a new event. Another
     /// task waiting for the same interest could then hang.
     fn clear_readiness(&self, interest: Interest) {
-        if let Some(stream) = self.registered.get() {
+        if let Some(stream) = self.registration() {
             let stale = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
             drop(stream.try_io(interest, stale));
         }
@@ -171,7 +174,14 @@ impl LazyUnixSocket {
 
     /// Waits for readiness, which stays set until an operation returns `WouldBlock`.
     async fn ready(&self, interest: Interest) -> io::Result<Ready> {
-        self.registered()?.ready(interest).await
+        loop {
+            let stream = self.registered()?;
+            tokio::select! {
+                biased;
+                () = self.exec.moved() => {}
+                ready = stream.ready(interest) => return ready,
+            }
+        }
     }
 
     /// Runs `call` and clears the readiness if it returns `WouldBlock`.
@@ -180,7 +190,7 @@ impl LazyUnixSocket {
         interest: Interest,
         call: impl FnOnce(BorrowedFd<'_>) -> io::Result<R>,
     ) -> io::Result<R> {
-        match self.registered.get() {
+        match self.registration() {
             Some(stream) => stream.try_io(interest, || call(stream.as_fd())),
             None => self.with_fd(call),
         }
@@ -199,10 +209,25 @@ impl LazyUnixSocket {
         }
     }
 
+    /// Returns the registration with the Tokio runtime on which the tasks run now.
+    fn registration(&self) -> Option<&UnixStream> {
+        if self.exec.has_moved() {
+            self.moved.get()
+        } else {
+            self.registered.get()
+        }
+    }
+
     /// Registers the socket with Tokio on first use.
     fn registered(&self) -> io::Result<&UnixStream> {
-        if let Some(stream) = self.registered.get() {
+        if let Some(stream) = self.registration() {
             return Ok(stream);
+        }
+        if self.exec.has_moved() {
+            let duplicate = self.with_fd(|fd| fd.try_clone_to_owned())?;
+            let _context = self.exec.handle().enter();
+            let stream = UnixStream::from_std(duplicate.into())?;
+            return Ok(self.moved.get_or_init(|| stream));
         }
         let mut unregistered = self.unregistered.lock();
         if let Some(fd) = unregistered.take() {

@@ -3,8 +3,10 @@
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle};
-use weida::{Identity, Puller, Pusher, Runtime, RuntimeConfig, Trust};
+use weida::net::{DialOptions, EndpointAddr, Handshake, UnixAddr};
+use weida::{ClientTls, Identity, Limits, Puller, Pusher, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{free_address, wait_until};
 
 use crate::common::relay::Relay;
@@ -29,6 +31,13 @@ enum End {
 const MESSAGES: u8 = 20;
 const MESSAGE_BYTES: usize = 10_000;
 
+fn patient_config() -> RuntimeConfig {
+    RuntimeConfig {
+        linger: TEST_TIMEOUT,
+        ..RuntimeConfig::default()
+    }
+}
+
 /// Runs a program on its own thread. It connects, sends and ends.
 fn run_program(
     executor: Executor,
@@ -38,10 +47,7 @@ fn run_program(
     on_connected: impl FnOnce() + Send + 'static,
 ) -> JoinHandle<()> {
     let main = async move {
-        let config = RuntimeConfig {
-            linger: TEST_TIMEOUT,
-            ..RuntimeConfig::default()
-        };
+        let config = patient_config();
         let runtime = match executor {
             Executor::Owned => Runtime::owned(config),
             Executor::CurrentThread | Executor::MultiThread => Runtime::new(config),
@@ -152,6 +158,85 @@ async fn program_waits_for_a_peer_that_starts_while_it_lingers() {
     let server = Server::bind(RuntimeConfig::default(), identity, address).await;
     let puller = server.listener.puller("/x").unwrap();
     tokio::join!(joined, receive_all(&puller));
+}
+
+/// The message does not fit the socket's buffer, so its write has begun to wait when `main` returns.
+#[tokio::test]
+async fn write_to_a_unix_socket_continues_after_main_has_returned() {
+    const BYTES: usize = 4 << 20;
+
+    let server = Server::start().await;
+    let folder = tempfile::tempdir().unwrap();
+    let socket = folder.path().join("s");
+    let _binding = server.listener.bind_unix(&socket).unwrap();
+    let puller = server.listener.puller("/x").unwrap();
+    let address = UnixAddr {
+        socket: socket.to_str().unwrap().to_owned(),
+        path: "/x".to_owned(),
+    };
+    for builder in [Builder::new_current_thread, Builder::new_multi_thread] {
+        let url = address.to_string();
+        let (end_main, main_may_end) = tokio::sync::oneshot::channel();
+        let main = async move {
+            let runtime = Runtime::new(patient_config()).unwrap();
+            let pusher = runtime.pusher(Trust::by_address());
+            pusher.connect_lazy(&url).unwrap();
+            pusher.send(&vec![7; BYTES]).await.unwrap();
+            main_may_end.await.unwrap();
+        };
+        let program = std::thread::spawn(move || {
+            let tokio = builder().worker_threads(2).enable_all().build().unwrap();
+            tokio.block_on(Box::pin(main));
+        });
+        let transfer = with_timeout(puller.recv()).await.unwrap();
+        end_main.send(()).unwrap();
+        let mut joined = Box::pin(join(program));
+        assert!(crate::common::stays_pending(&mut joined).await);
+        let ((), payload) = tokio::join!(joined, with_timeout(transfer.collect(BYTES)));
+        assert_eq!(payload.unwrap().len(), BYTES);
+    }
+}
+
+#[tokio::test]
+async fn shutdown_delivers_through_a_tcp_tunnel() {
+    const BYTES: usize = 500_000;
+
+    let server = Server::start().await;
+    let replier = server.listener.replier("/x").unwrap();
+    let tunnels = server.listener.bind_tunnels(server.identity.clone());
+    let tunnels = tunnels.unwrap();
+    let tcp = TcpListener::bind(crate::common::loopback()).await.unwrap();
+    let program = async {
+        let runtime = Runtime::new(patient_config()).unwrap();
+        let stream = TcpStream::connect(tcp.local_addr().unwrap()).await.unwrap();
+        let address = EndpointAddr::parse(&server.url("/x")).unwrap();
+        let tls = ClientTls::new(Trust::by_address());
+        let options = DialOptions {
+            keep_alive: Limits::default().keep_alive,
+            idle_timeout: Limits::default().idle_timeout,
+            handshake: Handshake::Repeated,
+        };
+        let dialed = runtime.dial_tunnel(&address, &tls, &options, stream).await;
+        let connection = dialed.unwrap();
+        let (mut request, _reply) = connection.open_bi("/x").await.unwrap();
+        request.write_chunk(vec![7; BYTES]).await.unwrap();
+        request.finish().unwrap();
+        runtime.shutdown().await;
+    };
+    let receive = async {
+        let mut request = replier.accept().await.unwrap();
+        request.take_body().collect(BYTES).await.unwrap().len()
+    };
+    let serve = async {
+        let (stream, remote) = tcp.accept().await.unwrap();
+        drop(tunnels.serve_tunnel(stream, remote).await);
+        std::future::pending::<()>().await;
+    };
+    let both = Box::pin(async { tokio::join!(program, receive) });
+    tokio::select! {
+        ((), received) = with_timeout(both) => assert_eq!(received, BYTES),
+        () = serve => {}
+    }
 }
 
 /// The relay runs on the same thread, so a drop that blocked would deliver nothing.

@@ -177,7 +177,7 @@ impl SocketGroup {
             return;
         };
         loop {
-            exec.sleep(REAP_INTERVAL).await;
+            exec.delay(REAP_INTERVAL).await;
             self.reap(usize::MAX);
             let unconfirmed = unconfirmed.lock();
             if unconfirmed.is_empty() {

@@ -108,7 +108,7 @@ async fn wait_until_hung_up(stream: &StreamSocket) {
         match socket.try_peek() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             // With unread data or after a half-close the socket stays ready, so poll with a timer.
-            _ => stream.group.shared().exec.sleep(HANGUP_POLL_INTERVAL).await,
+            _ => stream.group.shared().exec.delay(HANGUP_POLL_INTERVAL).await,
         }
     }
 }
