@@ -5,8 +5,10 @@ mod listener;
 
 use weida_engine::adapter::AnyAdapter;
 
-pub use self::broker::HttpBroker;
-pub use self::listener::{HttpListener, ListenerHandle};
+pub(crate) use self::broker::HttpBroker;
+pub(crate) use self::listener::HttpListener;
+#[cfg(test)]
+pub(crate) use self::listener::ListenerHandle;
 
 /// Returns the adapters for HTTP listeners and HTTP servers.
 #[must_use]

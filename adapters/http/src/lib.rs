@@ -3,7 +3,7 @@
 //! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
 //! change in any release.
 //!
-//! [`HttpBroker`] sends a route's messages to an HTTP server, and [`HttpListener`] turns
+//! `HttpBroker` sends a route's messages to an HTTP server, and `HttpListener` turns
 //! `POST /topic` into a message. Both use HTTP/1.1, through hyper. `docs/protocols/http.md` in the
 //! repository describes their behaviour.
 
@@ -11,6 +11,7 @@ mod adapter;
 mod client;
 mod codec;
 mod config;
+#[doc(hidden)]
 pub mod fuzzing;
 mod listener;
 pub mod metrics;
@@ -19,9 +20,4 @@ mod setup;
 #[cfg(test)]
 mod tests;
 
-pub use self::adapter::{HttpBroker, HttpListener, ListenerHandle, adapters};
-pub use self::config::broker::{
-    BatchConfig, BatchFormat, BrokerOptions, Compression, HttpOptions, Method, SecretHeader,
-    SinkConfig,
-};
-pub use self::config::listener::{ListenerOptions, SignatureConfig, SourceConfig};
+pub use self::adapter::adapters;

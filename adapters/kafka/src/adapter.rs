@@ -35,11 +35,11 @@ pub fn adapters() -> Vec<AnyAdapter> {
 ///
 /// A reload that changes the broker or one of its routes restarts all of its clients.
 #[derive(Debug)]
-pub struct KafkaAdapter;
+pub(crate) struct KafkaAdapter;
 
 /// The handle to the running clients of one broker.
 #[derive(Debug)]
-pub struct KafkaHandle;
+pub(crate) struct KafkaHandle;
 
 impl Component<KafkaAdapter> for KafkaHandle {}
 

@@ -21,30 +21,30 @@ pub(crate) const URLS: UrlSyntax = UrlSyntax {
 /// The keys that a Kafka broker has in addition to those of all brokers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct BrokerOptions {
+pub(crate) struct BrokerOptions {
     /// A bearer token for a login with `OAUTHBEARER`.
-    pub token: Option<Secret>,
+    pub(crate) token: Option<Secret>,
     /// Fetches and renews the tokens for a login with `OAUTHBEARER`.
-    pub oauth: Option<OAuthConfig>,
+    pub(crate) oauth: Option<OAuthConfig>,
     /// Settings of the Kafka connection.
-    pub kafka: KafkaOptions,
+    pub(crate) kafka: KafkaOptions,
 }
 
 /// Settings of the Kafka connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct KafkaOptions {
+pub(crate) struct KafkaOptions {
     /// The SASL mechanism for `username` and the password. The default is the strongest one that
     /// the broker offers, but `PLAIN` only over TLS.
-    pub mechanism: Option<Mechanism>,
+    pub(crate) mechanism: Option<Mechanism>,
     /// How the batches that the gateway writes are compressed. The default is `lz4`, or `none` if
     /// the broker refuses that.
-    pub compression: Option<Compression>,
+    pub(crate) compression: Option<Compression>,
 }
 
 /// A SASL mechanism for a user name and a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub enum Mechanism {
+pub(crate) enum Mechanism {
     /// SCRAM with SHA-512.
     #[serde(rename = "SCRAM-SHA-512")]
     ScramSha512,
@@ -59,7 +59,7 @@ pub enum Mechanism {
 /// A compression codec for record batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Compression {
+pub(crate) enum Compression {
     /// No compression.
     None,
     /// gzip.
@@ -105,7 +105,7 @@ impl BrokerOptions {
 /// Where a new consumer group starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Start {
+pub(crate) enum Start {
     /// At the oldest record of each partition.
     #[default]
     First,
@@ -115,19 +115,19 @@ pub enum Start {
 
 /// A route's source at a Kafka broker.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-pub struct SourceConfig {
+pub(crate) struct SourceConfig {
     /// The topics to read. A `*` stands for any characters, as in `"orders.*"`.
-    pub topic: OneOrMany<String>,
+    pub(crate) topic: OneOrMany<String>,
     /// Where a new group starts. Partitions that are added later start at their oldest record.
     #[serde(default)]
-    pub start: Start,
+    pub(crate) start: Start,
     /// The consumer group. Gateways that name the same one share the partitions. The
     /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
-    pub group: Option<String>,
+    pub(crate) group: Option<String>,
     /// Gives a message the topic that it had before a gateway wrote it to Kafka, from a header such
     /// as `weida-mqtt-topic`. Every producer of the Kafka topic can then choose a message's topic.
     #[serde(default)]
-    pub restore_topic: bool,
+    pub(crate) restore_topic: bool,
 }
 
 impl SourceConfig {
@@ -152,10 +152,10 @@ impl SourceConfig {
 /// A route's destination at a Kafka broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct SinkConfig {
+pub(crate) struct SinkConfig {
     /// A template for the topic to write to, which must exist. The default is the message's topic.
     /// A record's key is the route's `ordering_key`.
-    pub topic: Option<String>,
+    pub(crate) topic: Option<String>,
 }
 
 impl SinkConfig {

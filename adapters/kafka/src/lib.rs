@@ -16,7 +16,4 @@ mod setup;
 mod state;
 mod topic;
 
-pub use self::adapter::{KafkaAdapter, KafkaHandle, adapters};
-pub use self::config::{
-    BrokerOptions, Compression, KafkaOptions, Mechanism, SinkConfig, SourceConfig, Start,
-};
+pub use self::adapter::adapters;

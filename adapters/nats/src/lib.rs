@@ -2,12 +2,13 @@
 //! subjects, request-reply, JetStream streams and key-value buckets.
 //!
 //! This crate is a part of `weida-gateway`, not a library for other programs. Its interface can
-//! change in any release.
+//! change in any release. Items that are hidden from this page are public only for the tests,
+//! benchmarks and fuzz targets of the repository.
 //!
 //! - [`adapters`] returns the adapter for the gateway's registry.
-//! - [`config`] defines the configuration keys of NATS brokers, sources and sinks.
+//! - `config` defines the configuration keys of NATS brokers, sources and sinks.
 //! - [`metrics`] lists its metrics.
-//! - [`codec`] encodes and decodes the client's side of the NATS protocol without I/O. It is all
+//! - `codec` encodes and decodes the client's side of the NATS protocol without I/O. It is all
 //!   that remains without the default `client` feature.
 //!
 //! See `docs/protocols/nats.md` in the repository for delivery guarantees and limitations.
@@ -20,8 +21,10 @@ mod adapter;
 mod client;
 #[cfg(feature = "cluster")]
 mod cluster;
+#[doc(hidden)]
 pub mod codec;
 #[cfg(feature = "client")]
+#[doc(hidden)]
 pub mod config;
 #[cfg(feature = "client")]
 pub mod metrics;
@@ -33,8 +36,10 @@ mod setup;
 mod state;
 
 #[cfg(feature = "client")]
+#[doc(hidden)]
 pub use adapter::NatsAdapter;
 #[cfg(feature = "client")]
+#[doc(hidden)]
 pub use routes::NATS;
 
 /// Returns the adapters of this crate.

@@ -34,7 +34,7 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The adapter for a `[[broker]]` with an `http://` or `https://` URL.
 #[derive(Debug)]
-pub struct HttpBroker;
+pub(crate) struct HttpBroker;
 
 impl Adapter for HttpBroker {
     const PROTOCOL: &'static str = "http";

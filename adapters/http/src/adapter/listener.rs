@@ -23,7 +23,7 @@ const FILTER_HELP: &str = "write the path without its first `/`, with `+` for on
 
 /// The adapter for a `[[listener]]` with `protocol = "http"`.
 #[derive(Debug)]
-pub struct HttpListener;
+pub(crate) struct HttpListener;
 
 impl Adapter for HttpListener {
     const PROTOCOL: &'static str = "http";
@@ -162,7 +162,7 @@ impl Adapter for HttpListener {
 
 /// The handle to a running HTTP listener.
 #[derive(Debug)]
-pub struct ListenerHandle {
+pub(crate) struct ListenerHandle {
     state: Arc<ListenerState>,
     address: SocketAddr,
 }

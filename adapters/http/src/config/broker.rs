@@ -46,37 +46,37 @@ const BULK_OUTCOME: &str = r#".map(result, {
 /// The keys that an HTTP server has in addition to those of all brokers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct BrokerOptions {
+pub(crate) struct BrokerOptions {
     /// A token for the login.
-    pub token: Option<Secret>,
+    pub(crate) token: Option<Secret>,
     /// A login with OAuth 2 client credentials, instead of `token`.
-    pub oauth: Option<OAuthConfig>,
+    pub(crate) oauth: Option<OAuthConfig>,
     /// Settings of the HTTP requests.
-    pub http: HttpOptions,
+    pub(crate) http: HttpOptions,
 }
 
 /// Settings of the HTTP requests.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub struct HttpOptions {
+pub(crate) struct HttpOptions {
     /// Headers for every request, such as `{ X-Site = "7" }`. They replace those of a message.
-    pub headers: BTreeMap<String, String>,
+    pub(crate) headers: BTreeMap<String, String>,
     /// Headers with a secret value, such as `{ X-Api-Key = { secret_env = "API_KEY" } }`.
-    pub secret_headers: BTreeMap<String, SecretHeader>,
+    pub(crate) secret_headers: BTreeMap<String, SecretHeader>,
     /// How the bodies of requests are compressed.
-    pub compression: Compression,
+    pub(crate) compression: Compression,
     /// How long the server may take to respond. The request is then sent again.
     #[default(Time::new(30 * SECOND))]
-    pub request_timeout: Time<100, HOUR>,
+    pub(crate) request_timeout: Time<100, HOUR>,
     /// The most connections, and therefore concurrent requests, of each route.
     #[default(Count::new(32))]
-    pub max_connections: Count<1, 1024>,
+    pub(crate) max_connections: Count<1, 1024>,
 }
 
 /// How the bodies of requests are compressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum Compression {
+pub(crate) enum Compression {
     /// Not at all.
     #[default]
     None,
@@ -86,41 +86,41 @@ pub enum Compression {
 
 /// The value of a secret header.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-pub struct SecretHeader {
+pub(crate) struct SecretHeader {
     /// The value.
-    pub secret: Secret,
+    pub(crate) secret: Secret,
 }
 
 /// `route.to` at an HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub struct SinkConfig {
+pub(crate) struct SinkConfig {
     /// The template for the path, such as `"/ingest/{topic}"` or `"/set?id={1}"`. It is appended to
     /// the path of the broker's `url`.
-    pub path: Option<String>,
+    pub(crate) path: Option<String>,
     /// The request method.
-    pub method: Method,
+    pub(crate) method: Method,
     /// Sends a message only after the server has answered the previous one of its topic or
     /// ordering key. Disable it to send messages of one topic concurrently.
     #[default(true)]
-    pub ordered: bool,
+    pub(crate) ordered: bool,
     /// Sends several messages in one request. `{}` selects the defaults.
-    pub batch: Option<BatchConfig>,
+    pub(crate) batch: Option<BatchConfig>,
     /// The message header that identifies a message of a topic, such as `"message-id"`. The
     /// idempotency key is derived from it. The default is an ID that the gateway assigns.
-    pub id_header: Option<String>,
+    pub(crate) id_header: Option<String>,
     /// An expression that reads the outcome of each message from the response, such as
     /// `"response.ok"` or `"response.results[index].status"`. By default, the status code decides,
     /// and for Elasticsearch's `_bulk` the status of each item.
-    pub outcome: Option<String>,
+    pub(crate) outcome: Option<String>,
     /// Makes the route carry requests, and returns the server's response as the reply.
-    pub reply: bool,
+    pub(crate) reply: bool,
 }
 
 /// A request method.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
-pub enum Method {
+pub(crate) enum Method {
     /// `GET`. The request has no body, so put the values into the query of `path`.
     Get,
     /// `POST`.
@@ -135,33 +135,33 @@ pub enum Method {
 /// The limits and the format of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub struct BatchConfig {
+pub(crate) struct BatchConfig {
     /// How the payloads are joined.
-    pub format: BatchFormat,
+    pub(crate) format: BatchFormat,
     /// The most messages in a request.
     // The idempotency keys of 200 messages fit into the 8 KiB that servers allow for headers.
     #[default(Count::new(100))]
-    pub max_messages: Count<1, 200>,
+    pub(crate) max_messages: Count<1, 200>,
     /// The largest body. A larger message is sent alone.
     #[default(Size::new(MIB))]
-    pub max_bytes: Size<KIB, { 256 * MIB }>,
+    pub(crate) max_bytes: Size<KIB, { 256 * MIB }>,
     /// How long a message waits for its batch to fill.
     #[default(Time::new(10))]
-    pub max_delay: Time<0, MINUTE>,
+    pub(crate) max_delay: Time<0, MINUTE>,
     /// For `influx`, the template of the measurement. The default is the route's `id`.
-    pub measurement: Option<String>,
+    pub(crate) measurement: Option<String>,
     /// For `influx`, the template of each tag, such as `{ device = "{1}" }`. A tag whose value is
     /// empty is left out. The default is `{ topic = "{topic}" }`.
-    pub tags: Option<BTreeMap<String, String>>,
+    pub(crate) tags: Option<BTreeMap<String, String>>,
     /// For `influx`, the template of the point's time in RFC 3339 or Unix seconds, such as
     /// `"{json.time}"`. The default is the message's own time, or else that of its arrival.
-    pub time: Option<String>,
+    pub(crate) time: Option<String>,
 }
 
 /// How the payloads of a batch are joined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum BatchFormat {
+pub(crate) enum BatchFormat {
     /// A JSON array. Each payload must be JSON.
     #[default]
     JsonArray,

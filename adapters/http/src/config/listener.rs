@@ -9,36 +9,36 @@ use weida_net::accept::ProxyProtocol;
 /// The keys that an HTTP listener adds to `[[listener]]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct ListenerOptions {
+pub(crate) struct ListenerOptions {
     /// The load balancers that send a PROXY header of version 1 or 2, as IP addresses or as ranges
     /// such as `"10.0.0.0/24"`.
-    pub proxy_protocol: ProxyProtocol,
+    pub(crate) proxy_protocol: ProxyProtocol,
 }
 
 /// `route.from` at an HTTP listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
-pub struct SourceConfig {
+pub(crate) struct SourceConfig {
     /// A filter such as `"plant/#"` for the path without its first `/`, or a list of them.
     #[default(vec!["#".to_owned()].into())]
-    pub topic: OneOrMany<String>,
+    pub(crate) topic: OneOrMany<String>,
     /// Makes the route carry requests, and returns the destination's reply as the response.
-    pub reply: bool,
+    pub(crate) reply: bool,
     /// Accepts only requests with an HMAC-SHA256 signature of their body, as GitHub sends it.
-    pub signature: Option<SignatureConfig>,
+    pub(crate) signature: Option<SignatureConfig>,
     /// Headers that reach the destination although they look like credentials, such as
     /// `"X-Gitlab-Token"`. A trailing `*` is a wildcard.
-    pub keep_headers: Vec<String>,
+    pub(crate) keep_headers: Vec<String>,
 }
 
 /// The signature that a request must have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-pub struct SignatureConfig {
+pub(crate) struct SignatureConfig {
     /// The secret that the sender signs with.
-    pub secret: Secret,
+    pub(crate) secret: Secret,
     /// The header with the signature, in hexadecimal or Base64, with or without `sha256=`.
     #[serde(default = "default_signature_header")]
-    pub header: String,
+    pub(crate) header: String,
 }
 
 fn default_signature_header() -> String {

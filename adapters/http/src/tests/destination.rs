@@ -6,7 +6,7 @@ use weida_testkit::{eventually, free_address};
 
 use super::server::{Webhook, message};
 use super::{TIMEOUT, check, component, sink_caps, skip};
-use crate::HttpBroker;
+use crate::adapter::HttpBroker;
 use crate::client::response::pause;
 
 #[tokio::test]

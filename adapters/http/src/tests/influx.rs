@@ -5,7 +5,7 @@ use weida_engine::{DropCause, Envelope, Route, Template};
 
 use super::server::{Webhook, message};
 use super::{TOPICS, component, sink_caps};
-use crate::HttpBroker;
+use crate::adapter::HttpBroker;
 use crate::codec::line_protocol;
 
 const INFLUX: &str = "batch.format = 'influx'\n";

@@ -19,7 +19,7 @@ use weida_testkit::eventually;
 
 use super::server::HttpMessage;
 use super::{TIMEOUT, TOPICS, component, parse, route_end, skip, start};
-use crate::{HttpListener, ListenerHandle};
+use crate::adapter::{HttpListener, ListenerHandle};
 
 /// The login `ann:secret`.
 const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==\r\n";

@@ -17,7 +17,7 @@ use weida_engine::{
 };
 
 use super::{TIMEOUT, TOPICS, component, route_end, sink_caps, start};
-use crate::HttpBroker;
+use crate::adapter::HttpBroker;
 
 /// A request or response with a `Content-Length`.
 #[derive(Debug)]
