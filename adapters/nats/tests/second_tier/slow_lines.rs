@@ -14,7 +14,7 @@ use crate::support::TestEndpoint;
 use crate::with_both;
 
 with_both! {
-    message_that_the_server_cuts_off_is_postponed_and_not_lost;
+    message_that_the_server_cuts_off_holds_back_only_its_subject;
     value_that_the_server_cuts_off_does_not_stop_a_watch;
     download_may_outlast_the_pings;
 }
@@ -55,12 +55,13 @@ async fn wait_for_messages(probe: &IngressProbe, count: u64) {
     assert!(eventually(|| probe.seen() >= count, TIMEOUT * 3).await);
 }
 
-async fn message_that_the_server_cuts_off_is_postponed_and_not_lost(version: Version) {
+async fn message_that_the_server_cuts_off_holds_back_only_its_subject(version: Version) {
     let messages = [
         ("s.in.a", 1),
         ("s.other", 1),
         ("s.in.huge", HUGE_BYTES),
         ("s.in.a", 2),
+        ("s.in.huge", 5),
         ("s.in.b", 3),
     ];
     let (server, client, relay) = behind_slow_line(version, "2s", "S", &messages).await;
@@ -77,7 +78,9 @@ async fn message_that_the_server_cuts_off_is_postponed_and_not_lost(version: Ver
     fixture.stop().await;
 
     let (fixture, probe) = Fixture::with_source(&broker_config(&server), source());
-    assert_eq!(next(&probe).await.payload.len(), HUGE_BYTES);
+    for bytes in [HUGE_BYTES, 5] {
+        assert_eq!(next(&probe).await.payload.len(), bytes);
+    }
     fixture.stop().await;
 }
 

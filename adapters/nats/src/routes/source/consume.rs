@@ -15,6 +15,7 @@ use std::convert::Infallible;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::source_state::StateRecorder;
+use weida_engine::engine::Ordering;
 use weida_engine::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
@@ -45,7 +46,8 @@ pub(crate) struct StreamSource {
     recorder: StateRecorder,
     acks: Vec<Ack>,
     pending: PendingAcks,
-    /// Messages that have not been offered to the route, because earlier ones may be missing.
+    /// Messages that have not been offered to the route, because earlier ones may be missing or
+    /// are postponed.
     received: Vec<(u64, ConvertedMessage)>,
     /// Whether the route has been asked to give its messages back since the source last started
     /// pulling.
@@ -107,9 +109,9 @@ impl StreamSource {
         let bytes = recovered.map(|(_, message)| message.envelope.payload.len());
         if bytes.sum::<usize>() > max_bytes {
             let is_new = |(seq, _): &mut (u64, ConvertedMessage)| *seq > max_missing_seq;
-            let new = self.received.extract_if(.., is_new).collect();
+            let new: Vec<_> = self.received.extract_if(.., is_new).collect();
             self.offer_received();
-            self.received = new;
+            self.received.extend(new);
         }
     }
 
@@ -120,7 +122,8 @@ impl StreamSource {
             Some(first) => {
                 let reason = format!(
                     "message {} of stream {} is too large to cross the line before the server \
-                     closes the connection, so later ones pass it ({} postponed); {ADVICE}",
+                     closes the connection, and later ones of its subject wait for it \
+                     ({} postponed); {ADVICE}",
                     first.stream_seq,
                     first.stream(),
                     self.pending.postponed().count(),
@@ -180,12 +183,27 @@ impl StreamSource {
         Some((ack_subject, is_new))
     }
 
-    /// Offers the received messages to the route, in stream order.
+    /// Offers the received messages to the route in stream order, except those that would overtake
+    /// a postponed one.
     fn offer_received(&mut self) {
         self.received.sort_by_key(|(seq, _)| *seq);
-        for (seq, converted) in self.received.drain(..) {
+        let is_total = self.source.settings().ordering == Ordering::Total;
+        let may_pass = |(seq, converted): &mut (u64, ConvertedMessage)| {
+            let subject = converted.envelope.topic.as_str();
+            let subject = (!is_total).then_some(subject);
+            !self.large.holds_back(*seq, subject, &self.pending)
+        };
+        for (seq, converted) in self.received.extract_if(.., may_pass) {
             converted.offer(&mut self.source, Some(seq));
         }
+    }
+
+    /// Returns the payload bytes of the messages that have not been offered to the route.
+    fn received_bytes(&self) -> usize {
+        let messages = self.received.iter();
+        messages
+            .map(|(_, message)| message.envelope.payload.len())
+            .sum()
     }
 
     fn apply_route_acks(&mut self) {

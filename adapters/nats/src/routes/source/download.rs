@@ -43,6 +43,7 @@ pub(super) enum Downloaded {
 /// What is known about a message of which only a part has arrived.
 pub(super) struct CutOffMessage {
     pub(super) ack_subject: AckSubject,
+    pub(super) subject: String,
     pub(super) description: String,
 }
 
@@ -136,6 +137,7 @@ fn arriving(connection: &Connection) -> Option<CutOffMessage> {
     let head = connection.incomplete_message()?;
     Some(CutOffMessage {
         ack_subject: AckSubject::parse(std::str::from_utf8(head.reply?).ok()?).ok()?,
+        subject: String::from_utf8_lossy(head.subject).into_owned(),
         description: describe(head),
     })
 }

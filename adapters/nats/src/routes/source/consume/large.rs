@@ -9,10 +9,11 @@
 //!                                        postponed
 //! ```
 //!
-//! A postponed message stays in the stream without an acknowledgement, and later ones pass it. It
-//! cannot be dead-lettered, because its payload never arrives. One delay applies to all postponed
-//! messages, so that their retries cannot occupy the line.
+//! A postponed message stays in the stream without an acknowledgement. It cannot be dead-lettered,
+//! because its payload never arrives. Later messages of its subject wait for it, and others pass it.
+//! One delay applies to all postponed messages, so that their retries cannot occupy the line.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ use crate::state::{AckSubject, PendingAcks};
 
 /// The delay before a retry doubles between these bounds.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// The reason for a download.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +43,8 @@ pub(super) struct LargeMessages {
     retry_at: Option<Instant>,
     /// The sequence that was retried last. Postponed messages take turns.
     last_retried: u64,
+    /// The subjects of the postponed messages, by stream sequence.
+    subjects: BTreeMap<u64, String>,
 }
 
 impl LargeMessages {
@@ -89,6 +92,37 @@ impl LargeMessages {
         }
     }
 
+    /// Records the subject of a message that `pending` has just postponed. A message that has used
+    /// up `max_deliver` is never retried, so nothing waits for it.
+    pub(super) fn set_subject(
+        &mut self,
+        message: &AckSubject,
+        subject: String,
+        max_deliver: Option<u64>,
+        pending: &PendingAcks,
+    ) {
+        if max_deliver.is_none_or(|max| message.delivered < max) {
+            self.subjects.insert(message.stream_seq, subject);
+        } else {
+            self.subjects.remove(&message.stream_seq);
+        }
+        self.subjects.retain(|seq, _| pending.is_postponed(*seq));
+    }
+
+    /// Returns whether a message has to wait for an earlier one that is postponed. Without a
+    /// `subject`, it waits for any.
+    pub(super) fn holds_back(
+        &self,
+        seq: u64,
+        subject: Option<&str>,
+        pending: &PendingAcks,
+    ) -> bool {
+        self.subjects.range(..seq).any(|(earlier, other)| {
+            pending.is_postponed(*earlier)
+                && subject.is_none_or(|subject| subject == other.as_str())
+        })
+    }
+
     /// Delays the next retry, because a message was cut off.
     pub(super) fn on_cut_off(&mut self, now: Instant) {
         self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
@@ -104,6 +138,21 @@ impl LargeMessages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn subject_waits_for_a_postponed_message_that_has_deliveries_left() {
+        let message = AckSubject::parse("$JS.ACK.S.C.2.5.9.1.0").unwrap();
+        let mut pending = PendingAcks::default();
+        let mut large = LargeMessages::default();
+        pending.postpone(message.clone());
+        for (max_deliver, is_held) in [(None, true), (Some(3), true), (Some(2), false)] {
+            large.set_subject(&message, "a".to_owned(), max_deliver, &pending);
+            assert_eq!(large.holds_back(6, Some("a"), &pending), is_held);
+            assert_eq!(large.holds_back(6, None, &pending), is_held);
+            assert!(!large.holds_back(6, Some("b"), &pending));
+            assert!(!large.holds_back(4, Some("a"), &pending));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn postponed_messages_take_turns_at_growing_intervals() {

@@ -598,6 +598,8 @@ impl<'a> ConsumerSession<'a> {
         // A redelivery that exceeds `max_bytes` loses its place in the order.
         if pulling.recovery.is_some() {
             room.max_request_bytes = 0;
+        } else {
+            room.held_bytes += self.consumer.received_bytes();
         }
         pulling.pull.set_room(room);
     }
@@ -640,8 +642,8 @@ impl<'a> ConsumerSession<'a> {
         pulling: &mut Pulling,
         downloaded: Downloaded,
     ) -> Result<(), Disconnect> {
-        // If the server has sent another message instead, this one is gone or follows as usual.
-        if let Some(seq) = self.retried_seq.take() {
+        let retried_seq = self.retried_seq.take();
+        if let Some(seq) = retried_seq {
             self.consumer.pending.remove_postponed(seq);
         }
         let delivery = match downloaded {
@@ -659,13 +661,23 @@ impl<'a> ConsumerSession<'a> {
                     content = %message.description,
                     "postponed a message that the server cuts off on this line; {ADVICE}"
                 );
-                self.consumer.pending.postpone(message.ack_subject.clone());
-                self.consumer.large.on_cut_off(Instant::now());
+                let StreamSource { large, pending, .. } = &mut *self.consumer;
+                pending.postpone(message.ack_subject.clone());
+                let max_deliver = self.bound.max_deliver;
+                large.set_subject(&message.ack_subject, message.subject, max_deliver, pending);
+                large.on_cut_off(Instant::now());
                 self.hold_postponed().await?;
                 Some((message.ack_subject, true))
             }
             Downloaded::Nothing => None,
         };
+        // The retried message is gone, or the next pull brings it. Later ones must wait until then.
+        if retried_seq.is_some_and(|seq| !self.consumer.pending.contains(seq)) {
+            let state = self.state().await?;
+            let ack_wait = self.bound.ack_wait;
+            pulling.recovery =
+                Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
+        }
         if self.consumer.pending.postponed().next().is_none() {
             self.consumer.large.reset_delay();
         }
