@@ -155,3 +155,37 @@ async fn backlog_of_one_peer_does_not_stop_another() {
     let (_unfinished, first) = tokio::join!(send, with_timeout(puller.recv_message(64)));
     assert_eq!(first.unwrap().payload(), b"other");
 }
+
+/// Reading a transfer returns its stream credit, so only this bound stops the sender.
+#[tokio::test(start_paused = true)]
+async fn transfers_behind_an_unfinished_one_are_read_ahead_within_bounds() {
+    const STREAMS: u32 = 100;
+    const MAX_BYTES: usize = 64;
+    for (bytes, max_read_ahead) in [(0, 256), (MAX_BYTES, 4)] {
+        let limits = Limits {
+            max_concurrent_uni_streams: STREAMS,
+            ..Limits::default()
+        };
+        let fixture = Fixture::with_limits(4, limits).await;
+        let puller = fixture.listener().puller("/push").unwrap();
+        let pusher = connect(&fixture, Limits::default()).await;
+        let mut unfinished = pusher.open(topic("a")).await.unwrap();
+        unfinished.write_all(b"first").await.unwrap();
+        let mut sent = 0;
+        let flood = async {
+            while sent < 10 * STREAMS {
+                let mut transfer = pusher.open(topic("a")).await.unwrap();
+                transfer.write_all(&[7; MAX_BYTES][..bytes]).await.unwrap();
+                drop(transfer.finish().unwrap());
+                sent += 1;
+            }
+        };
+        tokio::select! {
+            () = flood => {}
+            _ = puller.recv_message(MAX_BYTES) => panic!("a message overtook the first"),
+            () = sleep(Duration::from_secs(20)) => {}
+        }
+        assert!(sent > STREAMS / 2, "{sent}");
+        assert!(sent <= STREAMS + max_read_ahead, "{sent} of {bytes} bytes");
+    }
+}
