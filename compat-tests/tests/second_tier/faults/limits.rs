@@ -78,7 +78,8 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
             let fast = on_fast_line[&link];
             eprintln!("{link}: {bytes} bytes at {rate} B/s, and {fast} on a fast line");
             // These routes never send a copy, but may drop other messages on each line.
-            let is_comparable = fast > LARGEST as u64 && !AT_MOST_ONCE.contains(&&*link);
+            let may_drop = AT_MOST_ONCE.contains(&link.trim_end_matches("-in"));
+            let is_comparable = fast > LARGEST as u64 && !may_drop;
             if is_comparable && bytes as f64 > fast as f64 * MAX_OVERHEAD {
                 return Err(format!("{link} carried {bytes} bytes instead of {fast}").into());
             }

@@ -448,6 +448,56 @@ pub(crate) struct Listeners {
     pub(crate) weida_url: String,
 }
 
+/// The lines between the gateway and its clients. Only [`Selection::Limits`] has links on them, one
+/// for each source or destination.
+struct ClientLines {
+    has_links: bool,
+    addresses: BTreeMap<&'static str, SocketAddr>,
+}
+
+impl ClientLines {
+    fn new(selection: Selection) -> Self {
+        Self {
+            has_links: selection == Selection::Limits,
+            addresses: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the address at which the end `name` reaches `upstream`.
+    async fn tcp(
+        &mut self,
+        deployment: &mut Deployment,
+        name: &'static str,
+        upstream: SocketAddr,
+    ) -> SocketAddr {
+        if !self.has_links {
+            return upstream;
+        }
+        if let Some(address) = self.addresses.get(name) {
+            return *address;
+        }
+        let address = deployment.tcp_proxy(name, upstream).await;
+        self.addresses.insert(name, address);
+        address
+    }
+
+    /// Returns the URL at which the only route of the end `name` reaches `gateway`.
+    async fn weida(
+        &self,
+        deployment: &mut Deployment,
+        name: &str,
+        gateway: &Site,
+        upstream: SocketAddr,
+    ) -> String {
+        let key = &gateway.fingerprint;
+        if self.has_links {
+            deployment.weida_proxy(name, key, upstream).await
+        } else {
+            format!("weida://{key}@{upstream}")
+        }
+    }
+}
+
 pub(crate) async fn deploy(selection: Selection) -> Pairs {
     let further = selection == Selection::FurtherBrokers;
     let has_kafka = match selection {
@@ -562,21 +612,34 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     ));
     let routes = all_routes(&hub_url, &peer_url, selection);
     let mut zmq_sources = String::new();
+    let mut lines = ClientLines::new(selection);
     for route in &routes {
         let name = &route.name;
         let producer = match route.source {
-            "listener" => mqtt_producer(mqtt, format!("in/{name}/a")),
+            "listener" => {
+                let address = lines.tcp(&mut deployment, "listener", mqtt).await;
+                mqtt_producer(address, format!("in/{name}/a"))
+            }
             "mosquitto" => mqtt_producer(mosquitto_in, format!("in/{name}/a")),
             "nats" => Producer::Stream(nats, format!("in.{name}.a")),
             "rabbit" | "rabbit10" => {
                 rabbit_client.queue(name).await;
                 Producer::Queue(rabbit, name.clone())
             }
-            "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
+            "weida" => {
+                let url = lines.weida(&mut deployment, "weida", &gateway, weida).await;
+                Producer::Push(format!("{url}/{name}"))
+            }
             "feed" => Producer::Push(format!("weida://{}@{hub_weida}/events", hub.fingerprint)),
-            "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
+            "amqp10" => {
+                let address = lines.tcp(&mut deployment, "amqp10", amqp10).await;
+                Producer::Link(address, format!("in-{name}"), false)
+            }
             "subject" => Producer::Subject(nats, format!("core.in.{name}")),
-            "post" => Producer::Http(post, format!("/in/{name}/a")),
+            "post" => {
+                let address = lines.tcp(&mut deployment, "post", post).await;
+                Producer::Http(address, format!("/in/{name}/a"))
+            }
             "artemis" | "qpid" => {
                 Producer::Link(further_addresses[route.source], name.clone(), false)
             }
@@ -590,9 +653,10 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
             }
             "zmq" => {
                 let address = free_address();
+                let line = lines.tcp(&mut deployment, "zmq-in", address).await;
                 zmq_sources += &format!(
                     "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', \
-                     url = 'tcp://{address}' }},\n"
+                     url = 'tcp://{line}' }},\n"
                 );
                 Producer::ZmqPush(address)
             }
@@ -612,8 +676,9 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         }
         deployment.spawn_producer(flow, producer);
         if route.destination == "receiver" {
-            deployment
-                .spawn_gateway_consumer("receiver", Consumer::Link(amqp10, format!("out-{name}")));
+            let address = lines.tcp(&mut deployment, "receiver", amqp10).await;
+            let consumer = Consumer::Link(address, format!("out-{name}"));
+            deployment.spawn_gateway_consumer("receiver", consumer);
         }
     }
     deployment.spawn_broker_consumer("mosquitto", Consumer::MqttSession(mosquitto, "out/#"));
@@ -625,10 +690,12 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     deployment.spawn_broker_consumer("zmq", Consumer::ZmqPull(zmq));
     deployment.spawn_gateway_consumer("webhook", Consumer::Http(webhook));
     deployment.spawn_gateway_consumer("peer", Consumer::Pull(peer, peer_tls, "/in"));
-    let queue = format!("weida://{}@{weida}/queue", gateway.fingerprint);
+    let queue = lines.weida(&mut deployment, "queue", &gateway, weida).await + "/queue";
+    let session = lines.tcp(&mut deployment, "session", mqtt).await;
+    let clean = lines.tcp(&mut deployment, "clean", mqtt).await;
     deployment.spawn_gateway_consumer("queue", Consumer::WeidaQueue(queue));
-    deployment.spawn_gateway_consumer("session", Consumer::MqttSession(mqtt, "session/#"));
-    deployment.spawn_gateway_consumer("clean", Consumer::Mqtt(mqtt, "clean/#"));
+    deployment.spawn_gateway_consumer("session", Consumer::MqttSession(session, "session/#"));
+    deployment.spawn_gateway_consumer("clean", Consumer::Mqtt(clean, "clean/#"));
 
     let base_config = format!(
         "listener = [
