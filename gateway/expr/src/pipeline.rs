@@ -3,6 +3,7 @@
 use std::fmt;
 
 use cel::common::value::Val;
+use weida_engine::message::fields;
 use weida_engine::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected};
 
 use crate::document::Projection;
@@ -50,6 +51,9 @@ pub struct Pipeline {
     writes_cbor: bool,
     max_payload_bytes: usize,
     reads: Projection,
+    /// The names of message fields that the expressions mention. `headers` has only these besides a
+    /// message's own, so that a loop over it does not visit a field under each of its names.
+    field_names: Vec<&'static str>,
 }
 
 /// The result of a route's expressions.
@@ -117,6 +121,9 @@ impl Pipeline {
             .chain(on_change)
             .chain(transform);
         let mut all = all.chain(headers.iter().map(|(_, expression)| expression));
+        let texts = Vec::from_iter(all.clone().map(Expression::as_str));
+        let is_mentioned = |name: &&str| texts.iter().any(|text| text.contains(*name));
+        let field_names = Vec::from_iter(fields::all_names().filter(is_mentioned));
         let mut reads = all.next()?.0.reads.clone();
         all.for_each(|expression| reads.merge(&expression.0.reads));
         let essence = content_type.and_then(|text| text.split(';').next());
@@ -127,6 +134,7 @@ impl Pipeline {
             writes_cbor: essence.ends_with("/cbor") || essence.ends_with("+cbor"),
             max_payload_bytes,
             reads,
+            field_names,
         })
     }
 
@@ -168,7 +176,13 @@ impl Pipeline {
         let lookup = &self.expressions.lookup;
         let input_type = &self.expressions.input_type;
         Run {
-            scope: Scope::new(envelope, &self.reads, lookup.as_ref(), input_type.as_ref()),
+            scope: Scope::new(
+                envelope,
+                &self.reads,
+                &self.field_names,
+                lookup.as_ref(),
+                input_type.as_ref(),
+            ),
             is_deletion,
             steps,
         }

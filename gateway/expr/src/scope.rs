@@ -19,6 +19,8 @@ pub(crate) struct Scope<'a> {
     envelope: &'a Envelope,
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
+    /// The names of message fields that the route's expressions mention.
+    field_names: &'a [&'static str],
     lookup: Option<&'a Lookup>,
     message_type: Option<&'a MessageType>,
     protobuf: OnceLock<Document>,
@@ -32,12 +34,14 @@ impl<'a> Scope<'a> {
     pub(crate) const fn new(
         envelope: &'a Envelope,
         reads: &'a Projection,
+        field_names: &'a [&'static str],
         lookup: Option<&'a Lookup>,
         message_type: Option<&'a MessageType>,
     ) -> Self {
         Self {
             envelope,
             reads,
+            field_names,
             lookup,
             message_type,
             protobuf: OnceLock::new(),
@@ -128,6 +132,11 @@ impl<'a> Scope<'a> {
             headers
                 .entry(name.into())
                 .or_insert_with(|| Box::new(CelString::from(value)));
+        }
+        for &name in self.field_names {
+            if let Some(value) = self.envelope.headers.resolve(name) {
+                headers.insert(name.into(), Box::new(CelString::from(value.into_owned())));
+            }
         }
         headers.into()
     }

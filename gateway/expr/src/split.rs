@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use cel::common::types::{CelList, CelMap, CelMapKey};
 use cel::common::value::Val;
+use weida_engine::message::fields::canonical_name;
 use weida_engine::{Envelope, HeadersError};
 
 use crate::error::EvalProblem;
@@ -71,7 +72,8 @@ impl Parts {
             let mut known = ID_HEADERS
                 .into_iter()
                 .chain(id_headers.iter().map(String::as_str));
-            let is_id = known.any(|known| known.eq_ignore_ascii_case(name));
+            let is_id =
+                known.any(|known| canonical_name(known).eq_ignore_ascii_case(canonical_name(name)));
             ids.extend(is_id.then(|| (name.to_owned(), value.to_owned())));
             !is_id && name != SEQUENCE_HEADER && !output::describes_encoding(name)
         });

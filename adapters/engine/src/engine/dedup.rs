@@ -35,7 +35,7 @@ impl DedupCache {
     /// Returns a message's ID. It includes the sender and the topic, so that one sender cannot
     /// suppress another's messages.
     pub(super) fn id(&self, envelope: &Envelope) -> Option<DedupId> {
-        let id = envelope.headers.get(&self.settings.header)?;
+        let id = envelope.headers.resolve(&self.settings.header)?;
         let session = envelope.session.as_deref();
         let sender = session.map(|session| (&session.listener, &session.principal));
         let parts = (sender, envelope.peer_text(), envelope.topic.as_str(), id);

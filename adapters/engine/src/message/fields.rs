@@ -12,6 +12,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 
 use super::envelope::Envelope;
@@ -194,6 +195,26 @@ impl Headers {
         })
     }
 
+    /// Returns the value that a route's configuration reads under `name`.
+    ///
+    /// Each name of a field gives the value that a sink writes, whichever name the source has used.
+    /// So a sender cannot show one value to `when` and another to the destination.
+    #[must_use]
+    pub fn resolve(&self, name: &str) -> Option<Cow<'_, str>> {
+        let field = canonical_name(name);
+        if NAMES.iter().any(|names| names.name == field) {
+            let is_named = |header: &Header<'_>| header.name == field && !header.is_ordinary;
+            let named = self.outgoing().filter(is_named);
+            if let Some(header) = named.min_by_key(|header| header.field.is_none()) {
+                if name == MQTT_CORRELATION {
+                    return Some(BASE64URL_NOPAD.encode(&header.bytes()).into());
+                }
+                return Some(header.text.into());
+            }
+        }
+        self.get(name).map(Cow::Borrowed)
+    }
+
     /// Appends a header that the sender has set. `properties` lists the fields that the source
     /// takes from elsewhere, so that a header of such a name is an ordinary one.
     ///
@@ -327,6 +348,13 @@ impl Envelope {
 pub fn canonical_name(name: &str) -> &str {
     let aliased = NAMES.iter().find(|names| names.aliases.contains(&name));
     aliased.map_or(name, |names| names.name)
+}
+
+/// Iterates over all names of all fields.
+pub fn all_names() -> impl Iterator<Item = &'static str> {
+    NAMES
+        .into_iter()
+        .flat_map(|names| std::iter::once(names.name).chain(names.aliases.iter().copied()))
 }
 
 fn unix_time() -> Duration {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use weida_engine::config::{Diagnostics, Location, MIB, files};
+use weida_engine::message::fields::canonical_name;
 use weida_engine::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
@@ -215,8 +216,10 @@ fn check_replaced_headers(
     let is_http = draft.sink.syntax.is_http_path();
     for name in destination.header_names() {
         let location = location.clone();
+        let field = canonical_name(name);
         let covers = |key: &String| {
-            HeaderNames::from_iter([key.as_str()]).contains_any_spelling(name, is_http)
+            let keys = HeaderNames::from_iter([canonical_name(key)]);
+            keys.contains_any_spelling(name, is_http) || keys.contains_any_spelling(field, is_http)
         };
         let mut deleting = headers.set.keys().chain(&headers.remove);
         // `deny_publish` and loop detection build the name before the headers are computed.
@@ -224,7 +227,7 @@ fn check_replaced_headers(
             report!(out, error "E058" at location,
                 "a name cannot use the computed header {key:?}";
                 help: "replace `{{meta.{name}}}` with `{{{expression}}}`");
-        } else if !headers.set.contains_key(name)
+        } else if !headers.set.keys().any(|key| canonical_name(key) == field)
             && let Some(key) = deleting.find(|key| covers(key))
         {
             report!(out, error "E058" at location,

@@ -607,3 +607,45 @@ fn sender_cannot_supply_a_verified_name_but_the_route_can() {
     gateway.apply("ab", &mut envelope).unwrap();
     assert!(envelope.headers.iter().eq([("Remote-User", "gateway")]));
 }
+
+#[test]
+fn expressions_and_templates_read_a_field_under_each_of_its_names() {
+    for (stored, value, read, expected) in [
+        ("reply-to", "a", "amqp.reply-to", "a"),
+        ("reply-to", "a", "mqtt.response-topic", "a"),
+        ("amqp.reply-to", "a", "reply-to", "a"),
+        ("correlation-id", "abc", "amqp.correlation-id", "abc"),
+        ("correlation-id", "abc", "mqtt.correlation", "YWJj"),
+        ("message-deleted", "true", "kafka-tombstone", "true"),
+        ("kafka-tombstone", "true", "message-deleted", "true"),
+        ("amqp.type", "order", "amqp-type", "order"),
+    ] {
+        let keys = format!(
+            "when = '{read:?} in headers && headers[{read:?}] == {expected:?}'\n\
+             ordering_key = '{{meta.{read}}}'"
+        );
+        let gateway = RouteSet::new(&[["ab", A_TO_B[1], A_TO_B[2], &keys]]);
+        let mut envelope = gateway.receive("ab", "x", &Via::new());
+        envelope.headers.push(stored, value).unwrap();
+        assert_eq!(gateway.apply("ab", &mut envelope), Ok(()), "{read}");
+        assert_eq!(envelope.ordering_key.as_deref(), Some(expected.as_bytes()));
+    }
+}
+
+#[test]
+fn sender_cannot_forge_a_field_under_another_name() {
+    for (keys, expected) in [
+        ("when = 'headers[\"reply-to\"] == \"safe\"'", None),
+        ("headers.set = { reply-to = 'own' }", Some(vec!["own"])),
+        ("headers.compute = { reply-to = 'topic' }", Some(vec!["x"])),
+        ("headers.remove = ['reply-to']", Some(vec![])),
+    ] {
+        let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+        let mut envelope = gateway.receive("ab", "x", &Via::new());
+        envelope.headers.push("amqp.reply-to", "cmd").unwrap();
+        envelope.headers.push("reply-to", "safe").unwrap();
+        let is_forwarded = gateway.apply("ab", &mut envelope).is_ok();
+        let values = Vec::from_iter(envelope.headers.iter().map(|(_, value)| value));
+        assert_eq!(is_forwarded.then_some(values), expected, "{keys}");
+    }
+}

@@ -667,8 +667,8 @@ impl Part {
             Self::Rest => out.push_str(captures.rest()?.unwrap_or_default()),
             Self::Capture(index) => captures.single_level_match(*index, out)?,
             Self::Header(name) => {
-                let value = captures.headers.and_then(|headers| headers.get(name));
-                out.push_str(value.ok_or_else(missing("meta"))?);
+                let value = captures.headers.and_then(|headers| headers.resolve(name));
+                out.push_str(&value.ok_or_else(missing("meta"))?);
             }
             Self::Expression(text) => {
                 let value = captures.values.and_then(|values| values.get(text));

@@ -10,6 +10,7 @@ use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use weida_engine::adapter::PayloadEncoder as _;
 use weida_engine::message::fields::EXPIRY;
+use weida_engine::message::fields::canonical_name;
 use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
@@ -327,13 +328,13 @@ impl RequestEncoder {
             hash.update(text);
         };
         add(self.route.id.as_str());
-        let mut headers = envelope.headers.iter();
-        if let Some(name) = &self.id_header
+        let mut headers = envelope.headers.outgoing();
+        if let Some(name) = self.id_header.as_deref().map(canonical_name)
             && !envelope.id.is_replay()
-            && let Some((_, id)) = headers.find(|(other, _)| other.eq_ignore_ascii_case(name))
+            && let Some(id) = headers.find(|header| header.name.eq_ignore_ascii_case(name))
         {
             add(envelope.topic.as_str());
-            add(id);
+            add(id.text);
         } else {
             let (process, number) = envelope.id.into_parts();
             hash.update(process.to_be_bytes());

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
-use weida_engine::message::fields::EXPIRY;
+use weida_engine::message::fields::{EXPIRY, canonical_name};
 use weida_engine::message::header_value;
 use weida_engine::message::identity::{CLIENT_ID_HEADERS, PRINCIPAL_HEADER, USER_ID_HEADER};
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
@@ -372,10 +372,10 @@ impl Placeholder {
 }
 
 fn header_bytes(envelope: &Envelope, name: &str) -> Option<Vec<u8>> {
-    // A frame may name a field by its own name, or by the one that its source has used.
+    let field = canonical_name(name);
     let headers = &envelope.headers;
     let mut named = headers.outgoing().zip(headers.iter());
-    match named.find(|(header, (stored, _))| header.name == name || *stored == name) {
+    match named.find(|(header, (stored, _))| header.name == field || *stored == name) {
         Some((header, _)) => Some(header.bytes().into_owned()),
         None if name == EXPIRY => envelope.missing_expiry_header().map(String::into_bytes),
         None => None,
