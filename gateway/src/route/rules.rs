@@ -312,7 +312,7 @@ impl RouteRules {
         // A wildcard matches only headers, so that `*` does not make a command live forever.
         let is_listed = |name: &str| removed.iter().any(|other| other.eq_ignore_ascii_case(name));
         if is_listed("content-type") {
-            envelope.content_type = None;
+            envelope.replace_content_type(None);
         }
         if is_listed(EXPIRY) || EXPIRY_ORIGINS.iter().copied().any(is_listed) {
             envelope.clear_expiry();
@@ -323,11 +323,19 @@ impl RouteRules {
 
     fn change_headers(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         let HeaderChanges {
-            set, content_type, ..
+            set,
+            compute,
+            content_type,
+            ..
         } = &self.headers;
         self.remove_fields(envelope);
         if let Some(content_type) = content_type {
-            envelope.content_type = Some(content_type.as_str().into());
+            envelope.replace_content_type(Some(content_type.as_str()));
+        }
+        // The sender's expiry would win over the operator's.
+        if set.contains_key(EXPIRY) || compute.contains_key(EXPIRY) {
+            envelope.clear_expiry();
+            envelope.remove_fields(|name| name == EXPIRY);
         }
         if self.replaced_headers.is_empty() {
             return Ok(());

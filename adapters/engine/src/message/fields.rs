@@ -31,6 +31,8 @@ pub const TIME: &str = "message-time";
 pub const EXPIRY: &str = "message-expiry";
 /// The protocol headers from which an expiry is read.
 pub const EXPIRY_ORIGINS: &[&str] = &["amqp.expiration", "amqp.absolute-expiry-time"];
+/// An MQTT Content Type that is too long for [`Envelope::content_type`].
+pub const LONG_CONTENT_TYPE: &str = "mqtt.content-type";
 /// The names of AMQP's `type` and `app-id` in protocols without these properties.
 pub const AMQP_TYPE: &str = "amqp-type";
 /// See [`AMQP_TYPE`].
@@ -301,6 +303,14 @@ impl Envelope {
         }
         let end = unix_time().saturating_add(remaining);
         Some(end.as_millis().to_string())
+    }
+
+    /// Replaces the content type, also one that was too long for [`Self::content_type`].
+    pub fn replace_content_type(&mut self, content_type: Option<&str>) {
+        self.content_type = content_type.map(Into::into);
+        if self.headers.get(LONG_CONTENT_TYPE).is_some() {
+            self.headers.retain(|name, _| name != LONG_CONTENT_TYPE);
+        }
     }
 
     /// Lets the message live indefinitely.

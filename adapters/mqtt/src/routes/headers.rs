@@ -7,7 +7,9 @@ use tokio::time::Instant;
 use tracing::debug;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
-use weida_engine::message::fields::{CORRELATION, DELETION, EXPIRY, Field, Header, REPLY_TO};
+use weida_engine::message::fields::{
+    CORRELATION, DELETION, EXPIRY, Field, Header, LONG_CONTENT_TYPE, REPLY_TO,
+};
 use weida_engine::message::header_value;
 use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
@@ -20,7 +22,7 @@ use crate::broker::session::message::seconds_left;
 use crate::codec::{MessageProperties, QoS, TopicName, UserProperties, Utf8Bytes};
 
 const PAYLOAD_FORMAT: &str = "mqtt.pfi";
-const CONTENT_TYPE: &str = "mqtt.content-type";
+const CONTENT_TYPE: &str = LONG_CONTENT_TYPE;
 /// The Message Expiry Interval of a reply, in seconds.
 const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
 const QOS: &str = "mqtt.qos";

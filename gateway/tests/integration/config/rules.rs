@@ -649,3 +649,45 @@ fn sender_cannot_forge_a_field_under_another_name() {
         assert_eq!(is_forwarded.then_some(values), expected, "{keys}");
     }
 }
+
+#[test]
+fn route_removes_and_replaces_the_content_type_and_the_expiry() {
+    const LONG_TYPE: &str = "mqtt.content-type";
+    const TTL: &str = "amqp.expiration";
+    const OLD: Option<&str> = Some("old");
+    let replaced = "headers.content_type = 'new'";
+    for (keys, content_type, expires, kept) in [
+        ("headers.remove = ['Content-Type']", None, true, &[TTL][..]),
+        (replaced, Some("new"), true, &[TTL]),
+        (
+            "headers.remove = ['message-expiry']",
+            OLD,
+            false,
+            &[LONG_TYPE],
+        ),
+        (
+            "headers.remove = ['amqp.expiration']",
+            OLD,
+            false,
+            &[LONG_TYPE],
+        ),
+        ("headers.remove = ['*']", OLD, true, &[]),
+    ] {
+        let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+        let mut envelope = gateway.receive("ab", "x", &Via::new());
+        envelope.content_type = OLD.map(Into::into);
+        envelope.expires_at = Some(envelope.received_at + Duration::from_secs(3600));
+        envelope.headers.push(LONG_TYPE, "long").unwrap();
+        envelope.headers.push(TTL, "3600000").unwrap();
+        gateway.apply("ab", &mut envelope).unwrap();
+        assert_eq!(envelope.content_type.as_deref(), content_type, "{keys}");
+        assert_eq!(envelope.expires_at.is_some(), expires, "{keys}");
+        let names = Vec::from_iter(envelope.headers.iter().map(|(name, _)| name));
+        assert_eq!(names, kept, "{keys}");
+    }
+
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, "headers.set = { message-expiry = '1' }")]);
+    let mut envelope = gateway.receive("ab", "x", &Via::new());
+    envelope.expires_at = Some(envelope.received_at + Duration::from_secs(3600));
+    assert_eq!(gateway.apply("ab", &mut envelope), Err(Outcome::Expired));
+}
