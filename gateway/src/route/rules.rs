@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::RouteStats;
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS, canonical_name};
-use weida_engine::message::identity::remove_verified_names;
+use weida_engine::message::reserved::remove_verified_names;
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,

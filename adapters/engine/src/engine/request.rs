@@ -29,6 +29,7 @@ use crate::BoxFuture;
 use crate::engine::ack::Ack;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome};
+use crate::message::reserved::remove_verified_names;
 
 pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
 
@@ -145,8 +146,11 @@ async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxEr
         id,
         finished: false,
     };
-    let outcome = poll_fn(|cx| attempt.poll(cx)).await;
+    let mut outcome = poll_fn(|cx| attempt.poll(cx)).await;
     attempt.finished = true;
+    if let Outcome::Reply(reply) = &mut outcome {
+        remove_verified_names(&mut reply.headers);
+    }
     let was_sent = outcome != Outcome::Unavailable;
     attempt.request.attempts.fetch_add(was_sent.into(), Relaxed);
     Ok(outcome)

@@ -759,3 +759,30 @@ async fn idempotent_request_is_retried_and_counted_once() {
         (1, 1, 0)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn responder_cannot_supply_a_verified_name() {
+    use futures_util::StreamExt as _;
+
+    use crate::{Reply, ReplyQueues};
+
+    let forged = || {
+        let mut reply = Reply::default();
+        reply.headers.push("JMSXUserID", "root").unwrap();
+        reply.headers.push("site", "7").unwrap();
+        reply
+    };
+    let mut first = forged();
+    let later = ReplyQueues::default().open(&mut first);
+    assert!(later.send(forged()));
+    let mut route = request_route(false);
+    route.send("a", [1]);
+    route.complete_next(Outcome::Reply(Box::new(first))).await;
+    let Some((_, _, Outcome::Reply(first))) = route.acks().await.pop() else {
+        panic!("the request has no reply");
+    };
+    let second = first.more.take().unwrap().next().await.unwrap();
+    for reply in [first, second] {
+        assert!(reply.headers.iter().eq([("site", "7")]));
+    }
+}

@@ -2,7 +2,8 @@
 //!
 //! Receivers trust these headers, so they hold only what this gateway knows itself. Every sink
 //! other than weida writes [`identity_headers`], and leaves out all [reserved](super::reserved)
-//! headers of the message. Every route calls [`remove_verified_names`].
+//! headers of the message. Every message and reply passes
+//! [`remove_verified_names`](super::reserved::remove_verified_names).
 //!
 //! | Header | Content |
 //! | --- | --- |
@@ -14,7 +15,6 @@
 use std::borrow::Cow;
 
 use crate::message::envelope::Envelope;
-use crate::message::headers::Headers;
 use crate::message::reserved::{PEER_NAME_HEADER, QUEUE_HEADER, SUBSCRIPTION_HEADER, starts_with};
 
 /// The principal of a client of this gateway, on a route with `add_client_headers`.
@@ -23,28 +23,6 @@ pub const PRINCIPAL_HEADER: &str = "gateway.principal";
 pub const CLIENT_ID_HEADERS: [&str; 3] = ["mqtt.client-id", "amqp.container-id", "zmq.routing-id"];
 /// The `user-id` of a message from an AMQP broker, on a route with `add_client_headers`.
 pub const USER_ID_HEADER: &str = "amqp.user-id";
-
-/// The starts of the names in which brokers and proxies state a sender that they have verified.
-const VERIFIED_NAMES: [&str; 15] = [
-    // ActiveMQ Classic and Artemis.
-    "JMSXUserID",
-    "_AMQ_VALIDATED_USER",
-    // nats-server, for a request from another account.
-    "Nats-Request-Info",
-    // Authenticating HTTP proxies.
-    "Cf-Access-Authenticated-User",
-    "Remote-Groups",
-    "Remote-User",
-    "Ssl-Client-",
-    "X-Amzn-Oidc-",
-    "X-Auth-Request-",
-    "X-Authenticated-User",
-    "X-Goog-Authenticated-User",
-    "X-Ms-Client-Principal",
-    "X-Remote-User",
-    "X-Ssl-Client-",
-    "X-WebAuth-",
-];
 
 /// How a protocol spells the gateway's headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,18 +74,6 @@ pub fn identity_headers(
     peer.into_iter().chain(known)
 }
 
-/// Removes every spelling of the headers that a receiver would take for a verified sender.
-pub fn remove_verified_names(headers: &mut Headers) {
-    let is_verified = |name: &str| {
-        let mut verified = VERIFIED_NAMES.iter();
-        // CGI and PHP do not distinguish `_` and `.` from `-`.
-        verified.any(|start| starts_with(name, start, b"_."))
-    };
-    if headers.iter().any(|(name, _)| is_verified(name)) {
-        headers.retain(|name, _| !is_verified(name));
-    }
-}
-
 /// Returns whether `name` is a protocol-specific field in which a broker of this gateway has stated
 /// the sender. A sink may restore such a field, so it is not accepted from a weida peer.
 #[must_use]
@@ -121,6 +87,7 @@ mod tests {
 
     use super::*;
     use crate::Topic;
+    use crate::message::reserved::remove_verified_names;
 
     fn message(names: &[&str]) -> Envelope {
         let mut envelope = Envelope::new(Topic::default(), "".into(), Instant::now());

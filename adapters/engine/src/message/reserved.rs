@@ -13,6 +13,8 @@
 //! authenticated weida peers, whose adapters extract it before they call [`is_reserved`]. It is
 //! never accepted from other clients, which could use it to keep a message out of a route.
 
+use super::headers::Headers;
+
 /// The direction in which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeaderDirection {
@@ -39,6 +41,28 @@ const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
 /// Prefixes of protocol-specific fields.
 const PROTOCOL_PREFIXES: [&str; 5] = ["mqtt.", "amqp.", "nats.", "zmq.", "kafka."];
 
+/// The starts of the names in which brokers and proxies state a sender that they have verified.
+const VERIFIED_NAMES: [&str; 15] = [
+    // ActiveMQ Classic and Artemis.
+    "JMSXUserID",
+    "_AMQ_VALIDATED_USER",
+    // nats-server, for a request from another account.
+    "Nats-Request-Info",
+    // Authenticating HTTP proxies.
+    "Cf-Access-Authenticated-User",
+    "Remote-Groups",
+    "Remote-User",
+    "Ssl-Client-",
+    "X-Amzn-Oidc-",
+    "X-Auth-Request-",
+    "X-Authenticated-User",
+    "X-Goog-Authenticated-User",
+    "X-Ms-Client-Principal",
+    "X-Remote-User",
+    "X-Ssl-Client-",
+    "X-WebAuth-",
+];
+
 /// Returns whether a header of this name must be removed from a message that travels in the given
 /// direction.
 ///
@@ -60,6 +84,18 @@ pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
 #[must_use]
 pub fn is_protocol_field(name: &str) -> bool {
     starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == RESENT_HEADER
+}
+
+/// Removes every spelling of the headers that a receiver would take for a verified sender.
+pub fn remove_verified_names(headers: &mut Headers) {
+    let is_verified = |name: &str| {
+        let mut verified = VERIFIED_NAMES.iter();
+        // CGI and PHP do not distinguish `_` and `.` from `-`.
+        verified.any(|start| starts_with(name, start, b"_."))
+    };
+    if headers.iter().any(|(name, _)| is_verified(name)) {
+        headers.retain(|name, _| !is_verified(name));
+    }
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {

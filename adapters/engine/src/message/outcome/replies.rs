@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::message::outcome::Reply;
+use crate::message::reserved::remove_verified_names;
 
 /// Maximum size of the replies that wait in all queues of one sink.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
@@ -58,7 +59,8 @@ pub struct ReplySender {
 impl ReplySender {
     /// Queues a reply. Returns `false` if the queues are full or the source has stopped reading.
     #[must_use]
-    pub fn send(&self, reply: Reply) -> bool {
+    pub fn send(&self, mut reply: Reply) -> bool {
+        remove_verified_names(&mut reply.headers);
         let bytes = size_of::<Reply>() + reply.payload.len() + reply.headers.bytes();
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.free_bytes).try_acquire_many_owned(bytes);
