@@ -88,6 +88,16 @@ impl Expression {
         })
     }
 
+    /// Returns whether this expression shows the result of `other`: it reads all that `other`
+    /// reads, and one is a part of the other. The text tells apart the elements of a list.
+    pub(crate) fn shows(&self, other: &Self) -> bool {
+        let mut both = self.0.reads.clone();
+        both.merge(&other.0.reads);
+        let is_part =
+            self.as_str().contains(other.as_str()) || other.as_str().contains(self.as_str());
+        both == self.0.reads && is_part
+    }
+
     /// Returns the expression as it was written.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -54,6 +54,8 @@ pub struct Pipeline {
     /// The names of message fields that the expressions mention. `headers` has only these besides a
     /// message's own, so that a loop over it does not visit a field under each of its names.
     field_names: Vec<&'static str>,
+    /// The expressions in names that show the value of `on_change`.
+    value_placeholders: Vec<Expression>,
 }
 
 /// The result of a route's expressions.
@@ -126,6 +128,9 @@ impl Pipeline {
         let field_names = Vec::from_iter(fields::all_names().filter(is_mentioned));
         let mut reads = all.next()?.0.reads.clone();
         all.for_each(|expression| reads.merge(&expression.0.reads));
+        let shows_value = |name: &&Expression| on_change.iter().any(|value| name.shows(value));
+        let names = destination.iter().chain(ordering_key);
+        let value_placeholders = Vec::from_iter(names.filter(shows_value).cloned());
         let essence = content_type.and_then(|text| text.split(';').next());
         let essence = essence.unwrap_or_default().trim().to_ascii_lowercase();
         Some(Self {
@@ -135,6 +140,7 @@ impl Pipeline {
             max_payload_bytes,
             reads,
             field_names,
+            value_placeholders,
         })
     }
 
@@ -300,6 +306,24 @@ impl Pipeline {
                 .ok()?;
         }
         Some(changes)
+    }
+
+    /// Returns a message's name values with a constant for each that shows the value of
+    /// `on_change`. Returns `None` if no name shows it.
+    #[must_use]
+    pub fn hide_reported_value(&self, name_values: &Headers) -> Option<Headers> {
+        if self.value_placeholders.is_empty() {
+            return None;
+        }
+        let mut hidden = Headers::new();
+        for (text, value) in name_values.iter() {
+            let mut placeholders = self.value_placeholders.iter();
+            let shows_value = placeholders.any(|placeholder| placeholder.as_str() == text);
+            hidden
+                .push(text, if shows_value { "_" } else { value })
+                .ok()?;
+        }
+        Some(hidden)
     }
 
     /// Splits a message that `when` excludes, if `on_change` needs the values of its parts.

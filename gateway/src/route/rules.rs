@@ -233,12 +233,25 @@ impl RouteRules {
     }
 
     fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
+        let topic = self.digest_names(envelope);
+        // A message that may be lost does not stand in for one that may not.
+        let class = [u8::from(envelope.at_most_once)];
+        Sample {
+            topic,
+            subject: self.digest_subject(envelope).unwrap_or(topic),
+            value: value.map(|value| digest(&[value, &class])),
+            // The destination may have lost the value.
+            is_forced: Resent::of(envelope).is_some(),
+            follows_change: false,
+        }
+    }
+
+    /// Hashes the names by which `report` tells messages apart.
+    fn digest_names(&self, envelope: &Envelope) -> u128 {
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
         let topic = envelope.topic.as_str();
         let name = name.unwrap_or_default();
         let key = envelope.ordering_key.as_deref().unwrap_or_default();
-        // A message that may be lost does not stand in for one that may not.
-        let class = [u8::from(envelope.at_most_once)];
         let render = |template| {
             self.route
                 .render_text(template, envelope)
@@ -247,13 +260,18 @@ impl RouteRules {
         let series = Vec::from_iter(self.series.iter().map(render));
         let mut names = vec![topic.as_bytes(), name.as_bytes(), key];
         names.extend(series.iter().map(String::as_bytes));
-        Sample {
-            topic: digest(&names),
-            value: value.map(|value| digest(&[value, &class])),
-            // The destination may have lost the value.
-            is_forced: Resent::of(envelope).is_some(),
-            follows_change: false,
-        }
+        digest(&names)
+    }
+
+    /// Hashes those names without the reported value. Returns `None` if none shows it.
+    fn digest_subject(&self, envelope: &Envelope) -> Option<u128> {
+        let pipeline = self.pipeline.as_deref()?;
+        let name_values = pipeline.hide_reported_value(&envelope.name_values)?;
+        let mut hidden = envelope.clone();
+        hidden.name_values = name_values;
+        // If the route has removed a header that the key reads, the key stays as it was built.
+        let _: Result<(), _> = self.set_ordering_key(&mut hidden);
+        Some(self.digest_names(&hidden))
     }
 
     /// Removes the loop mark of `route` from a message that it has stored.

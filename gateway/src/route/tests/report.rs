@@ -211,3 +211,31 @@ async fn parts_have_their_own_values_also_in_an_excluded_message() {
         .await;
     assert_eq!(route.delivered().await, ["t a", "t b", "t b"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn name_that_shows_the_value_does_not_hide_a_change() {
+    const WHEN: &str = "when = 'json.state == \"open\"'";
+    let message = |(id, state)| format!(r#"t {{"id":"{id}","state":"{state}"}}"#);
+    let sent = [
+        ("a", "open"),
+        ("b", "shut"),
+        ("a", "open"),
+        ("a", "shut"),
+        ("a", "open"),
+        ("a", "open"),
+    ]
+    .map(message);
+    for (names, when, expected) in [
+        ("to.topic = '{json.id}.{json.state}'", WHEN, 2),
+        ("to.topic = '{json.id}.{json.state}'", "", 4),
+        ("to.topic = '{json.id}.{json.state.upperAscii()}'", WHEN, 2),
+        ("ordering_key = '{json.id}.{json.state}'", WHEN, 2),
+        ("to.topic = '{json.id}'", WHEN, 2),
+        ("to.topic = 'alarm.{json.state}'", WHEN, 3),
+    ] {
+        let keys = format!("{names}\n{when}\nreport.on_change = 'json.state'");
+        let mut route = TestRoute::restart(&FaultyStore::new(), &keys).await;
+        route.report(&sent.each_ref().map(String::as_str)).await;
+        assert_eq!(route.delivered().await.len(), expected, "{keys}");
+    }
+}

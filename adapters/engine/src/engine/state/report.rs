@@ -40,8 +40,9 @@ struct TopicState {
     next_seq: u64,
     /// The value that the destination has or will get.
     value: Option<u128>,
-    /// The value of the newest admitted message, unless an excluded one has had another since.
-    newest_value: Option<u128>,
+    /// The topic and the value of this subject's newest admitted message, unless an excluded one
+    /// has had another value since.
+    newest: Option<(u128, u128)>,
     /// The arrival time from which the next message may pass.
     due: Duration,
     held: Option<(Instant, usize)>,
@@ -50,7 +51,7 @@ struct TopicState {
 }
 
 impl RouteCore {
-    /// Compares a message that is being admitted with the newest one of its topic.
+    /// Compares a message that is being admitted with the newest one of its subject.
     ///
     /// An excluded message finishes at once, ahead of those in the spool. So the change that it
     /// stands for is recorded in the topic's next message, which keeps its place.
@@ -59,16 +60,17 @@ impl RouteCore {
             return;
         };
         if let Some(excluded) = message.envelope.excluded_sample() {
-            if let Some(state) = self.reports.topics.get_mut(&excluded.topic)
-                && state.newest_value != excluded.value
+            if let Some(state) = self.reports.topics.get_mut(&excluded.subject)
+                && state.newest.map(|(_, value)| value) != excluded.value
             {
-                state.newest_value = None;
+                state.newest = None;
             }
         } else if let Some(mut sample) = message.envelope.sample()
             && let Some(value) = sample.value
         {
-            let state = self.topic_state(sample.topic, settings.max_topics, now);
-            if state.newest_value.replace(value).is_none() {
+            let state = self.topic_state(sample.subject, settings.max_topics, now);
+            let previous = state.newest.replace((sample.topic, value));
+            if previous.is_none_or(|(topic, _)| topic != sample.topic) {
                 sample.follows_change = true;
                 Arc::make_mut(&mut message.envelope).set_sample(sample);
             }

@@ -18,6 +18,7 @@ fn sample(number: u8, value: u128) -> Envelope {
     envelope.pin_arrival();
     envelope.set_sample(Sample {
         topic: 1,
+        subject: 1,
         value: Some(value),
         is_forced: false,
         follows_change: false,

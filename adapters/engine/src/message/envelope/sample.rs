@@ -13,12 +13,15 @@ const EXCLUDED_ENTRY: &str = "@excluded-sample";
 pub struct Sample {
     /// Identifies the topic, the destination name and the ordering key.
     pub topic: u128,
+    /// Identifies what has the value. It differs from `topic` if a name shows the value, as in
+    /// `alarm/{json.state}`.
+    pub subject: u128,
     /// Identifies the value. `None` counts as a change.
     pub value: Option<u128>,
     /// Whether the message is forwarded at once, even if nothing has changed.
     pub is_forced: bool,
     /// Whether the topic may have had another value since its previous message, which the route has
-    /// excluded. The engine sets this.
+    /// excluded or has sent under another name. The engine sets this.
     pub follows_change: bool,
 }
 
@@ -26,11 +29,13 @@ impl Sample {
     fn parse(text: &str) -> Option<Self> {
         let mut fields = text.split(' ');
         let mut digest = || u128::from_str_radix(fields.next()?, 16).ok();
+        let topic = digest()?;
         Some(Self {
-            topic: digest()?,
+            topic,
             value: digest(),
             is_forced: digest() == Some(1),
             follows_change: digest() == Some(1),
+            subject: digest().unwrap_or(topic),
         })
     }
 
@@ -40,7 +45,11 @@ impl Sample {
         let value = value.unwrap_or_default();
         let is_forced = u8::from(self.is_forced);
         let follows_change = u8::from(self.follows_change);
-        format!("{topic:x} {value} {is_forced} {follows_change}")
+        let text = format!("{topic:x} {value} {is_forced} {follows_change}");
+        if self.subject == topic {
+            return text;
+        }
+        format!("{text} {:x}", self.subject)
     }
 }
 
