@@ -223,8 +223,8 @@ pub(super) fn is_routed(message: &MessageProperties) -> bool {
 /// MQTT properties converted from an envelope or a reply.
 ///
 /// Text that is invalid in MQTT, or over which a client may close its connection, is encoded.
-/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4] Text that is longer than an
-/// MQTT string is omitted.
+/// Otherwise one peer could disconnect every subscriber. [MQTT5 1.5.4] A value that is longer than
+/// an MQTT string continues in further User Properties of the same name.
 pub(super) struct ConvertedProperties {
     pub(super) properties: MessageProperties,
     /// Number of omitted values.
@@ -337,7 +337,8 @@ struct PropertiesBuilder<'a> {
 impl<'a> PropertiesBuilder<'a> {
     fn build(mut self) -> ConvertedProperties {
         let pairs = self.user_properties.iter();
-        let pairs = pairs.map(|(name, value)| (&**name, &**value));
+        let pairs =
+            pairs.flat_map(|(name, value)| pieces(value).map(move |piece| (&**name, piece)));
         self.properties.user_properties = UserProperties::from_valid(pairs);
         ConvertedProperties {
             properties: self.properties,
@@ -364,7 +365,7 @@ impl<'a> PropertiesBuilder<'a> {
                 CONTENT_TYPE => self.content_type(Some(value)),
                 TRACE_POSITION => self.push_trace(value),
                 _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
-                _ => self.push(name, header.to_text(Utf8Bytes::is_valid_strict)),
+                _ => self.push(name, header.to_text(is_valid_in_pieces)),
             }
         }
     }
@@ -396,7 +397,7 @@ impl<'a> PropertiesBuilder<'a> {
         if !Utf8Bytes::is_valid_strict(&name) {
             name = header_value::encode_name(&name).into_owned().into();
         }
-        if Utf8Bytes::is_valid_strict(&name) && Utf8Bytes::is_valid_strict(&value) {
+        if Utf8Bytes::is_valid_strict(&name) && is_valid_in_pieces(&value) {
             self.user_properties.push((name, value));
         } else {
             self.omitted += 1;
@@ -416,12 +417,27 @@ impl<'a> PropertiesBuilder<'a> {
 
     fn content_type(&mut self, text: Option<&str>) {
         let Some(text) = text else { return };
-        let text = header_value::to_text(text, HeaderType::TEXT, Utf8Bytes::is_valid_strict);
+        let text = header_value::to_text(text, HeaderType::TEXT, is_valid_in_pieces);
         self.properties.content_type = Utf8Bytes::parse_strict(&text).ok();
         if self.properties.content_type.is_none() {
-            self.omitted += 1;
+            self.push("content-type", text.into_owned());
         }
     }
+}
+
+/// Cuts `text` into pieces that are no longer than an MQTT string. There is at least one.
+fn pieces(text: &str) -> impl Iterator<Item = &str> {
+    let mut rest = Some(text);
+    std::iter::from_fn(move || {
+        let text = rest?;
+        let (piece, later) = text.split_at(text.floor_char_boundary(u16::MAX.into()));
+        rest = (!later.is_empty()).then_some(later);
+        Some(piece)
+    })
+}
+
+fn is_valid_in_pieces(text: &str) -> bool {
+    pieces(text).all(Utf8Bytes::is_valid_strict)
 }
 
 fn is_traceparent(value: &str) -> bool {
@@ -691,6 +707,26 @@ mod tests {
             mapped.headers.push(PAYLOAD_FORMAT, "1").unwrap();
             let converted = from_envelope(&mapped, mapped.received_at);
             assert_eq!(converted.properties.payload_is_utf8, expected);
+        }
+    }
+
+    #[test]
+    fn long_value_continues_in_further_properties() {
+        let text = "ü".repeat(40_000);
+        let control = "\0".repeat(60_000);
+        let encoded = header_value::encode(control.as_bytes());
+        for (name, value, expected) in [
+            ("trace", &text, &text),
+            ("trace", &control, &encoded),
+            (CORRELATION, &text, &text),
+        ] {
+            let mut mapped = envelope();
+            mapped.headers.push(name, value).unwrap();
+            let converted = from_envelope(&mapped, mapped.received_at);
+            let properties = converted.properties.user_properties;
+            let (names, pieces): (Vec<_>, String) = properties.iter().unzip();
+            assert_eq!(names, [name, name]);
+            assert!(pieces == *expected, "{name}");
         }
     }
 }
