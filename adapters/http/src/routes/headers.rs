@@ -136,7 +136,8 @@ pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
 
 /// Returns `Content-Type` if a message can carry it.
 pub(crate) fn content_type(fields: &HeaderMap) -> Option<Box<str>> {
-    let text = fields.get(CONTENT_TYPE)?.to_str().ok()?;
+    let (text, value_type) = header_value::from_bytes(fields.get(CONTENT_TYPE)?.as_bytes());
+    let text = header_value::to_text(&text, value_type, |_| true);
     (text.len() <= MAX_CONTENT_TYPE_BYTES).then(|| text.into())
 }
 
@@ -147,5 +148,22 @@ pub(crate) fn content_type_for(declared: Option<&str>, payload: &[u8]) -> Header
         (Some(declared), _) => value(declared),
         (None, [b'{', .., b'}'] | [b'[', .., b']']) => HeaderValue::from_static("application/json"),
         (None, _) => HeaderValue::from_static("application/octet-stream"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_type_may_have_any_bytes() {
+        for (bytes, expected) in [
+            ("text/csv; unit=°C".as_bytes(), "text/csv; unit=°C"),
+            (&b"\xff"[..], "base64url:_w"),
+        ] {
+            let mut fields = HeaderMap::new();
+            fields.insert(CONTENT_TYPE, HeaderValue::from_bytes(bytes).unwrap());
+            assert_eq!(content_type(&fields).as_deref(), Some(expected));
+        }
     }
 }

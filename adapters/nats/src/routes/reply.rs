@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::message::header_value;
-use weida_engine::{DropCause, Outcome, Refusal, Reply, RequestFailure};
+use weida_engine::{DropCause, HeaderType, Outcome, Refusal, Reply, RequestFailure};
 
 use super::headers::{
     MSG_ID, content_type, content_type_name, fits_nats, is_application_header, is_content_type,
@@ -77,7 +77,8 @@ pub(super) fn from_reply(reply: &Reply) -> HeaderList {
         }
     }
     if let Some(text) = &reply.content_type {
-        push(content_type_name(&reply.headers), text);
+        let text = header_value::to_text(text, HeaderType::TEXT, fits_nats);
+        push(content_type_name(&reply.headers), &text);
     }
     if let Some(peer) = &reply.peer {
         push(PEER, &peer.to_string());
