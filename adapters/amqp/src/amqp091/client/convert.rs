@@ -7,7 +7,9 @@ use lapin::types::{
 };
 
 use super::error::ClientError;
-use crate::amqp091::client::value::{DeliveryMode, Properties, Table, Value, is_short_string};
+use crate::amqp091::client::value::{
+    DeliveryMode, MOVED_PROPERTY, Properties, Table, Value, is_short_string,
+};
 
 pub(super) fn short_string(text: &str) -> Result<ShortString, ClientError> {
     if !is_short_string(text) {
@@ -96,11 +98,20 @@ const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
 
 pub(super) fn from_properties(from: &BasicProperties) -> Properties {
-    let text = |value: &Option<ShortString>| value.as_ref().map(|value| Box::from(value.as_str()));
+    let mut headers = from.headers().as_ref().map(from_table).unwrap_or_default();
+    let is_moved = |(name, _): &mut (Box<str>, Value)| name.starts_with(MOVED_PROPERTY);
+    let moved = Table::from_iter(headers.extract_if(.., is_moved));
+    let text = |value: &Option<ShortString>| {
+        let value = value.as_ref()?.as_str();
+        match moved.iter().find(|(name, _)| **name == *value) {
+            Some((_, Value::Text(encoded))) => Some(encoded.clone()),
+            _ => Some(Box::from(value)),
+        }
+    };
     Properties {
         content_type: text(from.content_type()),
         content_encoding: text(from.content_encoding()),
-        headers: from.headers().as_ref().map(from_table).unwrap_or_default(),
+        headers,
         delivery_mode: match *from.delivery_mode() {
             None => DeliveryMode::Unset,
             Some(PERSISTENT) => DeliveryMode::Persistent,

@@ -6,6 +6,7 @@
 //! strings with [`INVALID_UTF8_MARKER`], which preserves all lengths and lets the source recognize
 //! the message. It also repairs header tables that have an unknown field type or are nested too
 //! deeply. A property such as `correlation-id` is encoded instead, so that its value is not lost.
+//! If it is then too long for a short string, it [moves](MOVED_PROPERTY) to the header table.
 //!
 //! Method and content header frames are buffered until they are complete, and then repaired. Body
 //! and heartbeat frames pass through unchanged, except for bodies that do not fit into their
@@ -26,7 +27,7 @@ use super::download::{Pace, PartialBody};
 use super::heartbeat::HeartbeatMonitor;
 use super::read_window::ReadWindows;
 use super::returns::ReturnTracker;
-use crate::amqp091::client::value::INVALID_UTF8_MARKER;
+use crate::amqp091::client::value::{INVALID_UTF8_MARKER, MOVED_PROPERTY};
 use crate::topic::ID;
 
 /// The size of a frame header: type, channel and payload size.
@@ -310,12 +311,68 @@ fn encode_binary_property(frame: &mut [u8]) -> Option<Vec<u8>> {
     };
     let (value_size, encoded) = fields.binary_property()?;
     let value_end = payload_end - fields.rest.len();
-    let length = [u8::try_from(encoded.len()).ok()?];
-    let before = &frame[..value_end - value_size - 1];
-    let mut copy = [before, &length, encoded.as_bytes(), &frame[value_end..]].concat();
+    let start = value_end - value_size - 1;
+    let replace_with = |text: &str| {
+        let length = [u8::try_from(text.len()).ok()?];
+        Some(
+            [
+                &frame[..start],
+                &length,
+                text.as_bytes(),
+                &frame[value_end..],
+            ]
+            .concat(),
+        )
+    };
+    let mut copy = match replace_with(&encoded) {
+        Some(copy) => copy,
+        None => {
+            let name = format!("{MOVED_PROPERTY}{start}");
+            let mut copy = replace_with(&name)?;
+            insert_header(&mut copy, &name, &encoded)?;
+            copy
+        }
+    };
     let size = u32::try_from(copy.len() - FRAME_HEADER_SIZE - 1).ok()?;
     copy[3..FRAME_HEADER_SIZE].copy_from_slice(&size.to_be_bytes());
     (copy.len() <= MAX_CONTENT_HEADER_SIZE).then_some(copy)
+}
+
+/// Adds an entry to the header table of a content header frame. Does not update the frame's size.
+fn insert_header(frame: &mut Vec<u8>, name: &str, value: &str) -> Option<()> {
+    // The property flags follow the class, the weight and the body size. [AMQP091 4.2.6.1]
+    const FLAGS: usize = FRAME_HEADER_SIZE + 12;
+    const BEFORE_TABLE: u8 = 0xc0;
+    const HAS_TABLE: u8 = 0x20;
+
+    let flags = *frame.get(FLAGS)?;
+    let frame_len = frame.len();
+    let mut fields = FieldCursor {
+        rest: &mut frame[FRAME_HEADER_SIZE..],
+    };
+    let earlier = (flags & BEFORE_TABLE).count_ones() as usize;
+    for _ in fields.property_types()?.take(earlier) {
+        let size = fields.octet()?;
+        fields.take(size.into())?;
+    }
+    let size_start = frame_len - fields.rest.len();
+    let table_size = if flags & HAS_TABLE == 0 {
+        0
+    } else {
+        fields.long()?
+    };
+    let size_end = frame_len - fields.rest.len();
+
+    let mut entry = vec![u8::try_from(name.len()).ok()?];
+    entry.extend(name.as_bytes());
+    entry.push(b'S');
+    entry.extend(u32::try_from(value.len()).ok()?.to_be_bytes());
+    entry.extend(value.as_bytes());
+    let table_size = u32::try_from(table_size.checked_add(entry.len())?).ok()?;
+    let inserted = table_size.to_be_bytes().into_iter().chain(entry);
+    frame.splice(size_start..size_end, inserted);
+    frame[FLAGS] |= HAS_TABLE;
+    Some(())
 }
 
 /// Repairs the publisher-controlled short strings of a frame, and records returned messages. Other
@@ -401,8 +458,8 @@ impl<'a> FieldCursor<'a> {
         Some(present.map(|(_, kind)| *kind))
     }
 
-    /// Moves past the first property that a repair would damage and that still fits a short string
-    /// when it is encoded. Returns its size and its encoded form.
+    /// Moves past the first property that a repair would damage. Returns its size and its encoded
+    /// form.
     fn binary_property(&mut self) -> Option<(usize, String)> {
         for kind in self.property_types()? {
             let size = match kind {
@@ -414,10 +471,7 @@ impl<'a> FieldCursor<'a> {
             let value = &*self.take(size)?;
             let is_intact = |text: &str| !text.contains(INVALID_UTF8_MARKER);
             if matches!(kind, b's' | b'm') && !str::from_utf8(value).is_ok_and(is_intact) {
-                let encoded = header_value::encode(value);
-                if encoded.len() <= u8::MAX.into() {
-                    return Some((size, encoded));
-                }
+                return Some((size, header_value::encode(value)));
             }
         }
         None
@@ -600,12 +654,38 @@ mod tests {
             repaired,
             "header values are unchanged"
         );
-        let too_long = header(b"h", &[0xff; 200]);
-        let repaired = header(b"h", &[0x1a; 200]);
-        assert_eq!(sanitize(&too_long, 4096).await, repaired);
         // An oversized frame is left for `lapin` to reject.
         let huge = deliver(&[0xff; 250]);
         assert_eq!(sanitize(&huge, 100).await, huge);
+    }
+
+    #[tokio::test]
+    async fn binary_property_of_any_length_is_encoded() {
+        use lapin::protocol::basic::parse_properties;
+
+        use crate::amqp091::client::convert::from_properties;
+
+        let mut without_table = vec![0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        without_table.extend((1u16 << 15 | 1 << 7).to_be_bytes());
+        without_table.extend(short(&[0xfe; 255]));
+        for size in [1, 183, 184, 255] {
+            let id = vec![0xff; size];
+            let payload = [&*without_table, &*short(&id)].concat();
+            for (wire, content_type, headers) in [
+                (header(b"h", &id), "text/plain".to_owned(), 2),
+                (frame(2, &payload), header_value::encode(&[0xfe; 255]), 0),
+            ] {
+                let wire = sanitize(&wire, 4096).await;
+                let payload = &wire[FRAME_HEADER_SIZE..wire.len() - 1];
+                assert_eq!(frame(2, payload), wire);
+                let (rest, parsed) = parse_properties(&payload[12..]).unwrap();
+                assert!(rest.is_empty());
+                let properties = from_properties(&parsed);
+                assert_eq!(properties.id(), header_value::encode(&id));
+                assert_eq!(properties.content_type, Some(content_type.into()));
+                assert_eq!(properties.headers.len(), headers);
+            }
+        }
     }
 
     #[tokio::test]

@@ -197,3 +197,7 @@ pub(crate) struct ReceivedMessage {
 /// The replacement for each octet of a short string that is not valid UTF-8. Names and IDs may not
 /// contain it, so it marks a repaired message.
 pub(crate) const INVALID_UTF8_MARKER: char = '\u{1a}';
+
+/// The start of the name of a header that holds a property whose encoded form is too long for a
+/// short string. The property holds that name, until `lapin` has parsed the frame.
+pub(super) const MOVED_PROPERTY: &str = "x-weida-property-";

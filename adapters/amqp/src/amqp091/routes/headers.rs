@@ -2,6 +2,7 @@
 
 mod field_text;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -66,12 +67,10 @@ impl PropertyMapper<'_> {
             .valid(properties.content_type.as_deref())
             .map(Into::into);
         if !self.is_request {
-            if let Some(text) = writer.valid(properties.correlation_id.as_deref()) {
-                let (text, value_type) = header_value::from_text(text);
-                let pushed = writer.headers.push_typed(CORRELATION_ID, text, value_type);
-                pushed.map_err(too_large)?;
-            }
-            writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
+            writer.properties([
+                (CORRELATION_ID, properties.correlation_id.as_deref()),
+                (REPLY_TO, properties.reply_to.as_deref()),
+            ])?;
         }
         if self.add_client_headers {
             writer.properties([(USER_ID, properties.user_id.as_deref())])?;
@@ -146,9 +145,16 @@ impl<'a> HeaderWriter<'a> {
         properties: impl IntoIterator<Item = (&'t str, Option<&'t str>)>,
     ) -> Result<(), DropCause> {
         for (name, value) in properties {
-            if let Some(value) = self.valid(value) {
-                self.headers.push(name, value).map_err(too_large)?;
-            }
+            let Some(value) = self.valid(value) else {
+                continue;
+            };
+            // Only the IDs may be bytes in other protocols too.
+            let (text, value_type) = match name {
+                CORRELATION_ID | MESSAGE_ID => header_value::from_text(value),
+                _ => (value, HeaderType::TEXT),
+            };
+            let pushed = self.headers.push_typed(name, text, value_type);
+            pushed.map_err(too_large)?;
         }
         Ok(())
     }
@@ -222,8 +228,8 @@ pub(super) struct PropertyBuilder {
 impl PropertyBuilder {
     /// Returns the properties for an envelope, and the number of dropped headers.
     pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
-        let (mut properties, dropped) = self.for_headers(&envelope.headers);
-        properties.content_type = envelope.content_type.as_deref().map(without_nul);
+        let content_type = envelope.content_type.as_deref();
+        let (mut properties, dropped) = self.for_headers(&envelope.headers, content_type);
         if envelope.dead_letter.is_some() {
             // A dead letter must stay until an operator has seen it.
             properties.expiration = None;
@@ -245,8 +251,7 @@ impl PropertyBuilder {
 
     /// Returns the properties of a reply to a 0-9-1 requester.
     pub(super) fn for_reply(self, reply: &Reply) -> Properties {
-        let (mut properties, _) = self.for_headers(&reply.headers);
-        properties.content_type = reply.content_type.as_deref().map(without_nul);
+        let (mut properties, _) = self.for_headers(&reply.headers, reply.content_type.as_deref());
         if let Some(peer) = &reply.peer {
             let peer = peer.to_string();
             properties.headers.push((PEER.into(), Value::from(&*peer)));
@@ -260,7 +265,7 @@ impl PropertyBuilder {
         properties
     }
 
-    fn for_headers(self, headers: &Headers) -> (Properties, u64) {
+    fn for_headers(self, headers: &Headers, content_type: Option<&str>) -> (Properties, u64) {
         let mut properties = Properties {
             delivery_mode: match (headers.get(PERSISTENT), self.persistent) {
                 (Some(""), _) => DeliveryMode::Unset,
@@ -269,6 +274,11 @@ impl PropertyBuilder {
             },
             ..Properties::default()
         };
+        if let Some(text) = content_type {
+            let text = encode(text, HeaderType::TEXT);
+            properties.content_type =
+                short_or_header(&text, "x-content-type", &mut properties.headers);
+        }
         let mut dropped = 0;
         for (field, text, value_type) in fields(headers) {
             match field {
@@ -295,11 +305,12 @@ impl PropertyBuilder {
 fn set_property(properties: &mut Properties, name: &str, text: &str, value_type: HeaderType) {
     let owned = || Some(Box::from(text));
     let headers = &mut properties.headers;
+    let mut encoded = |header| short_or_header(&encode(text, value_type), header, headers);
     match name {
-        CONTENT_ENCODING => properties.content_encoding = Some(without_nul(text)),
+        CONTENT_ENCODING => properties.content_encoding = encoded("x-content-encoding"),
         // `lapin` reads a short string with NUL, but cannot write it.
         MESSAGE_ID if text.contains('\0') => headers.push(("x-message-id".into(), text.into())),
-        MESSAGE_ID => properties.message_id = owned(),
+        MESSAGE_ID => properties.message_id = encoded("x-message-id"),
         PRIORITY => properties.priority = text.parse().ok(),
         EXPIRATION => properties.expiration = owned(),
         AMQP_TYPE => properties.kind = short_or_header(text, name, headers),
@@ -309,10 +320,7 @@ fn set_property(properties: &mut Properties, name: &str, text: &str, value_type:
         TIME | CREATION_TIME => {
             properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000);
         }
-        CORRELATION_ID => {
-            let text = header_value::to_text(text, value_type, is_without_nul);
-            properties.correlation_id = short_or_header(&text, "x-correlation-id", headers);
-        }
+        CORRELATION_ID => properties.correlation_id = encoded("x-correlation-id"),
         REPLY_TO => properties.reply_to = short_or_header(text, "x-reply-to", headers),
         _ => {
             // RabbitMQ converts the same annotations to headers.
@@ -336,13 +344,10 @@ fn short_or_header(text: &str, name: &str, headers: &mut Table) -> Option<Box<st
     None
 }
 
-fn is_without_nul(text: &str) -> bool {
-    !text.contains('\0')
-}
-
-/// Encodes a property that contains NUL.
-fn without_nul(text: &str) -> Box<str> {
-    header_value::to_text(text, HeaderType::TEXT, is_without_nul).into()
+/// Encodes a property that `lapin` cannot write, or that would change if the broker returned it.
+fn encode(text: &str, value_type: HeaderType) -> Cow<'_, str> {
+    let is_allowed = |text: &str| !text.contains(['\0', INVALID_UTF8_MARKER]);
+    header_value::to_text(text, value_type, is_allowed)
 }
 
 fn to_value(text: &str, value_type: HeaderType) -> Value {

@@ -303,3 +303,34 @@ fn expiration_is_in_milliseconds() {
         "the broker would reject it"
     );
 }
+
+#[test]
+fn property_that_does_not_fit_is_encoded_or_becomes_a_header() {
+    for size in [1, 255] {
+        let bytes = vec![0xff; size];
+        let encoded = header_value::encode(&bytes);
+        let (converted, dropped) = convert(Properties {
+            content_type: Some(encoded.as_str().into()),
+            message_id: Some(encoded.as_str().into()),
+            ..Properties::default()
+        })
+        .unwrap();
+        assert_eq!(dropped, DroppedHeaders::default());
+        let mut headers = converted.headers.outgoing();
+        let id = headers.find(|header| header.name == MESSAGE_ID).unwrap();
+        assert_eq!(*id.bytes(), *bytes);
+
+        let built = build(&converted);
+        assert_eq!(built.unencodable_key(), None);
+        for (property, header) in [
+            (&built.content_type, "x-content-type"),
+            (&built.message_id, "x-message-id"),
+        ] {
+            let value = property.as_deref().or_else(|| built.text_header(header));
+            assert_eq!(value, Some(&*encoded), "{header}");
+        }
+    }
+    // A returned message is recognized by its ID, so reading it back must not change it.
+    let built = build(&envelope(&[(MESSAGE_ID, "\u{1a}")]));
+    assert_eq!(built.id(), "base64url:Gg");
+}
