@@ -229,7 +229,6 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
     let sources = spec.sources.iter().map(|end| {
         let address = end.config.address.as_deref().unwrap_or_default();
         let node = address.split("::").next().unwrap_or_default();
-        let node = Wildcard::of(address).map_or(node, Wildcard::prefix);
         NodeSource {
             route: end.spec.source_route(),
             address: address.into(),

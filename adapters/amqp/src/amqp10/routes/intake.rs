@@ -33,6 +33,7 @@ pub(crate) enum Origin {
 pub(crate) struct Intake<'a> {
     pub(crate) route: &'a Route,
     pub(crate) address: &'a str,
+    /// The topic of a message without one. It is empty unless the destination needs a topic.
     pub(crate) default_topic: &'a str,
     pub(crate) text_body: bool,
     pub(crate) removed_headers: &'a HeaderNames,
@@ -100,9 +101,10 @@ impl Intake<'_> {
     ) -> Result<Option<ReplyTo>, (DropCause, String)> {
         let is_client = matches!(self.origin, Origin::Client);
         let subject = message.properties.subject.as_deref();
+        let wildcard = Wildcard::of(self.address);
         let topic = if is_client {
             subject
-        } else if let Some(wildcard) = Wildcard::of(self.address) {
+        } else if let Some(wildcard) = wildcard {
             // The subject of a JMS message is its `JMSType`, and its topic is in `to`.
             let to = message.properties.to.as_deref();
             let mut names = [to, subject, routing_key(message)].into_iter().flatten();
@@ -110,8 +112,12 @@ impl Intake<'_> {
         } else {
             subject.or_else(|| routing_key(message))
         };
+        // Only a fixed address can stand in for a topic.
+        let lacks_topic = !is_client && wildcard.is_some() && topic.is_none();
         if let Some(topic) = topic {
             envelope.topic = Topic::new(&AMQP, topic);
+        } else if lacks_topic {
+            envelope.topic = Topic::new(&AMQP, "");
         }
         let group = message.properties.group_id.as_deref();
         if let Some(group) = group.filter(|group| !group.is_empty() && !self.route.is_request) {
@@ -149,6 +155,12 @@ impl Intake<'_> {
         if size > limit {
             let detail = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             return Err((DropCause::TooLarge, detail));
+        }
+        if lacks_topic && !self.default_topic.is_empty() {
+            let detail = "the destination needs a topic, but neither `to` nor the subject of the \
+                          message matches the address; set one of them at the sender, or give the \
+                          route a fixed destination";
+            return Err((DropCause::BadName, detail.to_owned()));
         }
         let reply_to = self
             .route

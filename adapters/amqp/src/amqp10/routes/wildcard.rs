@@ -27,12 +27,6 @@ impl<'a> Wildcard<'a> {
         has_wildcard.then_some(Self { scope, pattern })
     }
 
-    /// Returns the segments in front of the first wildcard.
-    pub(crate) fn prefix(self) -> &'a str {
-        let literal = self.pattern.split(['*', '#', '>']).next();
-        literal.unwrap_or_default().trim_end_matches('.')
-    }
-
     /// Returns the pattern as a filter, if templates can refer to what its wildcards match.
     pub(crate) fn filter(self) -> Option<&'a str> {
         let start = self.pattern.strip_suffix('#').unwrap_or(self.pattern);

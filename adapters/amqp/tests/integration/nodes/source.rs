@@ -387,12 +387,11 @@ async fn no_property_takes_the_topic_outside_a_wildcard_address() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = source(Pattern::Push);
     config.address = "plant.#".into();
-    config.default_topic = "plant".into();
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     for (to, subject, expected) in [
         ("plant.7", "plant.8", "plant.7"),
         ("cmd.open", "plant.8", "plant.8"),
-        ("cmd.open", "cmd.open", "plant"),
+        ("cmd.open", "cmd.open", ""),
     ] {
         let mut sent = message(subject, "1");
         sent.properties.to = Some(to.into());
@@ -400,6 +399,25 @@ async fn no_property_takes_the_topic_outside_a_wildcard_address() {
         let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
         assert_eq!(arrived.topic.as_str(), expected);
     }
+    drop(peer);
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn wildcard_address_does_not_stand_in_for_a_topic() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let mut config = source(Pattern::Push);
+    config.address = "plant.*".into();
+    config.default_topic = "plant.*".into();
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
+    for subject in ["cmd.open", "plant.7"] {
+        let id = peer.send(link, &message(subject, "1")).await;
+        peer.outcome(id).await;
+    }
+    let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
+    assert_eq!(arrived.topic.as_str(), "plant.7");
+    assert_eq!(probe.seen(), 1);
     drop(peer);
     harness.stop().await;
 }
