@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weida_engine::config::{Diagnostics, Section, list_help};
 use weida_engine::{Route, report};
 
-use super::client::binding::{Binding, binding_keys};
+use super::client::binding::{Binding, required_keys};
 use super::client::topology::{Declarations, Topology};
 use super::config::{
     Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
@@ -63,7 +63,7 @@ impl QueueSource {
         Self {
             route,
             queue: config.queue_name().into(),
-            binding_keys: binding_keys(config.bindings()),
+            binding_keys: required_keys(config.bindings()),
             owns_queue: false,
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),

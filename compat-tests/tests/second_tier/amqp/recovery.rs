@@ -16,6 +16,9 @@ pub(crate) async fn run(rabbit: &Rabbit) {
         stream_is_resumed_after_a_stop_a_kill_and_its_recreation(rabbit),
         arguments_and_bindings_outlast_deletions(rabbit),
         filters_priority_and_original_exchange_are_applied(rabbit),
+        Box::pin(only_a_fanout_exchange_delivers_keys_outside_the_topic(
+            rabbit
+        )),
     );
 }
 
@@ -241,6 +244,35 @@ async fn filters_priority_and_original_exchange_are_applied(rabbit: &Rabbit) {
     publish(&client, "origin", "new", "eu").await;
     for queue in ["mixed-091", "mixed-10", "ranked-5", "origin"] {
         assert_eq!(client.take(queue).await.data, b"eu", "{queue}");
+    }
+}
+
+async fn only_a_fanout_exchange_delivers_keys_outside_the_topic(rabbit: &Rabbit) {
+    let client = rabbit.client().await;
+    let folder = tempfile::tempdir().unwrap();
+    let channel = &client.channel;
+    let mut routes = String::new();
+    for (name, kind) in [
+        ("to-all", ExchangeKind::Fanout),
+        ("to-one", ExchangeKind::Direct),
+    ] {
+        let options = ExchangeDeclareOptions::default();
+        let declared = channel.exchange_declare(name.into(), kind, options, FieldTable::default());
+        declared.await.unwrap();
+        let from = format!("broker = 'v091', exchange = '{name}', topic = 'bound'");
+        routes += &route(name, &from, &format!("broker = 'v091', queue = '{name}'"));
+    }
+    let _gateway = start(folder.path(), &configuration(rabbit, &routes)).await;
+    for (name, first) in [("to-all", "other"), ("to-one", "bound")] {
+        for key in ["other", "bound"] {
+            let hidden = AMQPValue::FieldArray(vec![text("bound")].into());
+            let properties = BasicProperties::default().with_headers(headers("BCC", hidden));
+            let options = BasicPublishOptions::default();
+            let sent =
+                channel.basic_publish(name.into(), key.into(), options, key.as_bytes(), properties);
+            sent.await.unwrap().await.unwrap();
+        }
+        assert_eq!(client.take(name).await.data, first.as_bytes(), "{name}");
     }
 }
 

@@ -18,8 +18,8 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// Returns whether the exchange is known to route by something other than the binding key.
-    /// AMQP cannot tell an exchange's type. A number is a weight of `x-consistent-hash`.
+    /// Returns whether the binding shows that its exchange does not route by the binding key. A
+    /// number is a weight of `x-consistent-hash`.
     fn ignores_routing_key(&self) -> bool {
         matches!(&*self.exchange, "amq.fanout" | "amq.headers" | "amq.match")
             || !self.arguments.is_empty()
@@ -39,9 +39,38 @@ impl Binding {
 }
 
 pub(crate) fn binding_keys(bindings: Vec<Binding>) -> Vec<String> {
+    let keys = bindings.into_iter().map(|binding| binding.routing_key);
+    keys.map(String::from).collect()
+}
+
+/// Returns the keys of which a routing key must match one. If there are none, it may be any.
+pub(crate) fn required_keys(bindings: Vec<Binding>) -> Vec<String> {
     if bindings.iter().any(Binding::ignores_routing_key) {
         return Vec::new();
     }
-    let keys = bindings.into_iter().map(|binding| binding.routing_key);
-    keys.map(String::from).collect()
+    binding_keys(bindings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_required_only_where_the_exchange_may_route_by_them() {
+        let mut with_arguments = Binding::new("regions", "work", "a");
+        let all = Argument::Text("all".to_owned());
+        with_arguments.arguments.insert("x-match".to_owned(), all);
+        for (binding, is_required) in [
+            (Binding::new("amq.topic", "work", "a.#"), true),
+            (Binding::new("amq.direct", "work", "10"), true),
+            (Binding::new("events", "work", "a"), true),
+            (Binding::new("amq.fanout", "work", "a"), false),
+            (Binding::new("amq.match", "work", "a"), false),
+            (Binding::new("shards", "work", "10"), false),
+            (with_arguments, false),
+        ] {
+            let keys = required_keys(vec![binding.clone()]);
+            assert_eq!(keys.len(), usize::from(is_required), "{binding:?}");
+        }
+    }
 }

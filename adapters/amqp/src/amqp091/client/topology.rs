@@ -257,6 +257,36 @@ impl Topology {
         with_response_timeout(&connection.progress, declared.declare_missing(connection)).await
     }
 
+    /// Asks the broker whether the exchange of the first binding ignores binding keys. Returns
+    /// `false` if the broker does not tell, as to a user who may not configure the exchange.
+    pub(crate) async fn ignores_binding_keys(
+        &self,
+        connection: &Connection,
+    ) -> Result<bool, ClientError> {
+        let Some(binding) = self.declared().and_then(|all| all.bindings.first()) else {
+            return Ok(false);
+        };
+        // AMQP cannot query a type, but RabbitMQ names it when it refuses to declare another one.
+        let as_topic = Declarations {
+            exchanges: vec![Exchange::new(&binding.exchange)],
+            ..Declarations::default()
+        };
+        let declare = async {
+            // The declaration would create a missing exchange.
+            let exchange = BrokerObject::Exchange(&binding.exchange);
+            exchange.declare_passively(connection).await?;
+            as_topic.declare_on_new_channel(connection).await
+        };
+        match with_response_timeout(&connection.progress, declare).await {
+            Err(ClientError::Exception { code: 406, text }) => {
+                let mut kinds = ["fanout", "headers"].into_iter();
+                Ok(kinds.any(|kind| text.ends_with(&format!("but current is '{kind}'"))))
+            }
+            Ok(()) | Err(ClientError::Exception { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Prepares `channel` to consume a queue. Returns its name, which the broker may have chosen.
     pub(crate) async fn prepare_queue(
         &self,

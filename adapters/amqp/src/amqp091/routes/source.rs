@@ -75,6 +75,8 @@ pub(crate) struct QueueConsumer {
     needs_slot: bool,
     /// Whether the channel holds a message that is [too large to read](crate::unread).
     holds_unread: Arc<AtomicBool>,
+    /// Whether the broker was asked for the type of `from.exchange`.
+    has_checked_exchange: bool,
 }
 
 impl QueueConsumer {
@@ -111,6 +113,7 @@ impl QueueConsumer {
             needs_slow_pace: false,
             needs_slot: false,
             holds_unread: Arc::default(),
+            has_checked_exchange: false,
             config,
         })
     }
@@ -275,7 +278,7 @@ impl QueueConsumer {
         let is_watched = topology.needs_watching() && connection.pace() == Pace::Normal;
         let downloads = connection.report_downloads(&channel, self.handle.fork());
         let window = connection.read_window(&channel, self.window_limits());
-        let mut session = ConsumeSession::new(self, &channel, &window, &queue);
+        let mut session = ConsumeSession::new(self, connection, &channel, &window, &queue);
         let end = tokio::select! {
             biased;
             never = reserve_slot(&window, slot) => match never {},
@@ -399,6 +402,26 @@ impl QueueConsumer {
     /// Returns whether the source should stop consuming and return its messages to the queue.
     fn should_release(&self) -> bool {
         self.handle.is_suspended() && !ends_with_consumer(&self.config)
+    }
+
+    /// Returns whether `message` would be dead-lettered for its routing key, although the type of
+    /// the exchange is still unknown. Asking earlier would leave an error in most brokers' logs.
+    fn needs_exchange_check(&self, message: &ReceivedMessage) -> bool {
+        !self.has_checked_exchange && bound_key(&self.config, message).is_err()
+    }
+
+    /// Accepts any routing key from now on if the exchange ignores binding keys.
+    async fn check_exchange(&mut self, connection: &Connection) -> Result<(), ClientError> {
+        if self
+            .config
+            .topology
+            .ignores_binding_keys(connection)
+            .await?
+        {
+            self.config.binding_keys.clear();
+        }
+        self.has_checked_exchange = true;
+        Ok(())
     }
 
     /// Converts a message and hands it to the route.
@@ -532,8 +555,8 @@ fn bound_key<'a>(
     let mut keys = std::iter::once(routing_key).chain(cc_keys(&message.properties));
     keys.find(is_bound).ok_or_else(|| {
         let reason = format!(
-            "the routing key {:?} does not match `from.topic`; add it there, or delete the \
-             queue's other bindings at the broker",
+            "the routing key {:?} does not match `from.topic`; add it there, delete the \
+             queue's other bindings at the broker, or remove `topic` for a fanout exchange",
             Untrusted(routing_key)
         );
         (DropCause::BadName, reason)

@@ -33,7 +33,8 @@ use crate::amqp091::routes::headers::{PropertyBuilder, error_properties};
 use crate::amqp091::routes::sleep_until_some;
 use crate::amqp091::routes::source::acks::AckBatcher;
 use crate::amqp091::{
-    Channel, ChannelDelivery, ClientError, Consumer, PublishResult, ReceivedMessage, Value,
+    Channel, ChannelDelivery, ClientError, Connection, Consumer, PublishResult, ReceivedMessage,
+    Value,
 };
 use crate::metrics::gauge_value;
 use crate::stream::{STREAM_OFFSET, StreamMessage, Verdict};
@@ -80,6 +81,7 @@ struct Requester {
 /// One channel and its unacknowledged deliveries, which the prefetch count bounds.
 pub(super) struct ConsumeSession<'a> {
     source: &'a mut QueueConsumer,
+    connection: &'a Connection,
     channel: &'a Channel,
     window: &'a ReadWindow,
     queue: &'a str,
@@ -104,6 +106,7 @@ pub(super) struct ConsumeSession<'a> {
 impl<'a> ConsumeSession<'a> {
     pub(super) fn new(
         source: &'a mut QueueConsumer,
+        connection: &'a Connection,
         channel: &'a Channel,
         window: &'a ReadWindow,
         queue: &'a str,
@@ -112,6 +115,7 @@ impl<'a> ConsumeSession<'a> {
             is_stream: source.config.stream_offset.is_some()
                 || source.config.arguments.contains_key(STREAM_OFFSET),
             source,
+            connection,
             channel,
             window,
             queue,
@@ -174,6 +178,9 @@ impl<'a> ConsumeSession<'a> {
                     }
                     let now = Instant::now();
                     for delivery in deliveries.drain(..) {
+                        if self.source.needs_exchange_check(&delivery.message) {
+                            Box::pin(self.source.check_exchange(self.connection)).await?;
+                        }
                         if self.on_delivery(delivery, now) == Verdict::Restart {
                             return Ok(SessionEnd::Released);
                         }
