@@ -9,7 +9,6 @@ mod fair_queue;
 mod lanes;
 mod payload;
 
-use std::collections::VecDeque;
 use std::task::Poll;
 
 use weida_core::Result;
@@ -21,19 +20,9 @@ pub use self::payload::PayloadError;
 use crate::exec::poll_once;
 use crate::transfer::{Acker, IncomingTransfer, Message};
 
-/// Number of unread transfers at which those of lost connections are first looked for.
-const FIRST_SWEEP_AT: usize = 2048;
-
 /// The transfers that an endpoint has taken from its queue, and has not returned yet.
-///
-/// `unread` has no total limit, because one peer could reach it and stop the others. The stream
-/// limit of each open connection bounds it, and the transfers of lost connections are swept out.
 pub(crate) struct EndpointReader<T> {
     unread: FairQueue<SenderKey, (IncomingTransfer, T)>,
-    /// Transfers of lost connections. They need no permit, because reading them never waits.
-    swept: VecDeque<(IncomingTransfer, T)>,
-    /// The length of `unread` at which the next sweep runs.
-    sweep_at: usize,
     reader: PayloadReader<(T, Option<ReadPermit>)>,
     order: ReadOrder,
 }
@@ -43,8 +32,6 @@ impl<T: Send + 'static> EndpointReader<T> {
     pub(crate) fn new(order: ReadOrder, share: usize) -> Self {
         Self {
             unread: FairQueue::with_max_reads(share),
-            swept: VecDeque::new(),
-            sweep_at: FIRST_SWEEP_AT,
             reader: PayloadReader::default(),
             order,
         }
@@ -72,10 +59,12 @@ impl<T: Send + 'static> EndpointReader<T> {
             if let Poll::Ready(Some(read)) = poll_once(self.reader.next(true)) {
                 return Ok(read);
             }
-            while let Some((permit, (transfer, context))) = self.next_unread(is_full) {
+            while let Some((permit, (transfer, context))) =
+                self.unread.pop_for(is_full || self.reader.is_full())
+            {
                 let (lane_permit, caller_permit) = match self.order {
-                    ReadOrder::Any => (None, permit),
-                    ReadOrder::Topic | ReadOrder::Connection => (permit, None),
+                    ReadOrder::Any => (None, Some(permit)),
+                    ReadOrder::Topic | ReadOrder::Connection => (Some(permit), None),
                 };
                 let context = (context, caller_permit);
                 let reader = &mut self.reader;
@@ -89,33 +78,12 @@ impl<T: Send + 'static> EndpointReader<T> {
                 Some(read) = self.reader.next(true) => return Ok(read),
                 received = recv() => {
                     let (transfer, context) = received?;
-                    self.push(transfer, context);
+                    let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
+                    let unread = (transfer, context);
+                    self.unread.push(sender, unread, |unread| unread.0.is_connection_lost());
                 }
             }
         }
-    }
-
-    fn push(&mut self, transfer: IncomingTransfer, context: T) {
-        let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
-        self.unread.push(sender, (transfer, context));
-        if self.unread.len() >= self.sweep_at {
-            let is_lost = |(transfer, _): &(IncomingTransfer, T)| {
-                transfer.connection_handle().link().is_closed()
-            };
-            self.swept.extend(self.unread.take_matching(is_lost));
-            self.sweep_at = FIRST_SWEEP_AT.max(2 * self.unread.len());
-        }
-    }
-
-    fn next_unread(
-        &mut self,
-        is_full: bool,
-    ) -> Option<(Option<ReadPermit>, (IncomingTransfer, T))> {
-        if let Some(unread) = self.swept.pop_front() {
-            return Some((None, unread));
-        }
-        let (permit, unread) = self.unread.pop_for(is_full || self.reader.is_full())?;
-        Some((Some(permit), unread))
     }
 }
 

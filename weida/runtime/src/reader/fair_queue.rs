@@ -15,8 +15,10 @@ use crate::connection::ConnectionId;
 pub(super) const MAX_READS_PER_PEER: usize = 16;
 /// Maximum number of queued transfers per peer. Further ones are rejected.
 const MAX_QUEUED_PER_PEER: usize = 2048;
-/// Maximum number of queued transfers in total. Further ones are left with their connections.
+/// Number of queued transfers at which the queue is full.
 const MAX_QUEUED: usize = 16 * MAX_QUEUED_PER_PEER;
+/// Number of queued transfers at which those of lost connections are first looked for.
+const FIRST_SWEEP_AT: usize = 2048;
 /// Number of tracked peers above which idle ones are removed.
 const PEER_CLEANUP_THRESHOLD: usize = 1024;
 
@@ -46,6 +48,12 @@ pub struct FairQueue<K, T> {
     peers: HashMap<K, PeerQueue<T>>,
     /// The peers with queued transfers, in round-robin order.
     order: VecDeque<K>,
+    /// Transfers of lost connections. They come first and use no share, because reading them never
+    /// waits.
+    swept: VecDeque<T>,
+    /// The number of transfers at which the next sweep runs.
+    sweep_at: usize,
+    /// The number of transfers in `peers`.
     queued: usize,
     max_reads: usize,
 }
@@ -82,6 +90,8 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         Self {
             peers: HashMap::new(),
             order: VecDeque::new(),
+            swept: VecDeque::new(),
+            sweep_at: FIRST_SWEEP_AT,
             queued: 0,
             max_reads,
         }
@@ -96,13 +106,42 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         if peer.is_some_and(|peer| peer.queued.len() >= MAX_QUEUED_PER_PEER) {
             return Err(transfer);
         }
-        self.push(key, transfer);
+        self.enqueue(key, transfer);
         Ok(())
     }
 
-    /// Queues a transfer regardless of the per-peer limit. The caller bounds the total with
-    /// [`is_full`](Self::is_full).
-    pub fn push(&mut self, key: K, transfer: T) {
+    /// Queues a transfer that must not be rejected. `is_lost` returns whether the connection of a
+    /// transfer has ended.
+    ///
+    /// A caller that can read should not wait while the queue [is full](Self::is_full), because one
+    /// peer could then stop the others. The stream limit bounds the transfers of each open
+    /// connection, and those of lost connections are moved to the front when they accumulate.
+    pub fn push(&mut self, key: K, transfer: T, is_lost: impl Fn(&T) -> bool) {
+        self.enqueue(key, transfer);
+        if self.queued >= self.sweep_at {
+            self.sweep(is_lost);
+        }
+    }
+
+    fn sweep(&mut self, is_lost: impl Fn(&T) -> bool) {
+        let mut lost = VecDeque::new();
+        for peer in self.peers.values_mut() {
+            // Going backwards keeps the order of a connection that is lost during the sweep.
+            for transfer in std::mem::take(&mut peer.queued).into_iter().rev() {
+                if is_lost(&transfer) {
+                    lost.push_front(transfer);
+                } else {
+                    peer.queued.push_front(transfer);
+                }
+            }
+        }
+        self.swept.append(&mut lost);
+        // This recounts the transfers, and ends the turns of peers that have none.
+        self.retain(|_, _| true);
+        self.sweep_at = FIRST_SWEEP_AT.max(2 * self.queued);
+    }
+
+    fn enqueue(&mut self, key: K, transfer: T) {
         if self.peers.len() >= PEER_CLEANUP_THRESHOLD && !self.peers.contains_key(&key) {
             self.peers
                 .retain(|_, peer| peer.reading() > 0 || !peer.queued.is_empty());
@@ -130,36 +169,19 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         });
     }
 
-    /// Removes and returns the queued transfers that match `is_taken`, in each peer's order.
-    pub(super) fn take_matching(&mut self, is_taken: impl Fn(&T) -> bool) -> VecDeque<T> {
-        let mut taken = VecDeque::new();
-        for peer in self.peers.values_mut() {
-            for transfer in std::mem::take(&mut peer.queued) {
-                if is_taken(&transfer) {
-                    taken.push_back(transfer);
-                } else {
-                    peer.queued.push_back(transfer);
-                }
-            }
-        }
-        // This recounts the transfers, and ends the turns of peers that have none.
-        self.retain(|_, _| true);
-        taken
-    }
-
     /// Returns the number of queued transfers.
-    pub const fn len(&self) -> usize {
-        self.queued
+    pub fn len(&self) -> usize {
+        self.queued + self.swept.len()
     }
 
     /// Returns whether no transfer is queued.
-    pub const fn is_empty(&self) -> bool {
-        self.queued == 0
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
     }
 
     /// Returns whether the total limit is reached.
-    pub const fn is_full(&self) -> bool {
-        self.queued >= MAX_QUEUED
+    pub fn is_full(&self) -> bool {
+        self.len() >= MAX_QUEUED
     }
 
     /// Returns the next transfer of the first peer that is below its read limit.
@@ -178,6 +200,12 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
     }
 
     fn pop_below(&mut self, max_reads: usize) -> Option<(ReadPermit, T)> {
+        if let Some(transfer) = self.swept.pop_front() {
+            let permit = ReadPermit {
+                _reading: Arc::new(()),
+            };
+            return Some((permit, transfer));
+        }
         let index = self
             .order
             .iter()
@@ -224,6 +252,23 @@ mod tests {
         assert!(queue.pop().is_none());
         drop(stalled);
         assert_eq!(queue.pop().unwrap().1, MAX_READS_PER_PEER);
+    }
+
+    #[test]
+    fn transfers_of_lost_connections_do_not_accumulate_behind_a_stalled_read() {
+        let mut queue = FairQueue::new(2);
+        let is_lost = |number: &usize| *number >= 10;
+        queue.push("peer", 0, is_lost);
+        let stalled = queue.pop().unwrap();
+        let mut read = Vec::new();
+        for number in 1..10 * FIRST_SWEEP_AT {
+            queue.push("peer", number, is_lost);
+            read.extend(std::iter::from_fn(|| queue.pop().map(|entry| entry.1)));
+            assert!(queue.len() < FIRST_SWEEP_AT);
+        }
+        assert!(read.iter().copied().eq(10..10 + read.len()));
+        drop(stalled);
+        assert_eq!(queue.pop().unwrap().1, 1);
     }
 
     /// Transfers above the per-peer limit are rejected, and idle peers are removed.

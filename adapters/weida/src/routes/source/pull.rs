@@ -223,11 +223,7 @@ impl PullReader<'_, '_> {
     }
 
     fn may_accept(&self, queue: &PullQueue) -> bool {
-        if has_capacity(&self.handle) {
-            !queue.unread.is_full()
-        } else {
-            queue.unread.len() < MAX_UNREAD_WHILE_FULL
-        }
+        has_capacity(&self.handle) || queue.unread.len() < MAX_UNREAD_WHILE_FULL
     }
 
     fn accept_queued(&mut self, queue: &mut PullQueue, max: usize, now: Instant) {
@@ -252,7 +248,10 @@ impl PullReader<'_, '_> {
         }
 
         let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
-        queue.unread.push(sender, (transfer, now));
+        let unread = &mut queue.unread;
+        unread.push(sender, (transfer, now), |unread| {
+            unread.0.is_connection_lost()
+        });
     }
 
     fn start_reads(&mut self, queue: &mut PullQueue) {
@@ -305,16 +304,12 @@ impl PullReader<'_, '_> {
         }
     }
 
-    /// Rejects the unread transfers that would overtake the resend of a stalled one. If the queue
-    /// is full, rejects all of that sender, because they would block other senders.
+    /// Rejects the unread transfers that would overtake the resend of a stalled one.
     fn evict(&mut self, queue: &mut PullQueue, stalled: &IncomingTransfer) {
-        let is_full = queue.unread.is_full();
         let connection = stalled.connection();
-        let stalled = SenderKey::new(stalled.meta().peer, stalled.connection());
-        queue.unread.retain(|sender, (transfer, _)| {
-            let is_resent =
+        queue.unread.retain(|_, (transfer, _)| {
+            let is_evicted =
                 transfer.connection() == connection && !transfer.meta().report.is_empty();
-            let is_evicted = is_resent || is_full && *sender == stalled;
             if is_evicted {
                 self.route.stats().record_rejection(RefusedCause::Limit);
                 self.refuse(transfer, codes::LIMIT_EXCEEDED);
