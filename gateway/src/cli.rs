@@ -208,11 +208,7 @@ fn config_input(file: PathBuf) -> ConfigInput {
 
 /// Returns the default data directory of `quickstart`.
 fn quickstart_dir() -> PathBuf {
-    let state = serving::state_directory();
-    state.map_or_else(
-        || QUICKSTART_DATA_DIR.into(),
-        |state| state.join("quickstart"),
-    )
+    serving::state_folder("quickstart", QUICKSTART_DATA_DIR.into())
 }
 
 /// Returns whether the admin socket of the configuration in `file` accepts a connection.

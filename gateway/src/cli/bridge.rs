@@ -151,7 +151,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     let name = arguments.instance_name(&draft);
     let dir = match &arguments.data_dir {
         Some(dir) => absolute(dir),
-        None => state_dir().join(&name),
+        None => absolute(&serving::state_folder(&name, user_state_dir().join(&name))),
     };
     input.file = dir.join(DEFAULT_FILE);
     if arguments.print {
@@ -352,15 +352,12 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Returns the directory that holds the data directories of all bridges of this user.
-fn state_dir() -> PathBuf {
+fn user_state_dir() -> PathBuf {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
             .filter(|path| path.is_absolute())
     };
-    if let Some(state) = serving::state_directory() {
-        return absolute(&state);
-    }
     let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
     state.map_or_else(
         || absolute(Path::new("weida-gateway-data")),

@@ -29,9 +29,21 @@ pub(super) fn is_in_image() -> bool {
     std::env::var_os(IMAGE_VARIABLE).is_some_and(|name| !name.is_empty())
 }
 
-/// Returns `$STATE_DIRECTORY`.
-pub(super) fn state_directory() -> Option<PathBuf> {
-    config::state_directory(&Context::default())
+/// Returns the folder `name` in `$STATE_DIRECTORY` if that is set, and otherwise `fallback`.
+///
+/// State that exists only in `fallback` stays in use. A new folder would mean a new gateway ID,
+/// which abandons the sessions at the brokers.
+pub(super) fn state_folder(name: &str, fallback: PathBuf) -> PathBuf {
+    let Some(state) = config::state_directory(&Context::default()) else {
+        return fallback;
+    };
+    let folder = state.join(name);
+    let has_state = |folder: &Path| folder.join(config::DEFAULT_FILE).exists();
+    if has_state(&fallback) && !has_state(&folder) {
+        fallback
+    } else {
+        folder
+    }
 }
 
 /// Returns the interface to listen on by default.

@@ -181,6 +181,29 @@ async fn bridges_run_concurrently_and_report_why_a_broker_is_disconnected() {
     assert!(text(&duplicate.unwrap().stderr).contains("another bridge"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn bridge_under_systemd_keeps_the_state_that_it_has_elsewhere() {
+    let home = tempfile::tempdir().unwrap();
+    let service = tempfile::tempdir().unwrap();
+    let arguments =
+        |topic| format!("--from mqtt://127.0.0.1:1 --topic {topic} --to nats://127.0.0.1:1");
+    let mut first = start_bridge(home.path(), &arguments("old")).await;
+    first.signal(Signal::Int).unwrap();
+    first.wait(TIMEOUT).await.unwrap().unwrap();
+    for (topic, folders) in [("old", 0), ("new", 1)] {
+        let process = Process::builder(BINARY)
+            .arg("bridge")
+            .args(arguments(topic).split(' '))
+            .env("XDG_STATE_HOME", home.path())
+            .env("STATE_DIRECTORY", service.path())
+            .ready(Ready::Line("is running".to_owned()))
+            .ready_within(TIMEOUT);
+        let _bridge = process.spawn().await.unwrap();
+        let found = std::fs::read_dir(service.path()).unwrap().count();
+        assert_eq!(found, folders, "{topic}");
+    }
+}
+
 #[test]
 fn printed_file_passes_check() {
     let folder = tempfile::tempdir().unwrap();
