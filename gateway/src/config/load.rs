@@ -36,6 +36,9 @@ const ENVIRONMENT_ERRORS: [&str; 9] = [
     "E012", "E013", "E025", "E026", "E046", "E052", "E060", "E070", "E071",
 ];
 
+/// The keys that hold an address, besides those that end with `url`.
+const ADDRESS_KEYS: [&str; 6] = ["advertise", "bind", "connect", "endpoint", "proxy", "weida"];
+
 /// The inputs from which a configuration is loaded.
 #[derive(Clone, Default)]
 pub struct ConfigInput {
@@ -341,7 +344,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
 fn check_no_variables(root: &Section, out: &mut Diagnostics) {
     for (location, value) in root.values() {
         let key = location.path().rsplit('.').next().unwrap_or_default();
-        let is_address = matches!(key, "bind" | "proxy" | "endpoint") || key.ends_with("url");
+        let is_address = ADDRESS_KEYS.contains(&key) || key.ends_with("url");
         if is_address && value.to_string().contains("${") {
             let variable = location.path().replace('.', "__").replace('-', "_");
             let variable = format!("{OVERRIDE_PREFIX}{}", variable.to_uppercase());
