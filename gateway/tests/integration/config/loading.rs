@@ -117,6 +117,24 @@ fn data_folder_defaults_to_the_state_directory_or_is_beside_the_file() {
 }
 
 #[test]
+fn image_keeps_using_a_store_beside_the_configuration() {
+    let folder = tempfile::tempdir().unwrap();
+    let data_dir = |image: &str| {
+        let mut input = input(folder.path().join("gateway.toml"));
+        input.environment = vec![
+            ("STATE_DIRECTORY".into(), "/volume".into()),
+            ("WEIDA_GATEWAY_IMAGE".into(), image.into()),
+        ];
+        let text = "[[broker]]\nname = 'a'\nurl = 'nats://localhost'\n";
+        load_text(&input, text.into()).unwrap().0.gateway.data_dir
+    };
+    assert_eq!(data_dir("image").to_str(), Some("/volume"));
+    std::fs::create_dir_all(folder.path().join("data/store")).unwrap();
+    assert_eq!(data_dir("image"), folder.path().join("data"));
+    assert_eq!(data_dir("").to_str(), Some("/volume"));
+}
+
+#[test]
 fn url_scheme_selects_the_protocol() {
     for (keys, protocol) in [
         ("url = 'mqtts://localhost'", "mqtt"),

@@ -397,3 +397,28 @@ async fn only_awaited_changes_are_synced_and_retained_qos_0_waits() {
     written.unwrap();
     assert_eq!(take_syncs(), [false], "a shutdown writes what waits");
 }
+
+#[tokio::test(start_paused = true)]
+async fn acknowledged_deletion_is_synced_after_a_deletion_at_qos_0() {
+    let store = FaultyStore::new();
+    let writer = writer_on(Arc::clone(&store) as Arc<dyn Store>);
+    let message = test_message("a");
+    let delete = |replaces, is_acknowledged| {
+        writer.save_retained(&crate::broker::session::RetainedChange {
+            group: "g",
+            topic: message.topic(),
+            message: None,
+            publisher: None,
+            replaces,
+            is_acknowledged,
+        })
+    };
+    delete(true, false);
+    write_all(&writer, BodyRefCounts::default()).await;
+    // The value is gone from memory, but a power failure would still bring it back.
+    let token = delete(false, true);
+    assert!(!is_committed(&writer, token));
+    write_all(&writer, BodyRefCounts::default()).await;
+    assert!(is_committed(&writer, token));
+    assert_eq!(*store.syncs.lock(), [false, true]);
+}
