@@ -19,6 +19,7 @@
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
 //! recipe of the cookbook by number.
 
+mod branch;
 mod broker;
 mod consumer;
 mod cookbook;

@@ -18,6 +18,7 @@ use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_compat_tests::report;
 use weida_testkit::{NatsServer, NatsVersion, free_address, is_long};
 
+use crate::faults::branch::Branch;
 use crate::faults::broker::Broker;
 use crate::faults::consumer::{Consumer, jetstream};
 use crate::faults::deployment::{Deployment, Link};
@@ -594,10 +595,15 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         deployment.spawn_broker_consumer(name, consumer);
     }
 
+    let mut branch = None;
+    if selection == Selection::Soak {
+        branch = Some(Branch::deploy(&mut deployment, &hub, hub_weida, mosquitto).await);
+    }
+    let branch_tables = branch.as_ref().map_or("", |branch| &branch.hub_tables);
     hub.configure(&format!(
         "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
          acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['*'], \
-                   subscribe = ['/feed'] }}]
+                   subscribe = ['/feed', '/down/branch'] }}]
          broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
          [gateway]
          data_dir = 'data'
@@ -608,7 +614,8 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
          [[route]]
          name = 'feed'
          from = {{ weida = '/events' }}
-         to = {{ weida = '/feed', pattern = 'subscriptions' }}"
+         to = {{ weida = '/feed', pattern = 'subscriptions' }}
+         {branch_tables}"
     ));
     let routes = all_routes(&hub_url, &peer_url, selection);
     let mut zmq_sources = String::new();
@@ -739,7 +746,9 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         amqp10_address: "in-amqp10-queue-block".to_owned(),
         weida_url: format!("weida://{key}@{weida}/weida-receiver-spill"),
     };
-    deployment.gateways = vec![gateway, hub];
+    deployment.gateways.push(gateway);
+    (deployment.gateways).extend(branch.map(|branch| branch.gateway));
+    deployment.gateways.push(hub);
     Pairs {
         deployment,
         routes,

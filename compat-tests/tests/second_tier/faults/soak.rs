@@ -1,8 +1,10 @@
 //! The soak test: one gateway runs routes of every protocol for an hour, without a restart, while
-//! its routes are renamed and edited and its clients come and go.
+//! its routes are renamed and edited and its clients come and go. It and a second site have links
+//! to a hub, and the three gateways share 256 MiB.
 //!
 //! Besides the invariants of all fault tests, it checks that memory, file descriptors and disk use
-//! do not grow. Only `compat-tests/long soak` runs it; that script lists its variables.
+//! do not grow in any gateway. Only `compat-tests/long soak` runs it; that script lists its
+//! variables.
 
 mod churn;
 mod usage;
@@ -14,19 +16,22 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 use weida_compat_tests::report;
+use weida_testkit::memory_limit::MemoryLimit;
 
 use self::churn::Churn;
-use self::usage::Sample;
+use self::usage::Usage;
 use crate::faults::TestResult;
 use crate::faults::driver::{self, Driver, Fault};
 use crate::faults::flow::Guarantee;
 use crate::faults::pairs::{Selection, deploy};
 
+const MEMORY_BYTES: u64 = 256 << 20;
+
 /// The number of points in the plot.
 const SAMPLES: u32 = 720;
 
 /// The faults of one round. One broker's restart is added to them.
-const FAULTS: [Fault; 11] = [
+const FAULTS: [Fault; 13] = [
     Fault::Rename,
     Fault::Rename,
     Fault::Rename,
@@ -38,6 +43,8 @@ const FAULTS: [Fault; 11] = [
     Fault::Pause,
     Fault::Absence,
     Fault::Cut,
+    Fault::Silence,
+    Fault::Freeze,
 ];
 
 /// Injects faults until `end`, and checks all messages after every tenth round.
@@ -103,24 +110,25 @@ async fn nothing_is_lost_and_nothing_grows() {
     let folder = std::env::var_os("WEIDA_SOAK_REPORT").map_or_else(default_folder, PathBuf::from);
     std::fs::create_dir_all(&folder).unwrap();
 
-    let pairs = Box::pin(deploy(Selection::Soak)).await;
+    let limit = MemoryLimit::new(MEMORY_BYTES).expect("the soak test must create a control group");
+    let mut pairs = Box::pin(deploy(Selection::Soak)).await;
+    for gateway in &mut pairs.deployment.gateways {
+        gateway.limit_memory(&limit);
+    }
     let mut driver = Driver::new(pairs.deployment, Some(pairs.routes), driver::seed());
     // Reloads reconnect brokers. Long outages would leave less time for them.
     driver.lost_connections = true;
     driver.has_long_outages = false;
-    let mut samples = Vec::new();
+    let mut observed = Vec::new();
     let mut churn = Churn::new(pairs.listeners);
     let run = async {
         driver.start().await?;
-        let gateway = &driver.deployment.gateways[0];
-        let pid = gateway.pid();
-        let data = gateway.dir.join("data");
+        observed.extend(driver.deployment.gateways.iter().map(Usage::new));
         let start = Instant::now();
         let sample = async {
             loop {
-                match Sample::read(start.elapsed(), pid, &data) {
-                    Ok(sample) => samples.push(sample),
-                    Err(error) => return Err(format!("the gateway has ended: {error}").into()),
+                for usage in &mut observed {
+                    usage.sample(start.elapsed())?;
                 }
                 sleep(duration / SAMPLES).await;
             }
@@ -133,9 +141,14 @@ async fn nothing_is_lost_and_nothing_grows() {
         driver.finish().await?;
         churn.check()
     };
-    let result: TestResult = Box::pin(run).await;
-    let (table, growth) = usage::assess(&samples);
-    let result = Box::pin(driver.conclude(result.and(growth))).await;
+    let mut result: TestResult = Box::pin(run).await;
+    let mut tables = String::new();
+    for usage in &observed {
+        let (table, growth) = usage.report(&folder);
+        tables += &table;
+        result = result.and(growth);
+    }
+    let result = Box::pin(driver.conclude(result)).await;
     // They would print their logs if they were dropped by the panic.
     drop(pairs.slow_brokers);
 
@@ -144,15 +157,13 @@ async fn nothing_is_lost_and_nothing_grows() {
         Err(failure) => ("FAILED", failure.to_string()),
     };
     let text = format!(
-        "# Soak test of {seconds} s: {verdict}\n\n\
-         ![Memory, file descriptors and disk use](plot.svg)\n\n{table}\n{}\n```text\n{details}\n```\n",
+        "# Soak test of {seconds} s: {verdict}\n\n{tables}## Load\n\n{}\n```text\n{details}\n```\n",
         describe_load(&driver, &churn),
     );
     std::fs::write(folder.join("report.md"), text).unwrap();
-    usage::plot(&folder.join("plot.svg"), &samples).unwrap();
-    let summary = result.unwrap_or_else(|failure| panic!("{failure}\n{table}"));
+    let summary = result.unwrap_or_else(|failure| panic!("{failure}\n{tables}"));
     report(
-        &format!("soak test of {seconds} s over all protocols"),
+        &format!("soak test of {seconds} s over all protocols and two sites, in 256 MiB"),
         &format!("{summary}; no growth of memory, descriptors or disk use"),
     );
 }

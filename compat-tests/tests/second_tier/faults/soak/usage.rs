@@ -1,14 +1,15 @@
-//! Samples what the gateway uses, decides whether that grows, and plots it.
+//! Samples what a gateway uses, decides whether that grows, and plots it.
 
 use std::fmt::Write as _;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plotters::prelude::*;
 
 use crate::faults::TestResult;
+use crate::faults::site::Site;
 
 /// The name of each value of a sample, and by how much it may grow.
 ///
@@ -25,7 +26,48 @@ const QUARTERS: [usize; 2] = [1, 3];
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-pub(super) struct Sample {
+/// The samples of one gateway.
+pub(super) struct Usage {
+    name: String,
+    pid: u32,
+    data: PathBuf,
+    samples: Vec<Sample>,
+}
+
+impl Usage {
+    pub(super) fn new(gateway: &Site) -> Self {
+        Self {
+            name: gateway.name.clone(),
+            pid: gateway.pid(),
+            data: gateway.dir.join("data"),
+            samples: Vec::new(),
+        }
+    }
+
+    pub(super) fn sample(&mut self, time: Duration) -> TestResult {
+        let sample = Sample::read(time, self.pid, &self.data);
+        let sample = sample.map_err(|error| format!("{} has ended: {error}", self.name))?;
+        self.samples.push(sample);
+        Ok(())
+    }
+
+    /// Writes a plot into `folder`. Returns a section of the report, and an error if a resource
+    /// has grown too much.
+    pub(super) fn report(&self, folder: &Path) -> (String, TestResult) {
+        let name = &self.name;
+        plot(&folder.join(format!("{name}.svg")), &self.samples).unwrap();
+        let (table, growth) = assess(&self.samples);
+        let section = format!(
+            "## `{name}`\n\n![Memory, file descriptors and disk use]({name}.svg)\n\n{table}\n"
+        );
+        (
+            section,
+            growth.map_err(|error| format!("{name}: {error}").into()),
+        )
+    }
+}
+
+struct Sample {
     minute: f64,
     /// In the order of [`RESOURCES`].
     values: [f64; 3],
@@ -33,7 +75,7 @@ pub(super) struct Sample {
 
 impl Sample {
     /// Reads `/proc`, so that the gateway does no work for a sample.
-    pub(super) fn read(time: Duration, pid: u32, data: &Path) -> io::Result<Self> {
+    fn read(time: Duration, pid: u32, data: &Path) -> io::Result<Self> {
         // The rest of the resident memory is the program's file, which the system may evict.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status
@@ -68,7 +110,7 @@ fn median(samples: &[Sample], resource: usize) -> f64 {
 }
 
 /// Returns a Markdown table of the medians, and an error if one has grown too much.
-pub(super) fn assess(samples: &[Sample]) -> (String, TestResult) {
+fn assess(samples: &[Sample]) -> (String, TestResult) {
     let mut table = "| Median | Second quarter | Last quarter | Allowed growth |\n\
                      | --- | ---: | ---: | ---: |\n"
         .to_owned();
@@ -88,7 +130,7 @@ pub(super) fn assess(samples: &[Sample]) -> (String, TestResult) {
 }
 
 /// Writes an SVG file with one chart per resource.
-pub(super) fn plot(file: &Path, samples: &[Sample]) -> TestResult {
+fn plot(file: &Path, samples: &[Sample]) -> TestResult {
     const FONT: (&str, i32) = ("sans-serif", 15);
     const LINE: RGBColor = RGBColor(0x1f, 0x5f, 0xa8);
     let end = samples.last().map_or(0.0, |sample| sample.minute).max(1.0);
