@@ -202,6 +202,8 @@ impl Adapter for WeidaAdapter {
                     "a queue confirms a message when it is on disk",
                 ),
                 acks_from_store: true,
+                // In memory, the messages for one site's full queue would hold up the other sites.
+                keeps_received: PeerPath::parse(&sink.weida).is_some(),
                 unroutable: Unroutable::Filter,
                 ..SinkCaps::new(&WEIDA)
             },

@@ -340,6 +340,9 @@ pub struct SinkCaps {
     /// Whether the sink provides the levels above [`confirms`](Self::confirms) by writing the
     /// message to the gateway's store.
     pub acks_from_store: bool,
+    /// Whether the route keeps the messages that have arrived without an acknowledgement, although
+    /// the file does not ask for that.
+    pub keeps_received: bool,
     /// Whether the levels above `receipt` depend on the remote application reporting its progress.
     pub peer_reports: bool,
     /// Whether a request gets only a confirmation, and no reply.
@@ -413,6 +416,7 @@ impl SinkCaps {
             confirms: Level::Receipt,
             max_ack: (Level::Receipt, "the destination only confirms receipt"),
             acks_from_store: false,
+            keeps_received: false,
             peer_reports: false,
             ack_only: false,
             acks_before_reply: false,

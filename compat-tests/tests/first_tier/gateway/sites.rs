@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufStream, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
-use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
 use weida_testkit::{Gateway, TIMEOUT, TcpRelay, UdpRelay, free_address};
 
 const BROKER: &str = "
@@ -354,4 +354,22 @@ async fn site_uses_its_proxy_until_udp_works_and_misses_nothing() {
         .unwrap()
         .concat();
     assert!(head.starts_with(&format!("CONNECT {} ", relay.addr())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_with_qos_0_are_spooled_and_dead_lettered() {
+    let (hub, _) = start_hub().await;
+    let mut sender = Client::connect(hub.mqtt_port, "sender").await;
+    for topic in ["commands/absent"; 30]
+        .into_iter()
+        .chain(["commands/nobody"])
+    {
+        let body = [encode_string(topic), b"1".to_vec()].concat();
+        sender.send(&packet(0x30, &body)).await;
+    }
+    hub.wait_for_page("/api/v1/deadletters", "commands/nobody", TIMEOUT)
+        .await;
+    // The queue takes 10 of them, and the first that waits stays in memory too.
+    hub.wait_for_page("/api/v1/routes", r#""spooled_bytes":19"#, TIMEOUT)
+        .await;
 }

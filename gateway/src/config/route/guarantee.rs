@@ -37,8 +37,8 @@ impl RouteDraft {
             .or_else(|| self.source.redelivers.reason())
     }
 
-    /// Returns whether the file asks to keep messages, which then includes those that have arrived
-    /// without an acknowledgement.
+    /// Returns whether the file or the destination asks to keep messages, which then includes those
+    /// that have arrived without an acknowledgement.
     pub(super) fn keeps_received(&self) -> bool {
         let options = &self.options;
         let dead_letter_to = options.dead_letter.to.map(|configured| configured.0);
@@ -49,6 +49,7 @@ impl RouteDraft {
         };
         let is_wanted = self.spills()
             || wants_dead_letters
+            || self.sink.keeps_received
             || options.delivery == Some(DeliveryClass::AtLeastOnce);
         is_wanted && !self.is_request && !self.accepts_loss()
     }
