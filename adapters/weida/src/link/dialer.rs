@@ -149,6 +149,7 @@ impl Dialer {
                 continue;
             }
             let since = Instant::now();
+            let was_tunneled = connection.is_tunneled();
             replacement = self.serve(connection).await;
             if since.elapsed() >= FIRST_ATTEMPT_INTERVAL {
                 backoff.reset();
@@ -156,6 +157,10 @@ impl Dialer {
             if replacement.is_none() {
                 let delay = backoff.next(&mut rand::rng());
                 sleep(delay).await;
+                // UDP did not work a moment ago, so it gets no head start.
+                if was_tunneled && let Ok(dialed) = timeout(TCP_DELAY, self.dial_tcp()).await {
+                    replacement = dialed.ok();
+                }
             }
         }
     }
