@@ -297,6 +297,7 @@ impl RouteConfig {
             }),
             at_most_once,
             keeps_received: self.keeps_received,
+            source_is_queue: self.source.is_queue,
             keeps_until_sent: !at_most_once
                 || self.keeps_received
                 || source_keeps_unacked && !self.accepts_loss,

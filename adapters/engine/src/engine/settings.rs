@@ -22,6 +22,8 @@ pub struct RouteSettings {
     /// Whether a message that has arrived without an acknowledgement, as at QoS 0, is retried,
     /// spooled and dead-lettered like any other.
     pub keeps_received: bool,
+    /// Whether messages wait safely at the source while the route takes none.
+    pub source_is_queue: bool,
     /// The maximum number of messages in memory, besides those in flight.
     pub buffer_messages: usize,
     /// The maximum number of bytes in memory. One larger message is admitted when the route is
@@ -90,6 +92,7 @@ impl Default for RouteSettings {
             at_most_once: false,
             keeps_until_sent: false,
             keeps_received: false,
+            source_is_queue: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
             window_bytes: 16 << 20,

@@ -72,6 +72,13 @@ impl RouteCore {
         }
         self.advance_clock(now);
         self.activity.record_input(now);
+        // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are spooled
+        // too, to keep their order.
+        let must_spool = self.is_stopped()
+            && self.settings.keeps_received
+            && !self.settings.source_is_queue
+            && batch.iter().any(|message| self.is_only_copy(message));
+        self.sources.set_must_spool(id, must_spool);
         self.sources.append(id, batch);
         self.admit_with_priority(id, now);
         self.admit_backlogs(now);
@@ -238,8 +245,7 @@ impl RouteCore {
         let source_may_spool = (options.spool_when_slow || self.would_be_lost(message))
             && self.settings.can_spool
             && self.spool.exists;
-        let is_stopped = self.controls.paused || self.halted || self.dead_letters.is_store_full();
-        let is_held = is_stopped && !options.replay;
+        let is_held = self.is_stopped() && !options.replay;
         if is_held && !source_may_spool {
             return Admission::Wait;
         }
@@ -293,12 +299,22 @@ impl RouteCore {
     /// Returns whether the route is about to close without admitting a message that only the
     /// gateway has, such as one from a ZeroMQ socket.
     fn would_be_lost(&self, message: &PendingMessage) -> bool {
+        self.phase == Phase::Draining
+            && (self.controls.paused || self.halted || !self.is_connected())
+            && self.is_only_copy(message)
+    }
+
+    /// Returns whether the route takes no messages until an operator acts.
+    fn is_stopped(&self) -> bool {
+        self.controls.paused || self.halted || self.dead_letters.is_store_full()
+    }
+
+    /// Returns whether the route has to keep a message that its sender has not kept.
+    fn is_only_copy(&self, message: &PendingMessage) -> bool {
         // The splitter tags parts for its own use.
         let may_be_unacknowledged =
             message.tag.is_none() || (message.envelope.is_part && self.settings.keeps_received);
-        self.phase == Phase::Draining
-            && (self.controls.paused || self.halted || !self.is_connected())
-            && may_be_unacknowledged
+        may_be_unacknowledged
             && !message.envelope.redeliverable
             && !self.is_expendable(&message.envelope)
     }

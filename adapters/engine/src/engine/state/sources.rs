@@ -33,12 +33,14 @@ pub(super) struct Source {
     acks: Vec<Ack>,
     /// Whether the source has something new to poll.
     is_notified: bool,
+    /// Whether the source would drop messages of its backlog, which a stopped route must keep.
+    must_spool: bool,
 }
 
 impl Source {
     /// Returns whether the route may admit this source's messages while others have to wait.
     const fn has_priority(&self) -> bool {
-        self.options.spool_when_slow || self.options.replay
+        self.options.spool_when_slow || self.options.replay || self.must_spool
     }
 }
 
@@ -57,6 +59,11 @@ impl Sources {
 
     pub(super) fn set_options(&mut self, id: SourceId, options: SourceOptions) {
         self.slab[id].options = options;
+    }
+
+    /// Sets whether a source's backlog is admitted like that of one that spools when slow.
+    pub(super) fn set_must_spool(&mut self, id: SourceId, must_spool: bool) {
+        self.slab[id].must_spool = must_spool;
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Source> {
@@ -101,7 +108,9 @@ impl Sources {
     /// Returns the next message to admit, and the options of its source.
     pub(super) fn peek(&self) -> Option<(&PendingMessage, SourceOptions)> {
         let source = &self.slab[*self.blocked.front()?];
-        Some((source.backlog.front()?, source.options))
+        let mut options = source.options;
+        options.spool_when_slow |= source.must_spool;
+        Some((source.backlog.front()?, options))
     }
 
     /// Takes the message that `peek` returns. Its source moves to the back, unless it has priority.

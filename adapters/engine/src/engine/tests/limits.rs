@@ -325,3 +325,35 @@ async fn closing_route_spools_the_backlog_that_no_source_has() {
         assert_eq!(route.engine.counters().spooled, spooled);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn paused_route_spools_what_has_arrived_without_an_acknowledgement() {
+    for (source_is_queue, backlog) in [(false, 0), (true, 5)] {
+        let mut route = Route::new(|settings| {
+            settings.overflow = Overflow::Spill;
+            settings.keeps_received = true;
+            settings.source_is_queue = source_is_queue;
+        });
+        route.engine.set_paused(true);
+        // Another client waits for its acknowledgement, and so does this one at first.
+        let mut other = route.source.fork();
+        other.push(Some(9), message("b", 9));
+        other.acks(&mut Vec::new()).now_or_never();
+        route.send("a", [0]);
+        for number in 1..5 {
+            let mut envelope = message("a", number);
+            envelope.at_most_once = true;
+            envelope.redeliverable = false;
+            route.source.push(None, envelope);
+        }
+        route.acks().await;
+        assert_eq!(route.source.backlog(), backlog);
+        assert_eq!(route.take_within(SECOND).await.len(), 0);
+        assert_eq!(route.engine.counters().spooled, 5 - backlog as u64);
+
+        route.engine.set_paused(false);
+        let mut delivered = route.accept_all().await;
+        delivered.retain(|number| *number != 9);
+        assert_eq!(delivered, [0, 1, 2, 3, 4]);
+    }
+}
