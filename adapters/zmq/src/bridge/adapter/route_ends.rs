@@ -132,7 +132,11 @@ pub(super) fn sink_caps<R: SocketRole>(
     SinkCaps {
         template: sink.topic.clone(),
         fan_out: is_publisher,
-        spool: Support::No("ZeroMQ never confirms a message, so none could leave the spool"),
+        spool: if is_publisher {
+            Support::No("ZeroMQ subscribers get a message at once or never")
+        } else {
+            Support::Yes
+        },
         unroutable: if is_publisher {
             Unroutable::Filter
         } else {
