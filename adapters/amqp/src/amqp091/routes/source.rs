@@ -8,6 +8,7 @@
 //! moves to a connection of its own at [`Pace::Slow`], until such messages have stopped.
 
 mod acks;
+mod prefetch;
 mod session;
 
 use std::convert::Infallible;
@@ -28,6 +29,7 @@ use weida_engine::{
     SessionRef, SourceHandle, Topic, Untrusted,
 };
 
+use self::prefetch::Prefetch;
 use self::session::{ConsumeSession, SessionEnd};
 use super::headers::{PropertyMapper, cc_keys};
 use super::reply_publisher::ReplyPublisher;
@@ -63,6 +65,7 @@ pub(crate) struct QueueConsumer {
     /// The topic of the previous message, which the next one usually shares.
     last_topic: Topic,
     position: StreamPosition,
+    prefetch: Prefetch,
     /// The generation of the last connection on which the queue existed.
     found_in_generation: u64,
     /// When the source first found the queue missing on that connection.
@@ -82,7 +85,7 @@ pub(crate) struct QueueConsumer {
 impl QueueConsumer {
     /// Attaches to the route in `cx`.
     pub(crate) fn new(
-        mut config: QueueSource,
+        config: QueueSource,
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
         snapshot: watch::Receiver<ConnectionSnapshot>,
@@ -94,7 +97,7 @@ impl QueueConsumer {
         if !ends_with_consumer(&config) {
             fitting = fitting.max(MIN_PREFETCH);
         }
-        config.prefetch = config
+        let prefetch = config
             .prefetch
             .min(u16::try_from(fitting).unwrap_or(u16::MAX));
         let position = StreamPosition::new(config.route.name.clone(), config.stream_offset)
@@ -107,6 +110,7 @@ impl QueueConsumer {
             origin,
             last_topic: Topic::new(&AMQP, ""),
             position,
+            prefetch: Prefetch::new(prefetch),
             found_in_generation: 0,
             missing_since: None,
             has_created_queue: false,
@@ -329,16 +333,20 @@ impl QueueConsumer {
     }
 
     /// Lowers the prefetch count if deliveries have overrun `window`, and returns whether they have.
-    /// The count is never raised again, because each overrun returns messages to the queue.
     fn lower_prefetch(&mut self, window: &ReadWindow) -> bool {
         let Some(largest_body) = window.take_overrun() else {
             return false;
         };
         let settings = self.handle.settings();
-        let fitting = settings.window_bytes / largest_body.max(settings.max_message_bytes);
-        let fitting = u16::try_from(fitting).unwrap_or(u16::MAX);
-        let prefetch = fitting.min(self.config.prefetch / 2).max(1);
-        self.config.prefetch = prefetch;
+        // A taken slot does not show that the next messages are large.
+        let expected = if window.needs_slot() {
+            largest_body.max(1)
+        } else {
+            largest_body.max(settings.max_message_bytes)
+        };
+        self.prefetch
+            .lower(settings.window_bytes / expected, Instant::now());
+        let prefetch = self.prefetch.count();
         info!(route = %self.config.route.name, prefetch, "prefetch lowered to fit the memory budget");
         true
     }
@@ -366,16 +374,21 @@ impl QueueConsumer {
             .await?;
         self.found_in_generation = generation;
         self.missing_since = None;
-        let prefetch = match connection.pace() {
-            Pace::Normal => config.prefetch,
-            Pace::Slow => 1,
-        };
-        channel.set_prefetch(prefetch).await?;
+        channel
+            .set_prefetch(self.prefetch_at(connection.pace()))
+            .await?;
         let is_temporary = |queue: &Queue| queue.auto_delete || queue.exclusive;
         let declared = config.topology.queue(&config.queue);
         connection.add_consumer(!config.queue.is_empty() && !declared.is_some_and(is_temporary));
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
+    }
+
+    const fn prefetch_at(&self, pace: Pace) -> u16 {
+        match pace {
+            Pace::Normal => self.prefetch.count(),
+            Pace::Slow => 1,
+        }
     }
 
     fn consume_options(&mut self) -> ConsumeOptions {

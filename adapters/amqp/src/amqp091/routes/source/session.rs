@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_engine::{Ack, AckAction, BoxFuture, ConnectionState, Outcome, RequestFailure};
 
-use super::QueueConsumer;
+use super::{QueueConsumer, ends_with_consumer};
 use crate::amqp091::client::{Body, ReadWindow};
 use crate::amqp091::routes::headers::{PropertyBuilder, error_properties};
 use crate::amqp091::routes::sleep_until_some;
@@ -101,6 +101,8 @@ pub(super) struct ConsumeSession<'a> {
     gauge: i64,
     /// The state to report while the session consumes.
     state: ConnectionState,
+    /// The deliveries to the current consumer that are [left at the broker](unread).
+    unread: u16,
 }
 
 impl<'a> ConsumeSession<'a> {
@@ -128,6 +130,7 @@ impl<'a> ConsumeSession<'a> {
             replies: FuturesUnordered::new(),
             gauge: 0,
             state: ConnectionState::Connected,
+            unread: 0,
         }
     }
 
@@ -158,7 +161,7 @@ impl<'a> ConsumeSession<'a> {
                 Phase::Idle | Phase::Consuming => None,
             };
             let consumer = &mut self.consumer;
-            let max = self.source.config.prefetch.into();
+            let max = self.source.prefetch.count().into();
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopping => {
@@ -202,6 +205,16 @@ impl<'a> ConsumeSession<'a> {
         {
             self.finish_within(GRACE_PERIOD);
         }
+        if self.phase == Phase::Consuming && self.is_drained() {
+            // A prefetch count applies to a consumer, and cannot change while that exists.
+            if self.unacked.len() == 0 && self.source.prefetch.restore_if_due() {
+                return Ok(Some(SessionEnd::Released));
+            }
+            if self.unread >= self.source.prefetch_at(self.connection.pace()) {
+                self.cancel().await?;
+                self.phase = Phase::Idle;
+            }
+        }
         if let Phase::Finishing(deadline) = &mut self.phase {
             let now = Instant::now();
             if !is_stopping {
@@ -234,11 +247,12 @@ impl<'a> ConsumeSession<'a> {
             if !self.source.handle.is_suspended() {
                 if self.source.lower_prefetch(self.window) {
                     self.channel
-                        .set_prefetch(self.source.config.prefetch)
+                        .set_prefetch(self.source.prefetch_at(self.connection.pace()))
                         .await?;
                 }
                 let options = self.source.consume_options();
                 self.consumer = Some(self.channel.consume(self.queue, options).await?);
+                self.unread = 0;
                 self.source.position.on_subscribed(Instant::now());
                 self.source.report(self.state.clone());
                 self.phase = Phase::Consuming;
@@ -266,7 +280,7 @@ impl<'a> ConsumeSession<'a> {
         // At-most-once messages are acknowledged on arrival, so prefetch does not bound them.
         let has_capacity = || {
             self.source.handle.backlog() == 0
-                && self.replies.len() < self.source.config.prefetch.into()
+                && self.replies.len() < self.source.prefetch.count().into()
         };
         self.phase == Phase::Consuming && (!self.source.is_at_most_once() || has_capacity())
     }
@@ -323,9 +337,11 @@ impl<'a> ConsumeSession<'a> {
         if let Some(Body::TooLarge(bytes)) = self.window.release(ack.tag)
             && ack.action == AckAction::Acknowledge
         {
-            // A stream keeps the payload anyway, and a requester gets an error.
+            // A stream keeps the payload anyway, a temporary queue cannot keep it, and a requester
+            // gets an error.
             let is_stream = self.is_stream || self.source.position.is_known();
-            if !is_stream && !self.source.config.route.is_request {
+            let config = &self.source.config;
+            if !is_stream && !ends_with_consumer(config) && !config.route.is_request {
                 return self.leave_at_broker(bytes);
             }
             ack.action = AckAction::Reject;
@@ -351,6 +367,7 @@ impl<'a> ConsumeSession<'a> {
     /// Reports a delivery that this channel will never settle. See [`unread`].
     fn leave_at_broker(&mut self, bytes: usize) {
         self.state = ConnectionState::Reconnecting(unread::left_at_broker(bytes).into());
+        self.unread = self.unread.saturating_add(1);
         self.source.holds_unread.store(true, Ordering::Relaxed);
         self.source.metrics.dead_lettered.inc();
         self.source.report(self.state.clone());

@@ -460,7 +460,7 @@ impl<'a> ReceivingLink<'a> {
 
     fn settle(&mut self, tag: AckTag, mut state: DeliveryState, connection: &mut BrokerConnection) {
         let Some(UnsettledEntry {
-            delivery,
+            mut delivery,
             bytes,
             lock,
             ..
@@ -488,6 +488,9 @@ impl<'a> ReceivingLink<'a> {
             let is_stream = self.stream.is_some() && self.position.is_known();
             let may_drop = reader.config.is_at_most_once() || reader.config.route.is_request;
             if !is_stream && !may_drop && !delivery.settled {
+                // This returns the delivery's credit, and sends no outcome.
+                delivery.settled = true;
+                connection.machine().settle(self.link, &delivery, state);
                 return self.leave_at_broker(unread_bytes);
             }
             state = rejected(DropCause::TooLarge);
