@@ -318,14 +318,14 @@ async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
     let engine = route.engine();
     let ends = route.ends();
     engine.release_held();
-    let is_drained = timeout(drain_timeout, engine.finished()).await.is_ok();
+    let _: Result<(), _> = timeout(drain_timeout, engine.finished()).await;
     if ends.is_active() {
         // This also spools what a paused or full route has left in the backlogs of its sources.
         ends.suspend();
         engine.drain();
         let _: Result<(), _> = timeout(SPOOL_TIMEOUT, engine.finished()).await;
     }
-    if is_drained && engine.unfinished() == 0 {
+    if engine.unfinished() == 0 {
         info!(code = "RTE011", route = %route.name(), "removed route has no messages left");
     } else if ends.is_active() {
         warn!(
