@@ -99,8 +99,9 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     while limit > MIN_POOL_BYTES && total(limit) > budget {
         limit /= 2;
     }
-    // The slot is rarely in use, so it borrows from the other half.
-    let slot = usize::try_from(budget / 2).unwrap_or(usize::MAX);
+    // The slot is rarely in use, so it borrows from the other half. Its message is copied twice on
+    // the way to the store. In 128 MiB, it holds the largest message that RabbitMQ 4 accepts.
+    let slot = usize::try_from(budget / 5 * 2).unwrap_or(usize::MAX);
     let slot = slot.min(RouteSettings::MAX_READ_BYTES);
     for route in routes {
         let pools = Pools::new(route, limit);

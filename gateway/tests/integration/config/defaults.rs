@@ -177,10 +177,10 @@ fn buffer_and_window_follow_the_memory_limit() {
 fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
     let limits = "overflow = 'spill'\n[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'";
     let settings = route(QUEUE, TO_CLIENTS, limits).settings();
-    assert_eq!(settings.max_oversize_bytes, 20 << 20);
+    assert_eq!(settings.max_oversize_bytes, 16 << 20);
     // The buffer and the spool's writes have 9 MiB each, and the window with one message 16 MiB.
     for (from, end) in [
-        (QUEUE, " 54 MiB for route buffers"),
+        (QUEUE, " 50 MiB for route buffers"),
         (
             STREAM,
             " 34 MiB for route buffers, plus one NATS message per connection",
@@ -192,4 +192,11 @@ fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
         let summary = summary(&config);
         assert!(summary.ends_with(end), "{summary}");
     }
+}
+
+#[test]
+fn route_to_a_zeromq_push_socket_can_spill() {
+    let settings = route(SUBJECT, "socket = 'push'", "overflow = 'spill'").settings();
+    assert_eq!(settings.overflow, Overflow::Spill);
+    assert!(settings.keeps_received && settings.keeps_until_sent);
 }
