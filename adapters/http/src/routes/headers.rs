@@ -112,8 +112,7 @@ pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), Too
     Ok(())
 }
 
-/// Returns the end-to-end fields as message headers. Bytes that are not UTF-8 are read as
-/// ISO 8859-1.
+/// Returns the end-to-end fields as message headers.
 pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
     let is_hop_by_hop = |name: &str| {
         let lists = fields.get_all(CONNECTION).into_iter();
@@ -125,11 +124,12 @@ pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
         if is_local(name.as_str()) || is_hop_by_hop(name.as_str()) {
             continue;
         }
-        let latin1 = || String::from_iter(value.as_bytes().iter().copied().map(char::from));
-        match str::from_utf8(value.as_bytes()) {
-            Ok(text) => headers.push_received(name.as_str(), header_value::from_text(text), &[])?,
-            Err(_) => headers.push(name, latin1())?,
-        }
+        let (text, value_type) = header_value::from_bytes(value.as_bytes());
+        let value = match value_type {
+            HeaderType::TEXT => header_value::from_text(&text),
+            _ => (&*text, value_type),
+        };
+        headers.push_received(name.as_str(), value, &[])?;
     }
     Ok(headers)
 }
@@ -165,5 +165,15 @@ mod tests {
             fields.insert(CONTENT_TYPE, HeaderValue::from_bytes(bytes).unwrap());
             assert_eq!(content_type(&fields).as_deref(), Some(expected));
         }
+    }
+
+    #[test]
+    fn value_that_is_not_text_keeps_its_bytes() {
+        let mut fields = HeaderMap::new();
+        fields.insert("raw", HeaderValue::from_bytes(b"\xff").unwrap());
+        fields.insert("encoded", HeaderValue::from_static("base64url:_w"));
+        let headers = read(&fields).unwrap();
+        let values = Vec::from_iter(headers.outgoing().map(|header| header.bytes()));
+        assert_eq!(values.concat(), b"\xff\xff");
     }
 }
