@@ -61,6 +61,9 @@ impl Spool {
         rows: Vec<(u64, Arc<Envelope>)>,
     ) -> Result<(), StoreUnavailable> {
         let mut batch = Batch::new();
+        if rows.iter().all(|(_, envelope)| envelope.is_unacknowledged) {
+            batch = batch.with_deferred_sync();
+        }
         for (seq, envelope) in rows {
             let key = self.key(seq);
             let value = encode_row(&key, &MessageRow::new(&envelope, &self.store));

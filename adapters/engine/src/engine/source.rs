@@ -400,8 +400,12 @@ impl SourceHandle {
         mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
-        if envelope.at_most_once && self.settings().keeps_received {
-            Arc::make_mut(&mut envelope).at_most_once = false;
+        // A part is acknowledged through its original.
+        let is_unacknowledged = envelope.at_most_once || (tag.is_none() && !envelope.is_part);
+        if is_unacknowledged && self.settings().keeps_received {
+            let envelope = Arc::make_mut(&mut envelope);
+            envelope.at_most_once = false;
+            envelope.is_unacknowledged = true;
         }
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         let filtered = catch_unwind(AssertUnwindSafe(|| {

@@ -63,6 +63,9 @@ pub struct Envelope {
     /// Whether the sender asked for at-most-once delivery, as with MQTT QoS 0. Such a message is
     /// never resent or dead-lettered, whatever the route guarantees for others.
     pub at_most_once: bool,
+    /// Whether the message arrived without an acknowledgement on a route that keeps such messages.
+    /// No sender waits for it, so it need not be synced at once.
+    pub is_unacknowledged: bool,
     /// Whether the source redelivers the message until it is acknowledged.
     pub redeliverable: bool,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
@@ -98,6 +101,7 @@ impl Envelope {
             via: Via::new(),
             dead_letter: None,
             at_most_once: false,
+            is_unacknowledged: false,
             redeliverable: false,
             accepts_several_replies: false,
             is_part: false,

@@ -153,6 +153,27 @@ impl RetainedMessages {
         publisher: Option<&ClientLogin>,
         now: Instant,
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        let is_acknowledged = message.publish().qos != QoS::AtMostOnce;
+        self.store(message, publisher, is_acknowledged, now)
+    }
+
+    /// Like [`set`](Self::set), for a message whose sender gets no acknowledgement, whatever its QoS
+    /// toward the subscribers. It is written as late as a value at QoS 0.
+    pub(crate) fn set_unacknowledged(
+        &self,
+        message: &Arc<Message>,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
+        self.store(message, None, false, now)
+    }
+
+    fn store(
+        &self,
+        message: &Arc<Message>,
+        publisher: Option<&ClientLogin>,
+        is_acknowledged: bool,
+        now: Instant,
+    ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
         let entry = if message.publish().payload.is_empty() {
@@ -173,7 +194,6 @@ impl RetainedMessages {
             }
         };
         let replaces = replaces || index.has_unloaded;
-        let is_acknowledged = message.publish().qos != QoS::AtMostOnce;
         Ok(self.persist(message.topic(), entry.as_ref(), replaces, is_acknowledged))
     }
 

@@ -470,7 +470,13 @@ impl Egress {
         let message = Arc::new(Message::new(publish, now));
         let mut commit = JournalToken::COMMITTED;
         if retained {
-            match router.retained().set(&message, now) {
+            let envelope = &delivery.envelope;
+            let result = if self.is_reliable(envelope) && !envelope.is_unacknowledged {
+                router.retained().set(&message, now)
+            } else {
+                router.retained().set_unacknowledged(&message, now)
+            };
+            match result {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {
                     let reason = "the listener's limit on retained messages is reached".into();
