@@ -191,9 +191,8 @@ impl<'a> MessageRow<'a> {
         let age = clock.age(self.received_at, clock.started_at());
         let is_provisional = clock.provisional(self.received_at).is_some();
         if let Some(arrival) = self.arrival {
-            let step = clock.first_step_of(self.received_at);
-            let repaired = step.map(|step| step.repair_arrival(self.received_at, arrival.get()));
-            envelope.arrival = repaired.map_or(Some(arrival), NonZeroU64::new);
+            let repaired = clock.repair_arrival(self.received_at, arrival.get());
+            envelope.arrival = NonZeroU64::new(repaired);
         } else if is_provisional || !age.is_zero() {
             // An `Instant` cannot represent a time before the start.
             let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);

@@ -255,10 +255,12 @@ impl StoreClock {
         Duration::from_millis(self.shared.reading.borrow().lag())
     }
 
-    /// Returns the first step of the boot in which a timestamp was taken, if there was one.
+    /// Applies [`FirstStep::repair_arrival`] for all steps that are known.
     #[must_use]
-    pub fn first_step_of(&self, millis: u64) -> Option<FirstStep> {
-        self.shared.reading.borrow().step_of(split(millis).0)
+    pub fn repair_arrival(&self, received_at: u64, nanos: u64) -> u64 {
+        let reading = self.shared.reading.borrow();
+        let steps = reading.steps().iter();
+        steps.fold(nanos, |nanos, step| step.repair_arrival(received_at, nanos))
     }
 
     /// Converts a timestamp to milliseconds since the Unix epoch, for display.

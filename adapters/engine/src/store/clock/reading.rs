@@ -276,10 +276,18 @@ impl ClockReading {
         let offset = system.wall.wrapping_sub(at).cast_signed();
         let mut step = None;
         if self.awaits_step && offset.abs_diff(offsets.last) >= MIN_STEP_MILLIS {
-            self.awaits_step = false;
             let before_boot = self.before_boot.take();
+            self.awaits_step = false;
             if offset > offsets.last {
-                let downtime = before_boot.map_or(0, |before| before.downtime(offset));
+                let downtime = (before_boot.as_ref()).map_or(0, |before| before.downtime(offset));
+                // A time service may first restore the time that it has saved. That is still before
+                // the shutdown, so the next step shows the downtime.
+                if downtime == 0
+                    && (before_boot.as_ref()).is_some_and(|before| offset < before.last)
+                {
+                    self.before_boot = before_boot;
+                    self.awaits_step = true;
+                }
                 step = Some(FirstStep {
                     boot: self.boot,
                     from: offsets.last,
@@ -325,8 +333,8 @@ impl ClockReading {
         })
     }
 
-    pub(super) fn step_of(&self, boot: u64) -> Option<FirstStep> {
-        self.steps.iter().find(|step| step.boot == boot).copied()
+    pub(super) fn steps(&self) -> &[FirstStep] {
+        &self.steps
     }
 
     /// Returns the milliseconds of a timestamp, less the downtime that later boots have revealed.

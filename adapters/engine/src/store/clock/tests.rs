@@ -147,6 +147,24 @@ async fn first_step_ages_only_rows_of_earlier_boots() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn step_to_a_time_before_the_shutdown_leaves_the_correction_to_the_next() {
+    let mut site = Site::new();
+    let old = site.stamp();
+    site.reboot(HOUR, -ahead(100 * DAY));
+    let new = site.stamp();
+    let arrival = site.system().wall * 1_000_000;
+    site.step(-ahead(HOUR + 10 * MINUTE));
+    assert!(!site.clock.is_settled());
+    site.step(0);
+    assert!(site.clock.is_settled());
+    assert_eq!((site.age(old), site.age(new)), (HOUR, 0));
+    assert_eq!(
+        site.clock.repair_arrival(new, arrival),
+        site.now * 1_000_000
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_steps_age_nothing() {
     let rows: [(u64, &[i64]); 3] = [
         (0, &[-ahead(DAY), 0, ahead(DAY)]),
