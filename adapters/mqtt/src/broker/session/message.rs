@@ -1,6 +1,6 @@
 //! A published message, shared by all its copies.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ pub(crate) struct Message {
     received_at: Instant,
     expires_at: Option<Instant>,
     /// Overrides `expires_at` for a message that was stored before this boot.
-    provisional_expiry: Option<Box<ProvisionalTime>>,
+    provisional_expiry: Option<Arc<ProvisionalTime>>,
     cost: usize,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
@@ -66,7 +66,7 @@ impl Message {
         let provisional = expires_at.and_then(|at| clock.provisional(at));
         let expires_at = expires_at.map(|at| clock.instant(at));
         Self {
-            provisional_expiry: provisional.map(Box::new),
+            provisional_expiry: provisional.map(Arc::new),
             ..Self::with_expiry(publish, Instant::now(), expires_at)
         }
     }
@@ -106,6 +106,11 @@ impl Message {
             Some(expiry) => Some(expiry.instant()),
             None => self.expires_at,
         }
+    }
+
+    /// Returns the expiry time if the first step of the system clock can make it earlier.
+    pub(crate) fn provisional_expiry(&self) -> Option<Arc<ProvisionalTime>> {
+        self.provisional_expiry.clone()
     }
 
     /// Returns a bound for [`expires_at`](Self::expires_at) that never changes, for use as a key.

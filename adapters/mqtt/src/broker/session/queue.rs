@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_engine::store::ProvisionalTime;
 
 use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
@@ -103,6 +104,8 @@ pub(crate) struct OutboundQueue {
     is_loading: bool,
     /// Lower bound on the earliest expiry in `unsent`.
     next_expiry: Option<Instant>,
+    /// Like `next_expiry`, for the copies that were stored before this boot.
+    next_provisional_expiry: Option<Arc<ProvisionalTime>>,
     next_seq: u64,
     /// Copies that were in flight when the last connection closed, in send order.
     unfinished: LazyDeque<InFlightCopy>,
@@ -164,6 +167,7 @@ impl OutboundQueue {
             unsent: Backlog::new(limits.cache),
             is_loading: false,
             next_expiry: None,
+            next_provisional_expiry: None,
             next_seq: 0,
             unfinished: LazyDeque::default(),
             unacked: 0,
@@ -444,11 +448,25 @@ impl OutboundQueue {
     }
 
     fn push_backlog(&mut self, entry: BacklogEntry) {
-        self.track_expiry(entry.expires_at());
+        self.track_expiry(entry.expires_at(), entry.provisional_expiry());
         self.unsent.push_back(entry);
     }
 
-    fn track_expiry(&mut self, expires_at: Option<Instant>) {
+    fn track_expiry(
+        &mut self,
+        expires_at: Option<Instant>,
+        provisional: Option<Arc<ProvisionalTime>>,
+    ) {
+        if let Some(new) = provisional {
+            // A step of the clock moves all of these alike, so their order stays.
+            let earliest = &mut self.next_provisional_expiry;
+            if earliest
+                .as_ref()
+                .is_none_or(|old| new.instant() < old.instant())
+            {
+                *earliest = Some(new);
+            }
+        }
         let expiries = [self.next_expiry, expires_at];
         self.next_expiry = expiries.into_iter().flatten().min();
     }

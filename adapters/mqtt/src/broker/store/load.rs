@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_engine::store::StoreClock;
-use weida_engine::store::{Batch, KeyRange, Write, key_hash};
+use weida_engine::store::{Batch, KeyRange, ProvisionalTime, StoreClock, Write, key_hash};
 use weida_engine::{Store, StoreError};
 
 use super::batch::BodyRefCounts;
@@ -370,6 +369,7 @@ impl StoreScanner<'_> {
                     let shared = SharedBody {
                         cost: message.cost(),
                         expires_at: message.expires_at(),
+                        provisional_expiry: message.provisional_expiry(),
                         message: Weak::new(),
                     };
                     contents.insert(id, shared);
@@ -425,6 +425,7 @@ impl StoreScanner<'_> {
 struct SharedBody {
     cost: usize,
     expires_at: Option<Instant>,
+    provisional_expiry: Option<Arc<ProvisionalTime>>,
     /// The message itself, while a copy of it is in memory.
     message: Weak<Message>,
 }
@@ -491,6 +492,7 @@ impl CopyLoader<'_> {
                         cost: shared.cost,
                         content: ContentLocation::Shared(id),
                         expires_at: shared.expires_at,
+                        provisional_expiry: shared.provisional_expiry.clone(),
                     };
                     session.copies.push((BacklogEntry::Stored(copy), false));
                     return Ok(true);
@@ -524,6 +526,7 @@ impl CopyLoader<'_> {
                 cost: message.cost(),
                 content: ContentLocation::Inline,
                 expires_at: message.expires_at(),
+                provisional_expiry: message.provisional_expiry(),
             };
             session.copies.push((BacklogEntry::Stored(copy), false));
             return Ok(true);

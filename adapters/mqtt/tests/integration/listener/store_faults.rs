@@ -375,6 +375,44 @@ async fn first_step_of_the_clock_expires_what_was_stored_before_the_boot() {
     assert_eq!(reader.next_message().await.topic.as_str(), "new");
 }
 
+#[tokio::test]
+async fn first_step_of_the_clock_makes_room_in_a_full_queue() {
+    const SHUTDOWN: u64 = 1_767_225_600_000;
+    let config = || {
+        let mut config = persistent_config();
+        config.listeners[0].options.mqtt.queue_messages = weida_engine::config::Count::new(2);
+        config
+    };
+    let fill_queue = async |server: &TestServer, topic| {
+        let mut client = server.client("p").await;
+        for _ in 0..2 {
+            let mut publish = message(topic, b"1", QOS1);
+            publish.properties.message.message_expiry_secs = Some(600);
+            client.publish_with(publish).await;
+            client.puback().await;
+        }
+    };
+    let disk = Disk::new();
+    let clock = StoreClock::boot_at(None, SHUTDOWN);
+    let mut server = TestServer::with_clock(config(), &disk, &clock).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    reader.subscribe("#", QOS1).await;
+    drop(reader);
+    server.wait_offline(1).await;
+    fill_queue(&server, "old").await;
+    server.kill().await;
+
+    let clock = StoreClock::boot_at(Some(clock.reading()), SHUTDOWN);
+    let server = TestServer::with_clock(config(), &disk, &clock).await;
+    assert!(clock.check_at(SHUTDOWN + 1_800_000).is_some());
+    fill_queue(&server, "new").await;
+    assert_eq!(server.metrics.expired.get(), 2);
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    for _ in 0..2 {
+        assert_eq!(reader.next_message().await.topic.as_str(), "new");
+    }
+}
+
 async fn destroy_rows(disk: &Disk, table: Table) {
     for (key, _) in disk.0.scan(table.all(), 9).await.unwrap() {
         let damage = Batch::new().put(key, "damaged");

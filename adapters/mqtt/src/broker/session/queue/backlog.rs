@@ -5,8 +5,10 @@
 //! ```
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use tokio::time::Instant;
+use weida_engine::store::ProvisionalTime;
 
 use super::MessageCopy;
 use super::lazy_deque::LazyDeque;
@@ -24,6 +26,8 @@ pub(crate) struct StoredCopy {
     /// Location of the message in the store.
     pub(crate) content: ContentLocation,
     pub(crate) expires_at: Option<Instant>,
+    /// Overrides `expires_at` for a message that was stored before this boot.
+    pub(crate) provisional_expiry: Option<Arc<ProvisionalTime>>,
 }
 
 impl StoredCopy {
@@ -34,6 +38,7 @@ impl StoredCopy {
             cost: copy.message.cost(),
             content: copy.message.stored()?,
             expires_at: copy.message.expires_at(),
+            provisional_expiry: copy.message.provisional_expiry(),
         })
     }
 }
@@ -49,7 +54,17 @@ impl BacklogEntry {
     pub(super) fn expires_at(&self) -> Option<Instant> {
         match self {
             Self::InMemory(copy) => copy.message.expires_at(),
-            Self::Stored(copy) => copy.expires_at,
+            Self::Stored(copy) => match &copy.provisional_expiry {
+                Some(expiry) => Some(expiry.instant()),
+                None => copy.expires_at,
+            },
+        }
+    }
+
+    pub(super) fn provisional_expiry(&self) -> Option<Arc<ProvisionalTime>> {
+        match self {
+            Self::InMemory(copy) => copy.message.provisional_expiry(),
+            Self::Stored(copy) => copy.provisional_expiry.clone(),
         }
     }
 

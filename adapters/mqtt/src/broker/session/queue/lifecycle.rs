@@ -146,7 +146,7 @@ impl OutboundQueue {
                 }
                 QoS::AtMostOnce => self.metrics.qos0_offline.add(1),
                 QoS::AtLeastOnce | QoS::ExactlyOnce => {
-                    self.track_expiry(copy.message.expires_at());
+                    self.track_expiry(copy.message.expires_at(), copy.message.provisional_expiry());
                     self.unsent.push_front(copy);
                 }
             }

@@ -11,10 +11,13 @@ use crate::config::QueueFull;
 impl OutboundQueue {
     /// Drops expired copies. Returns whether there were any.
     pub(super) fn drop_expired(&mut self, now: Instant) -> bool {
-        if self.next_expiry.is_none_or(|at| at > now) {
+        let provisional = self.next_provisional_expiry.as_ref();
+        let bounds = [self.next_expiry, provisional.map(|at| at.instant())];
+        if bounds.into_iter().flatten().all(|at| at > now) {
             return false;
         }
         self.next_expiry = None;
+        self.next_provisional_expiry = None;
         let waiting = self.unsent.take();
         let before = self.unacked;
         for entry in waiting.into_entries() {
