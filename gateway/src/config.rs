@@ -30,7 +30,7 @@ mod tokens;
 use std::sync::Arc;
 
 use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::{AnyInstance, AnySpec, GatewaySettings};
+use weida_engine::adapter::{AnyInstance, AnySpec, GatewaySettings, RoleKind};
 pub use weida_engine::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 use weida_login::CredentialConfig;
 
@@ -111,6 +111,20 @@ impl Config {
     /// Returns whether the key at `path` names something that is [unavailable](Self::unavailable).
     pub(crate) fn lacks(&self, path: &str) -> bool {
         self.unavailable.iter().any(|lack| lack.path == path)
+    }
+
+    /// Returns the secret that a broker lacks. It must not connect with a stand-in, because its
+    /// server could lock the account or reject every message.
+    pub(crate) fn missing_secret(&self, component: &AnySpec) -> Option<&Diagnostic> {
+        if component.adapter.role != RoleKind::Broker {
+            return None;
+        }
+        let table = format!("broker.{}.", component.name());
+        self.unavailable.iter().find(|lack| {
+            // Each connection reads the TLS files, and fails without them.
+            let key = lack.path.strip_prefix(&table);
+            lack.code == "E013" && key.is_some_and(|key| !key.starts_with("tls."))
+        })
     }
 
     /// Returns whether `other` lacks everything that this configuration lacks.

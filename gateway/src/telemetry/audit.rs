@@ -94,7 +94,10 @@ impl AuditLog {
     /// cannot be spawned.
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
         match ChainWriter::open_main(settings) {
-            Err(error) if !is_full_or_read_only(&error) => Err(error),
+            Err(error) if !is_full_or_read_only(&error) => {
+                let message = format!("cannot open the file of `telemetry.audit`: {error}");
+                Err(io::Error::new(error.kind(), message))
+            }
             main => Self::start(settings, main),
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
-use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::adapter::status::{BrokerState, BrokerStatus, ConnectionStatus};
 use weida_engine::adapter::{
     AnyComponent, AnySpec, ClientSession, ComponentContext, ComponentError, Incident,
     PreparedReload, Reload, Task,
@@ -126,7 +126,20 @@ impl RunningComponent {
 }
 
 /// Stands in for a component that could not be built.
-pub(super) struct Unbuilt;
+pub(super) struct Unbuilt {
+    /// Shows the cause in the status of a broker.
+    _connection: ConnectionStatus,
+}
+
+impl Unbuilt {
+    pub(super) fn new(status: &BrokerStatus, error: &ComponentError) -> Self {
+        let connection = status.connection();
+        connection.set(BrokerState::Broken, Some(error.to_string().into()));
+        Self {
+            _connection: connection,
+        }
+    }
+}
 
 impl AnyComponent for Unbuilt {
     fn plan_reload(&self, _: &AnySpec, _: &AnySpec, _: &mut HashSet<RouteId>) -> Reload {

@@ -82,6 +82,7 @@ impl ReloadPlanner {
         let failed = self.active.components.iter();
         let failed = failed.filter(|component| component.lifetime.failed_to_open());
         let mut retried: Vec<_> = failed.map(|component| &component.spec).collect();
+        retried.retain(|spec| config.missing_secret(spec).is_none());
         loop {
             let prepared = self
                 .check_retries(config, &retried)
@@ -232,14 +233,21 @@ impl ReloadPlanner {
                     check_unix_paths(spec, &prepared.config, is_open.then_some(active))?;
                 }
                 let lifetime = TaskLifetime::default();
-                let handle: Arc<dyn AnyComponent> = match spec.build(cx).await {
+                let missing_secret = prepared.config.missing_secret(spec);
+                let secret_error = missing_secret.map(|lack| ComponentError::new(&lack.message));
+                let lacks_secret = secret_error.is_some();
+                let built = match secret_error {
+                    Some(error) => Err(error),
+                    None => spec.build(cx).await,
+                };
+                let handle: Arc<dyn AnyComponent> = match built {
                     Ok((handle, task)) => {
                         prepared.tasks.push((prepared.components.len(), task));
                         handle
                     }
-                    Err(error) if prepared.may_start_without(spec, &error) => {
+                    Err(error) if lacks_secret || prepared.may_start_without(spec, &error) => {
                         lifetime.fail_to_open(spec.name(), &error);
-                        Arc::new(Unbuilt)
+                        Arc::new(Unbuilt::new(&status, &error))
                     }
                     Err(error) => return Err(error),
                 };

@@ -169,6 +169,43 @@ fn unusable_key_is_never_replaced_and_stops_only_weida() {
     }
 }
 
+#[test]
+fn broker_is_not_contacted_until_its_secret_is_back() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    server.set_nonblocking(true).unwrap();
+    let address = server.local_addr().unwrap();
+    let tables = format!(
+        "[[broker]]\nname = 'hook'\nurl = 'http://{address}'\ntoken_file = 'token'\n\
+         [[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = 't' }}\n\
+         to = {{ broker = 'hook', path = '/' }}\noverflow = 'spill'\n"
+    );
+    let mut gateway = BlockingGateway::new(&format!("{MQTT}{tables}"));
+    gateway.write("token", "the-real-token");
+    gateway.start();
+    gateway.stop();
+    while server.accept().is_ok() {}
+    fs::remove_file(gateway.path("token")).unwrap();
+
+    gateway.start();
+    let mut client = gateway.client("a");
+    client.publish();
+    client.receive(0x40);
+    assert_eq!(gateway.get("brokers/hook")["state"], "broken");
+    assert!(server.accept().is_err());
+
+    gateway.write("token", "the-real-token");
+    let mut streams: Vec<TcpStream> = Vec::new();
+    wait_until(|| {
+        streams.extend(server.accept().map(|(stream, _)| stream));
+        streams.iter().any(|stream| {
+            let mut head = [0; 1024];
+            stream.set_nonblocking(true).unwrap();
+            let length = stream.peek(&mut head).unwrap_or(0);
+            String::from_utf8_lossy(&head[..length]).contains("Bearer the-real-token")
+        })
+    });
+}
+
 /// The ID names every session at a broker.
 #[test]
 fn damaged_id_stops_the_start_and_is_never_replaced() {
@@ -257,4 +294,32 @@ fn variable_in_an_address_is_refused_with_the_supported_way() {
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(text.contains(variable), "{text}");
     }
+}
+
+#[test]
+fn messages_at_qos_0_are_retained_and_spooled_without_a_sync_each() {
+    const MESSAGES: u32 = 20;
+    const TABLES: &str = "\
+        [[listener]]\nname = 'panel'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'\n\
+        auth = ['anonymous']\nmqtt.group = 'panel'\n\
+        [[broker]]\nname = 'far'\nurl = 'mqtt://127.0.0.1:1'\n\
+        [[route]]\nname = 'up'\nfrom = { listener = 'mqtt', topic = 't' }\nto.broker = 'far'\n\
+        overflow = 'spill'\n\
+        [[route]]\nname = 'show'\nfrom = { listener = 'mqtt', topic = 't' }\n\
+        to = { listener = 'panel', retain = true }\n";
+    let gateway = BlockingGateway::run(&format!("{MQTT}{TABLES}"));
+    let awaited_syncs = || gateway.metric("weida_gateway_store_sync_seconds_count");
+    let before = awaited_syncs();
+    let mut client = gateway.client("a");
+    for count in 1..=MESSAGES {
+        client.send(0x30, b"\0\x01t\0x");
+        wait_until(|| gateway.get("routes/up")["spooled_bytes"] == count);
+        wait_until(|| gateway.get("routes/show")["delivered"] == count);
+    }
+    // The start may still have been writing.
+    assert!(awaited_syncs() - before < f64::from(MESSAGES / 2));
+    let before = awaited_syncs();
+    client.publish();
+    client.receive(0x40);
+    wait_until(|| awaited_syncs() > before);
 }
