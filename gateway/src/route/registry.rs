@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_core::Filter;
@@ -36,7 +36,9 @@ use crate::storage::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
-const SPOOL_TIMEOUT: Duration = Duration::from_secs(1);
+const SPOOL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time without input after which the sources of a removed route count as empty.
+const QUIET_TIME: Duration = Duration::from_millis(50);
 
 /// The receiver of the client operations that components reject.
 pub(crate) trait RejectionSink: Send + Sync {
@@ -246,7 +248,6 @@ impl RouteRegistry {
             self.start_tasks(route, tasks);
         }
 
-        let drain_timeout = config.gateway.drain_timeout.get();
         let mut draining = Vec::new();
         for old in before.all() {
             // A route that changes between requests and one-way messages gets a new engine, so its
@@ -259,11 +260,12 @@ impl RouteRegistry {
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));
             let is_disabled = next.is_none() && table.configured.contains(old.id());
+            let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
-                drain_removed_route(&route, drain_timeout).await;
+                drain_removed_route(&route, delivery_time).await;
                 if route.ends().is_active() {
                     route.shared().set_stopped(true);
                     warn_orphan(&route, is_disabled);
@@ -313,17 +315,29 @@ impl RouteRegistry {
     }
 }
 
+/// Returns how long a route that `next` removes may deliver before it spools the rest.
+fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
+    let is_served = |from: &AnyEnd| next.components.iter().any(|spec| serves(spec, from));
+    let loses_source = route.from.as_ref().is_some_and(|from| !is_served(from));
+    if loses_source && route.source.is_queue && !route.source.redelivers.is_yes() {
+        // The queue of a ZeroMQ socket has to reach the spool before the socket closes.
+        next.settings.drain_timeout / 4
+    } else {
+        next.gateway.drain_timeout.get()
+    }
+}
+
 /// Gives a removed route time to deliver its messages, and then closes it.
-async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
+async fn drain_removed_route(route: &RouteHandle, delivery_time: Duration) {
     let engine = route.engine();
     let ends = route.ends();
     engine.release_held();
-    let _: Result<(), _> = timeout(drain_timeout, engine.finished()).await;
+    let _: Result<(), _> = timeout(delivery_time, engine.finished()).await;
     if ends.is_active() {
         // This also spools what a paused or full route has left in the backlogs of its sources.
         ends.suspend();
         engine.drain();
-        let _: Result<(), _> = timeout(SPOOL_TIMEOUT, engine.finished()).await;
+        let _: Result<(), _> = timeout(SPOOL_TIMEOUT, input_spooled(route)).await;
     }
     if engine.unfinished() == 0 {
         info!(code = "RTE011", route = %route.name(), "removed route has no messages left");
@@ -336,6 +350,19 @@ async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
         );
     }
     ends.close();
+}
+
+/// Waits until a draining route has spooled its messages, and its sources have no further batch.
+async fn input_spooled(route: &RouteHandle) {
+    let engine = route.engine();
+    loop {
+        let received = engine.counters().received;
+        engine.finished().await;
+        sleep(QUIET_TIME).await;
+        if engine.counters().received == received {
+            return;
+        }
+    }
 }
 
 /// Logs the stored messages of a removed route, if it has any.

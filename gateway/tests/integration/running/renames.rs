@@ -281,3 +281,35 @@ async fn route_leaves_a_stalled_zeromq_socket() {
     let last = async { while worker.recv().await.unwrap().first()[0] != 0 {} };
     timeout(TIMEOUT, last).await.unwrap();
 }
+
+/// Most of the messages are still in the queue of the PULL socket.
+#[tokio::test(flavor = "multi_thread")]
+async fn route_that_is_removed_with_its_zeromq_sockets_keeps_its_backlog() {
+    const COUNT: u32 = 600;
+    let context = Context::new();
+    let producer = PushSocket::new(&context).unwrap();
+    let out = format!("tcp://{}", free_address());
+    let tables = socket("in", "pull", producer.bind("tcp://127.0.0.1:*").unwrap())
+        + &socket("out", "push", &out)
+        + &between_sockets("a", "in", "out")
+        + "buffer.messages = 1\nmax_in_flight = 1\n";
+    let gateway = BlockingGateway::run(&format!("drain_timeout = '20s'{MQTT}\n{tables}"));
+    for number in 0..COUNT {
+        producer.send(number.to_string()).await.unwrap();
+    }
+    wait_until(|| gateway.get("routes/a")["received"] == 2);
+    gateway.reload_with(&tables, "# removed\n");
+    wait_until(|| {
+        gateway.get("status")["alarms"]
+            .to_string()
+            .contains("stored messages")
+    });
+
+    let worker = PullSocket::new(&context).unwrap();
+    worker.bind(&out).unwrap();
+    gateway.reload_with("# removed\n", &tables);
+    for number in 0..COUNT {
+        let message = timeout(TIMEOUT, worker.recv()).await.unwrap().unwrap();
+        assert_eq!(message.first(), &number.to_string());
+    }
+}
