@@ -2,22 +2,65 @@
 
 use super::{Better, Figure, Ratio, ReportError, format_amount, median};
 
-/// The benchmarks and cases that the table always shows. It also shows every missed target.
-pub(super) const HEADLINES: [(&str, &str); 10] = [
-    ("mqtt", "memory of an idle connection with a subscription"),
-    ("gateway", "MQTT to a second broker, QoS 1"),
-    ("gateway", "spooling to disk, QoS 1"),
-    ("gateway", "memory of an idle process with one MQTT bridge"),
-    ("routes", "MQTT client to NATS subject, QoS 0"),
-    ("routes", "NATS subject to NATS subject"),
-    ("routes", "Mosquitto to JetStream stream, QoS 1"),
-    ("runtime", "request/reply 64 B, 16 in flight"),
-    ("zmq", "PUSH to PULL, 64 B"),
-    ("zmq", "PUB to 8 SUB, 64 B"),
+/// A row of the table.
+pub(super) struct Headline {
+    pub(super) benchmark: &'static str,
+    pub(super) case: &'static str,
+    /// The name of the case for a reader who does not know the benchmarks.
+    label: &'static str,
+}
+
+/// The cases whose reference is a program that a user would choose instead, whichever wins.
+pub(super) const HEADLINES: [Headline; 9] = [
+    Headline {
+        benchmark: "gateway",
+        case: "MQTT to a second broker, QoS 1",
+        label: "Bridge two MQTT brokers, QoS 1",
+    },
+    Headline {
+        benchmark: "gateway",
+        case: "spooling to disk, QoS 1",
+        label: "Spool to disk during an outage, QoS 1",
+    },
+    Headline {
+        benchmark: "amqp",
+        case: "MQTT to queue, QoS 1",
+        label: "MQTT clients to a RabbitMQ queue, QoS 1",
+    },
+    Headline {
+        benchmark: "routes",
+        case: "MQTT client to NATS subject, QoS 0",
+        label: "MQTT clients to NATS, CPU time per message",
+    },
+    Headline {
+        benchmark: "routes",
+        case: "Mosquitto to Kafka, QoS 1",
+        label: "Mosquitto to Kafka, CPU time per message",
+    },
+    Headline {
+        benchmark: "mqtt",
+        case: "19 000 connections: p99 latency",
+        label: "19 000 MQTT clients, p99 latency",
+    },
+    Headline {
+        benchmark: "mqtt",
+        case: "19 000 connections: memory",
+        label: "19 000 MQTT clients, memory",
+    },
+    Headline {
+        benchmark: "mqtt",
+        case: "19 000 connections: all back after a restart",
+        label: "19 000 MQTT clients, time to reconnect",
+    },
+    Headline {
+        benchmark: "zmq",
+        case: "PUSH to PULL, 64 B",
+        label: "`weida-zmq`, PUSH to PULL",
+    },
 ];
 
-const HEADER: &str = "| Workload | This project | Compared with | Ratio | Target |
-| --- | --- | --- | --- | --- |
+const HEADER: &str = "| Workload | This project | Alternative | Ratio |
+| --- | --- | --- | --- |
 ";
 
 /// Returns the README `previous` with its table of results replaced.
@@ -25,67 +68,32 @@ const HEADER: &str = "| Workload | This project | Compared with | Ratio | Target
 /// # Errors
 /// Returns [`ReportError::MissingCase`] or [`ReportError::MissingTable`].
 pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<String, ReportError> {
-    let figures = benchmarks
-        .iter()
-        .flat_map(|(name, figures)| figures.iter().map(move |figure| (*name, figure)));
-    let mut headlines = String::new();
-    for (benchmark, case) in HEADLINES {
-        let mut all = figures.clone();
-        let found = all.find(|(name, figure)| *name == benchmark && figure.name == case);
-        let (_, figure) = found.ok_or(ReportError::MissingCase(case))?;
-        headlines.extend(rows(benchmark, figure, true));
+    let mut rows = String::new();
+    for headline in HEADLINES {
+        let figure = benchmarks
+            .iter()
+            .filter(|(name, _)| *name == headline.benchmark)
+            .flat_map(|(_, figures)| figures)
+            .find(|figure| figure.name == headline.case)
+            .ok_or(ReportError::MissingCase(headline.case))?;
+        rows.push_str(&row(headline.label, figure));
     }
-    let misses: String = figures
-        .filter(|(name, figure)| !HEADLINES.contains(&(name, &figure.name)))
-        .flat_map(|(name, figure)| rows(name, figure, false))
-        .collect();
     let start = previous.find("\n| Workload |");
     let (before, table) = previous.split_at(start.ok_or(ReportError::MissingTable)? + 1);
     let after = table.find("\n\n").map_or("", |end| &table[end + 1..]);
-    Ok([before, HEADER, &headlines, &misses, after].concat())
+    Ok([before, HEADER, &rows, after].concat())
 }
 
-/// Returns a row for each contender against which the case misses a target. A headline always has
-/// the row for its reference.
-fn rows(benchmark: &str, figure: &Figure, is_headline: bool) -> Vec<String> {
-    let ours = median(figure.samples.ours.clone());
-    let unit = &figure.unit;
-    let better = figure.better;
-    let ratio_target = |target: Option<f64>, ratio: Option<Ratio>| {
-        let target = target?;
-        let is_met = ratio.is_some_and(|ratio| better.meets_target(ratio.median, target));
-        Some((format!("{} {target}", better.sign()), is_met))
-    };
-    let bound = figure.aim.at_most.map(|bound| {
-        let is_met = ours.is_some_and(|ours| Better::Lower.meets_target(ours, bound));
-        (format!("≤ {bound} {unit}"), is_met)
-    });
-    let row = |other: &str, ratio, targets: [Option<(String, bool)>; 2], is_always_shown: bool| {
-        let (targets, results): (Vec<_>, Vec<_>) = targets.into_iter().flatten().unzip();
-        let is_missed = results.contains(&false);
-        let verdict = match (is_missed, targets.is_empty()) {
-            (true, _) => ": **missed**",
-            (false, false) => ": met",
-            (false, true) => "none",
-        };
-        (is_missed || is_always_shown).then(|| {
-            format!(
-                "| {}: {} | {} {unit} | {other} | {} | {}{verdict} |\n",
-                subject(benchmark),
-                figure.name,
-                ours.map_or_else(String::new, format_amount),
-                comparison(ratio, better),
-                targets.join(", "),
-            )
-        })
-    };
-    let targets = [ratio_target(figure.aim.ratio, figure.ratio()), bound];
-    let reference = row(&figure.reference, figure.ratio(), targets, is_headline);
-    let third = figure.third.as_ref().and_then(|third| {
-        let targets = [ratio_target(figure.aim.of_third, figure.of_third()), None];
-        row(&third.name, figure.of_third(), targets, false)
-    });
-    reference.into_iter().chain(third).collect()
+fn row(label: &str, figure: &Figure) -> String {
+    let amount = |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, format_amount);
+    format!(
+        "| {label} | {} {} | {}: {} | {} |\n",
+        amount(&figure.samples.ours),
+        figure.unit,
+        figure.reference,
+        amount(&figure.samples.reference),
+        comparison(figure.ratio(), figure.better),
+    )
 }
 
 /// Describes a ratio. It is shown only if all rounds have the same winner.
@@ -102,18 +110,5 @@ fn comparison(ratio: Option<Ratio>, better: Better) -> String {
                 format!("{median:.2} (worse)")
             }
         }
-    }
-}
-
-/// Returns what a benchmark measures.
-fn subject(benchmark: &str) -> &str {
-    match benchmark {
-        "runtime" => "Runtime",
-        "mqtt" => "MQTT listener",
-        "zmq" => "`weida-zmq`",
-        "gateway" | "amqp" => "Gateway",
-        "routes" => "Gateway, CPU time per message",
-        "cluster" => "Cluster",
-        other => other,
     }
 }

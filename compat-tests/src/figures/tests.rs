@@ -136,13 +136,13 @@ fn report_needs_one_clean_commit() {
     assert_eq!(check(["a", "", "a"]), Err(ReportError::Dirty("zmq".into())));
 }
 
-/// Returns a result for each case that the README always shows.
+/// Returns a result for each case that the README shows.
 fn headlines(better: Better, ours: &[f64]) -> Vec<(&'static str, Vec<Figure>)> {
-    let result = |(benchmark, case): (&'static str, &str)| {
+    let result = |headline: readme::Headline| {
         let rounds = samples(ours, &[100.0; 3], &[]);
         let mut figure = figure(better, BenchTarget::default(), rounds);
-        figure.name = case.to_owned();
-        (benchmark, vec![figure])
+        figure.name = headline.case.to_owned();
+        (headline.benchmark, vec![figure])
     };
     readme::HEADLINES.map(result).into()
 }
@@ -158,7 +158,7 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
         (Better::Lower, [65.0, 85.0, 90.0], "0.85 (better)"),
     ] {
         let text = readme(README, &headlines(better, &ours)).unwrap();
-        let row = format!("| published | {expected} | none |\n");
+        let row = format!(" messages/s | published: 100 | {expected} |\n");
         let rows = text.matches(&row).count();
         assert_eq!(rows, readme::HEADLINES.len(), "{text}");
         assert!(text.starts_with("Before\n\n| Workload | This"), "{text}");
@@ -168,33 +168,17 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
 }
 
 #[test]
-fn readme_shows_every_missed_target() {
+fn readme_does_not_depend_on_targets_or_other_cases() {
     let mut results = headlines(Better::Higher, &[200.0; 3]);
-    let case = |ratio, of_third, at_most| {
-        let target = BenchTarget {
-            ratio,
-            of_third,
-            at_most,
-        };
-        figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]))
+    let expected = readme(README, &results).unwrap();
+    let target = BenchTarget {
+        ratio: Some(3.0),
+        ..BenchTarget::default()
     };
-    let cases = vec![
-        case(Some(2.0), Some(0.8), Some(80.0)),
-        case(Some(3.0), None, None),
-        case(Some(2.0), Some(0.9), None),
-        case(None, None, Some(50.0)),
-    ];
-    results.push(("runtime", cases));
-    let text = readme(README, &results).unwrap();
-    let row = |line| str::strip_prefix(line, "| Runtime: push 64 B | 80.0 messages/s | ");
-    assert_eq!(
-        Vec::from_iter(text.lines().filter_map(row)),
-        [
-            "published | 2.00 (better) | ≥ 3: **missed** |",
-            "raw QUIC | 0.80 (worse) | ≥ 0.9: **missed** |",
-            "published | 2.00 (better) | ≤ 50 messages/s: **missed** |",
-        ]
-    );
+    results[0].1[0].aim = target;
+    let other = figure(Better::Higher, target, samples(&[80.0], &[40.0], &[]));
+    results.push(("runtime", vec![other]));
+    assert_eq!(readme(README, &results).unwrap(), expected);
 }
 
 /// Otherwise the report would fail after all benchmarks have run.
@@ -204,11 +188,14 @@ fn readme_has_a_table_and_its_headlines_are_cases() {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
     let results = headlines(Better::Higher, &[1.0]);
     readme(&read("../README.md"), &results).unwrap();
-    for (benchmark, case) in readme::HEADLINES {
+    for readme::Headline {
+        benchmark, case, ..
+    } in readme::HEADLINES
+    {
         let plan = read(&format!("benches/{benchmark}/plan.rs"));
         assert!(plan.contains(&format!("{case:?}")), "{benchmark}: {case}");
     }
-    let missing = ReportError::MissingCase(readme::HEADLINES[0].1);
+    let missing = ReportError::MissingCase(readme::HEADLINES[0].case);
     assert_eq!(readme(README, &results[1..]), Err(missing));
 }
 
