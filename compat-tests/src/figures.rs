@@ -1,14 +1,16 @@
 //! Benchmark results, their targets, and the generators of `docs/benchmarks.md` and of the
-//! README's table.
+//! README's table and chart.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+mod link_chart;
 mod page;
 mod plot;
 mod readme;
 
+pub use link_chart::link_chart;
 pub use page::page;
 pub use plot::{PlotError, plots};
 pub use readme::readme;
@@ -27,8 +29,8 @@ pub enum ReportError {
     /// Two results, each given as a benchmark and its commit, are from different commits.
     #[error("the results are from different commits ({0}, {1}); run `compat-tests/bench all`")]
     DifferentCommits(String, String),
-    /// A case that the README's table shows has no result.
-    #[error("the README shows the case {0:?}, which has no result; correct `HEADLINES`")]
+    /// A case that the README shows has no result.
+    #[error("the README shows the case {0:?}, which has no result; correct its name")]
     MissingCase(&'static str),
     /// The README has no table to replace.
     #[error("the README has no table whose first column is `Workload`")]
@@ -56,6 +58,20 @@ pub fn check_commit(benchmarks: &[(&str, Vec<Figure>)]) -> Result<(), ReportErro
         }
     }
     Ok(())
+}
+
+/// Returns the result of a case that the README shows.
+fn find<'a>(
+    benchmarks: &'a [(&str, Vec<Figure>)],
+    benchmark: &str,
+    case: &'static str,
+) -> Result<&'a Figure, ReportError> {
+    benchmarks
+        .iter()
+        .filter(|(name, _)| *name == benchmark)
+        .flat_map(|(_, figures)| figures)
+        .find(|figure| figure.name == case)
+        .ok_or(ReportError::MissingCase(case))
 }
 
 /// The fraction by which a result may miss its target and still count as met. Runs on one machine

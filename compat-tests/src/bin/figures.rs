@@ -10,7 +10,9 @@ use std::error::Error;
 use std::path::Path;
 use std::process::ExitCode;
 
-use weida_compat_tests::figures::{BENCHMARKS, Figure, check_commit, page, plots, readme};
+use weida_compat_tests::figures::{
+    BENCHMARKS, Figure, check_commit, link_chart, page, plots, readme,
+};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -43,12 +45,13 @@ fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
     check_commit(&benchmarks)?;
     let previous = std::fs::read_to_string(root.join("README.md"))?;
     std::fs::write(root.join("README.md"), readme(&previous, &benchmarks)?)?;
+    std::fs::write(root.join("docs/images/link.svg"), link_chart(&benchmarks)?)?;
     std::fs::write(root.join("docs/benchmarks.md"), page(&benchmarks))?;
     for (name, figures) in &benchmarks {
         for (chart, svg) in plots(name, figures)? {
             std::fs::write(root.join("docs/benchmarks").join(chart), svg)?;
         }
     }
-    println!("wrote docs/benchmarks.md, its charts and the table in README.md");
+    println!("wrote docs/benchmarks.md, the charts and the table in README.md");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Generates the README's table of results.
 
-use super::{Better, Figure, Ratio, ReportError, format_amount, median};
+use super::{Better, Figure, Ratio, ReportError, find, format_amount, median};
 
 /// A row of the table.
 pub(super) struct Headline {
@@ -70,12 +70,7 @@ const HEADER: &str = "| Workload | This project | Alternative | Ratio |
 pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<String, ReportError> {
     let mut rows = String::new();
     for headline in HEADLINES {
-        let figure = benchmarks
-            .iter()
-            .filter(|(name, _)| *name == headline.benchmark)
-            .flat_map(|(_, figures)| figures)
-            .find(|figure| figure.name == headline.case)
-            .ok_or(ReportError::MissingCase(headline.case))?;
+        let figure = find(benchmarks, headline.benchmark, headline.case)?;
         rows.push_str(&row(headline.label, figure));
     }
     let start = previous.find("\n| Workload |");

@@ -200,6 +200,30 @@ fn readme_has_a_table_and_its_headlines_are_cases() {
 }
 
 #[test]
+fn link_chart_scales_the_rates_of_existing_cases() {
+    let plan = include_str!("../../benches/links/plan.rs");
+    let mut figures = Vec::new();
+    for (case, _) in link_chart::LINES {
+        assert!(plan.contains(&format!("{case:?}")), "{case}");
+        let rounds = samples(&[1000.0], &[2000.0], &[500.0]);
+        let mut figure = figure(Better::Higher, BenchTarget::default(), rounds);
+        figure.name = case.to_owned();
+        figures.push(figure);
+    }
+    let svg = link_chart(&[("links", figures)]).unwrap();
+    for part in [
+        r#"width="200""#,
+        ">1 000 weida<",
+        r#"width="400""#,
+        ">2 000 published<",
+        r#"width="100""#,
+        ">500 raw QUIC<",
+    ] {
+        assert_eq!(svg.matches(part).count(), 4, "{part} in {svg}");
+    }
+}
+
+#[test]
 fn a_plot_names_every_figure() {
     let met = figure(
         Better::Higher,
