@@ -1,7 +1,7 @@
 //! Feeds the messages of a core subscription into a route, and sends replies to requesters.
 //!
-//! The socket is always read, because a server disconnects a slow consumer. Messages that fit
-//! neither the route nor the backlog are dropped and counted.
+//! A server disconnects a slow consumer, so reading pauses only briefly, for the spool. Messages
+//! that fit neither the route nor the backlog are dropped and counted.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -10,10 +10,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::RouteEndSpec;
+use weida_engine::engine::Overflow;
 use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, Untrusted,
 };
@@ -41,6 +42,9 @@ const LARGE_MESSAGE_BYTES: usize = 16 << 10;
 /// can propagate through the cluster first.
 const HANDOVER: Duration = Duration::from_secs(1);
 
+/// How long a burst may wait at the server for the spool. The server's `write_deadline` is 10 s.
+const MAX_SPOOL_WAIT: Duration = Duration::from_secs(2);
+
 /// The source of a route that reads core subjects.
 pub(crate) struct SubjectSource {
     /// One subscription each. The index of a subject is its subscription ID.
@@ -54,6 +58,8 @@ pub(crate) struct SubjectSource {
     source: SourceHandle,
     /// Whether the backlog was still full after the route was last polled.
     is_full: bool,
+    /// When the backlog first filled up after it was last empty.
+    filled_at: Option<Instant>,
     /// The reply subjects of open requests. They stay valid on the next connection.
     reply_subjects: HashMap<AckTag, Subject>,
     next_tag: AckTag,
@@ -85,6 +91,7 @@ impl SubjectSource {
             converter,
             source,
             is_full: false,
+            filled_at: None,
             reply_subjects: HashMap::new(),
             next_tag: 0,
             acks: Vec::new(),
@@ -128,6 +135,7 @@ impl SubjectSource {
                 self.source.report_progress();
             }
             self.write_replies(connection, &context.metrics);
+            let resume_at = self.spool_wait(now);
             tokio::select! {
                 biased;
                 () = &mut stopped => return Ok(()),
@@ -141,12 +149,29 @@ impl SubjectSource {
                     self.close_previous(context).await;
                 }
                 exchanged = poll_previous(&mut self.previous) => self.read_previous(exchanged),
-                exchanged = connection.drive_io() => {
+                () = sleep_until(resume_at.unwrap_or(now)), if resume_at.is_some() => {}
+                exchanged = connection.drive_io(), if resume_at.is_none() => {
                     exchanged?;
                     self.limit_backlog(&context.metrics);
                 }
             }
         }
+    }
+
+    /// Returns until when reading pauses, so that a route that spills can write a burst.
+    fn spool_wait(&mut self, now: Instant) -> Option<Instant> {
+        if self.source.backlog() == 0 {
+            self.filled_at = None;
+        }
+        if !self.is_backlog_full() || self.source.settings().overflow != Overflow::Spill {
+            return None;
+        }
+        let until = *self.filled_at.get_or_insert(now) + MAX_SPOOL_WAIT;
+        (now < until).then_some(until)
+    }
+
+    fn is_backlog_full(&self) -> bool {
+        self.source.backlog() >= self.max_messages || self.source.backlog_bytes() >= self.max_bytes
     }
 
     /// Subscribes, and takes over from the connection to a server in lame duck mode.
@@ -277,8 +302,7 @@ impl SubjectSource {
                 .slow_consumer
                 .inc_by(self.source.shed(max_messages) as u64);
         }
-        self.is_full =
-            self.source.backlog() >= max_messages || self.source.backlog_bytes() >= self.max_bytes;
+        self.is_full = self.is_backlog_full();
     }
 
     fn queue_replies(&mut self) {
