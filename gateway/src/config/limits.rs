@@ -23,6 +23,11 @@ const SERIES_WARNING_THRESHOLD: usize = 10_000;
 const PROCESS_SERIES: usize = 320;
 const ROUTE_SERIES: usize = 135;
 const INSTANCE_SERIES: usize = 55;
+/// With this `max_held_bytes`, a queue still takes the largest message of a default MQTT listener.
+const MIN_HELD_BYTES: u64 = 24 * MIB;
+const MIN_RETAINED_BYTES: u64 = 4 * MIB;
+/// The memory of a retained message that `max_retained_bytes` does not count.
+const RETAINED_OVERHEAD_BYTES: u64 = 512;
 
 /// The keys of `[limits]` that only the gateway uses.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
@@ -30,7 +35,8 @@ const INSTANCE_SERIES: usize = 55;
 pub(super) struct MemoryTable {
     /// The memory use above which new sessions are rejected and route buffers are halved. A size,
     /// or a percentage of the machine's or control group's memory. The routes share a budget of
-    /// just under half of it.
+    /// just under half of it. Below 768 MiB, it also lowers the defaults of `max_held_bytes` (to a
+    /// third of it), `max_retained_bytes` (to an eighth) and `max_retained`.
     #[default("75%")]
     memory_high: String,
     /// The memory use above which listeners stop reading and routes hold one message at a time,
@@ -73,10 +79,29 @@ pub(super) fn read(
     if out.error_count() == errors || !section.has("max_sessions") {
         limits.max_sessions = Count::new(sessions.min(max_by_open_files).max(1));
     }
-    (
-        limits,
-        memory_thresholds(&memory, &section, machine_memory, out),
-    )
+    let thresholds = memory_thresholds(&memory, &section, machine_memory, out);
+    if let Some(thresholds) = thresholds {
+        fit_defaults(&mut limits, thresholds.high, &section);
+    }
+    (limits, thresholds)
+}
+
+/// Lowers the defaults of what MQTT clients may hold. Retained messages and offline sessions stay,
+/// so memory pressure that they cause would never end.
+fn fit_defaults(limits: &mut Limits, memory_high: u64, section: &Section) {
+    if !section.has("max_held_bytes") {
+        let fitting = (memory_high / 3).max(MIN_HELD_BYTES);
+        limits.max_held_bytes = Size::new(limits.max_held_bytes.as_u64().min(fitting));
+    }
+    let retained_bytes = (memory_high / 8).max(MIN_RETAINED_BYTES);
+    if !section.has("max_retained_bytes") {
+        let bytes = limits.max_retained_bytes.as_u64().min(retained_bytes);
+        limits.max_retained_bytes = Size::new(bytes);
+    }
+    if !section.has("max_retained") {
+        let fitting = retained_bytes / RETAINED_OVERHEAD_BYTES;
+        limits.max_retained = Count::new(limits.max_retained.as_u64().min(fitting));
+    }
 }
 
 fn memory_thresholds(

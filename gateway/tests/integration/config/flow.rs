@@ -159,3 +159,26 @@ fn memory_thresholds_are_ordered_sizes_or_percentages() {
         assert_eq!(codes(with(limits)), [code], "{limits}");
     }
 }
+
+#[test]
+fn defaults_for_mqtt_clients_follow_the_memory_limit() {
+    for (memory, keys, expected) in [
+        ("768MiB", "", [256 << 20, 64 << 20, 100_000]),
+        ("96MiB", "", [32 << 20, 12 << 20, 24_576]),
+        ("24MiB", "", [24 << 20, 4 << 20, 8192]),
+        (
+            "96MiB",
+            "max_held_bytes = '64MiB'\nmax_retained = 50000",
+            [64 << 20, 12 << 20, 50_000],
+        ),
+    ] {
+        let text =
+            format!("{BASE}[limits]\nmemory_high = '{memory}'\nmemory_max = '1GiB'\n{keys}\n");
+        let (config, _) = load_with(&text, &[]).unwrap();
+        let limits = &config.settings.limits;
+        let held = limits.max_held_bytes.as_u64();
+        let retained_bytes = limits.max_retained_bytes.as_u64();
+        let actual = [held, retained_bytes, limits.max_retained.as_u64()];
+        assert_eq!(actual, expected, "{memory} {keys}");
+    }
+}
