@@ -8,6 +8,7 @@ mod queue;
 
 mod resync;
 mod route;
+mod sent_state;
 mod sink;
 mod site_events;
 mod source;

@@ -10,7 +10,6 @@
 mod consumer;
 mod deliveries;
 pub(super) mod responders;
-mod sent_state;
 pub(super) mod server;
 pub(super) mod services;
 pub(super) mod sink;

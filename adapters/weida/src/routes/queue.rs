@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::Fingerprint;
 use weida_broker::{QueueKind, QueueLimits};
@@ -36,6 +36,7 @@ use crate::peer_path;
 use crate::peer_path::PeerPath;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
+use crate::routes::sent_state::SentState;
 use crate::runtime::RuntimeContext;
 
 pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
@@ -45,6 +46,8 @@ pub(super) struct QueueLease {
     pub(super) queue: Arc<Queue>,
     /// The site that the queue is for, or that has consumed it first.
     pub(super) site: Mutex<Option<Fingerprint>>,
+    /// The token with which a gateway has last asked for the state of the routes' sources.
+    resync_token: Mutex<Option<u64>>,
     /// The ordering keys whose messages wait in their routes, because the queue has refused one.
     refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
     store: Arc<GatewayStore>,
@@ -92,6 +95,26 @@ pub(super) struct ServedQueue {
     pub(super) route: Arc<WeidaRoute>,
     pub(super) has_inlet: bool,
     pub(super) compress: bool,
+    is_for_one_peer: bool,
+    /// Asks each route that fills the queue for its state.
+    resyncs: Vec<Arc<Notify>>,
+}
+
+impl ServedQueue {
+    /// Has the sources add their state to the queue, unless they have done so for this token.
+    pub(super) fn request_resync(&self, token: u64) {
+        // Other subscriptions or competing consumers would get what only this one has asked for.
+        let queue = &self.lease.queue;
+        let has_competitors = !self.is_for_one_peer && queue.stats().consumers > 1;
+        if queue.kind() == QueueKind::Subscriptions || has_competitors {
+            return;
+        }
+        if self.lease.resync_token.lock().replace(token) != Some(token) {
+            for resync in &self.resyncs {
+                resync.notify_one();
+            }
+        }
+    }
 }
 
 /// The queues of one route, by path. A route with a queue per peer follows the `[[peer]]` tables.
@@ -158,6 +181,7 @@ impl QueueChanges {
                     route: Arc::clone(route),
                     sink: cx.sink(route.id())?,
                     is_inlet,
+                    sent: SentState::default(),
                 });
             }
         }
@@ -202,6 +226,8 @@ impl QueueConfig {
 pub(crate) struct ActiveQueues {
     queues: HashMap<RouteId, ActiveQueue>,
     by_route: HashMap<RouteId, RouteQueues>,
+    /// They outlast a route's sinks, as the streams of consumers do.
+    resyncs: HashMap<RouteId, Arc<Notify>>,
     pub(super) served: Vec<ServedQueue>,
 }
 
@@ -286,7 +312,11 @@ impl ActiveQueues {
             if config.site.is_some() {
                 *lease.site.lock() = config.site;
             }
+            let resyncs = (config.routes.iter())
+                .map(|(route, _)| Arc::clone(self.resyncs.entry(route.id().clone()).or_default()));
             served.push(ServedQueue {
+                resyncs: resyncs.collect(),
+                is_for_one_peer: config.site.is_some(),
                 lease,
                 route: Arc::clone(first),
                 has_inlet: config.inlet.is_some(),
@@ -296,10 +326,12 @@ impl ActiveQueues {
         changes.listed.set(listed);
         self.served = served;
         self.by_route.retain(|id, _| changes.routes.contains(id));
+        self.resyncs.retain(|id, _| changes.routes.contains(id));
         for sink in changes.sinks {
+            let resync = Arc::clone(self.resyncs.entry(sink.route.id().clone()).or_default());
             self.by_route
                 .insert(sink.route.id().clone(), Arc::clone(&sink.queues));
-            tasks.push(Box::pin(sink.run(context.stop_sinks.clone())));
+            tasks.push(Box::pin(sink.run(resync, context.stop_sinks.clone())));
         }
         for (id, queues) in &self.by_route {
             queues.store(Arc::new(by_route.remove(id).unwrap_or_default()));
@@ -348,6 +380,7 @@ impl ActiveQueues {
         let lease = Arc::new(QueueLease {
             queue: Arc::clone(&queue),
             site: Mutex::default(),
+            resync_token: Mutex::default(),
             refused: Mutex::default(),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),

@@ -373,3 +373,31 @@ async fn commands_with_qos_0_are_spooled_and_dead_lettered() {
     hub.wait_for_page("/api/v1/routes", r#""spooled_bytes":19"#, TIMEOUT)
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_site_gets_its_retained_commands_and_no_other_site_a_second_copy() {
+    let (hub, address) = start_hub().await;
+    let mut sender = Client::connect(hub.mqtt_port, "sender").await;
+    for topic in ["commands/absent", "commands/nobody", "commands/s7"] {
+        let mut retained = publish(topic, 1, b"config");
+        retained[0] |= 1;
+        sender.send(&retained).await;
+        sender.expect_bytes(&puback(1)).await;
+    }
+    let site = start_site(&hub, address, "").await;
+    let mut commands = subscriber(&site, "cmd").await;
+    enroll(&hub, &site).await;
+    assert_eq!(commands.acknowledge_next("cmd").await, "config");
+
+    let replacement = start_site(&hub, address, "").await;
+    let mut commands = subscriber(&replacement, "cmd").await;
+    hub.reload_with(&site.fingerprint, &replacement.fingerprint)
+        .await;
+    assert_eq!(commands.acknowledge_next("cmd").await, "config");
+
+    let dead_letters = hub.get("deadletters").await;
+    assert_eq!(dead_letters["items"].as_array().unwrap().len(), 2);
+    send(&hub, "commands/absent", "open").await;
+    hub.wait_for_page("/api/v1/sites", r#""hub_backlog":2"#, TIMEOUT)
+        .await;
+}

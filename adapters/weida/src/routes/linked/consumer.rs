@@ -72,11 +72,12 @@ pub(super) async fn serve(
         biased;
         code = revoked => Some(code),
         () = &mut task => return sender.stream.close(codes::CANCELED).await,
-        () = send(&mut sender, &mut deliveries) => None,
+        () = send(&mut sender, served, &mut deliveries) => None,
     };
     drop(deliveries);
     if code.is_some_and(|code| code != NOT_AUTHORIZED) {
-        let settled = async { while !sender.is_idle() && advance(&mut sender).await.is_ok() {} };
+        let settled =
+            async { while !sender.is_idle() && advance(&mut sender, served).await.is_ok() {} };
         let _: Result<(), _> = timeout(STOP_GRACE, settled).await;
     }
     let stream = sender.into_parts().0;
@@ -88,6 +89,7 @@ pub(super) async fn serve(
 
 async fn send(
     sender: &mut LinkSender<Unsettled>,
+    served: &ServedQueue,
     deliveries: &mut mpsc::Receiver<LocalDelivery<Envelope>>,
 ) {
     let hasher = RandomState::new();
@@ -102,7 +104,7 @@ async fn send(
                 let encoded = message::encode(&message, topic, hasher.hash_one(key), &mut buffer);
                 sender.push(encoded, Some((result, message.expires_at)));
             }
-            advanced = advance(sender) => if advanced.is_err() {
+            advanced = advance(sender, served) => if advanced.is_err() {
                 return;
             },
         }
@@ -110,8 +112,15 @@ async fn send(
 }
 
 /// Handles the next event. This function is cancel safe.
-async fn advance(sender: &mut LinkSender<Unsettled>) -> Result<(), StreamEnd> {
-    let SenderEvent::Settled(messages, verdict) = sender.next().await? else {
+async fn advance(
+    sender: &mut LinkSender<Unsettled>,
+    served: &ServedQueue,
+) -> Result<(), StreamEnd> {
+    let event = sender.next().await?;
+    if let SenderEvent::Resync(token) = event {
+        served.request_resync(token);
+    }
+    let SenderEvent::Settled(messages, verdict) = event else {
         return Ok(());
     };
     for (result, expires_at) in messages {

@@ -201,11 +201,9 @@ impl LinkSource {
             .map_or_else(|| watch::channel(()).1, |demand| demand.changes());
         // The demand may have changed while the stream was opened.
         demand.mark_changed();
-        // A subscriber asks again on each stream, because it has missed what was published since.
-        let mut resync = self
-            .demand
-            .is_some()
-            .then(|| target.source.resync_requests());
+        // Each stream asks again: a subscriber has missed what was published since, and the hub may
+        // have restarted.
+        let mut resync = (!is_replier).then(|| target.source.resync_requests());
         loop {
             tokio::select! {
                 biased;

@@ -17,12 +17,12 @@ use weida_core::Filter;
 use weida_engine::adapter::TopicDrops;
 use weida_engine::{Delivery, Resent};
 
-use super::sent_state::{Digest, SentState, SentValue};
 use crate::errors::NOT_AUTHORIZED;
 use crate::link::frame::{Frame, RefusalCode};
 use crate::link::message::{self, Encoded};
 use crate::link::sender::{LinkSender, SendOptions, SenderEvent};
 use crate::link::stream::LinkStream;
+use crate::routes::sent_state::{Digest, SentState, SentValue};
 
 /// The most messages and bytes that wait for one subscriber. All subscribers share the payloads.
 const MAX_MESSAGES: usize = 8192;

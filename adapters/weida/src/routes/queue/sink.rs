@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_broker::{OfferError, PendingCommits, QueueKind};
 use weida_engine::engine::Unroutable;
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
-    BoxFuture, Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
+    BoxFuture, Delivery, DeliveryId, Envelope, Original, Outcome, Refusal, Resent, SinkHandle,
+    Topic, WEIDA,
 };
 
 use super::{Queue, QueueLease, RouteQueues};
@@ -20,7 +22,9 @@ use crate::errors::SendFailure;
 use crate::origin::{SEQUENCE_HEADER, keep_topic};
 use crate::peer_path;
 use crate::peer_path::PeerPath;
+use crate::routes::resync::forward_requests;
 use crate::routes::route::WeidaRoute;
+use crate::routes::sent_state::{SentState, SentValue};
 use crate::routes::topic::destination_topic;
 
 /// Maximum number of deliveries that the sink takes from its route at once.
@@ -34,11 +38,19 @@ pub(super) struct QueueSink {
     pub(super) sink: SinkHandle,
     /// Whether the route's source is the queue's own path.
     pub(super) is_inlet: bool,
+    /// The values that each queue has got, by its path and the token of its consumer.
+    pub(super) sent: SentState,
 }
+
+/// The deliveries that wait for their commit, each with its outcome and its value if it is state.
+type Uncommitted = PendingCommits<(DeliveryId, Outcome, Option<SentValue>)>;
 
 impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+    /// `resync` signals that a consumer asks for the source's state.
+    pub(super) async fn run(mut self, resync: Arc<Notify>, stop: CancellationToken) {
+        let completer = self.sink.completer();
+        let mut requests = pin!(forward_requests(&resync, &completer));
         let queues = self.queues.load_full();
         let mut loading = pin!(async move {
             for lease in queues.values() {
@@ -59,6 +71,7 @@ impl QueueSink {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
+                () = &mut requests => return,
                 () = &mut loading, if !is_loaded => is_loaded = true,
                 () = uncommitted.ready() => self.confirm(&mut uncommitted),
                 Some(path) = room.changes.next() => {
@@ -83,16 +96,46 @@ impl QueueSink {
         }
     }
 
-    fn confirm(&self, uncommitted: &mut PendingCommits<(DeliveryId, Outcome)>) {
+    fn confirm(&self, uncommitted: &mut Uncommitted) {
         let mut stored = Vec::new();
-        while let Some(((id, outcome), is_stored)) = uncommitted.pop() {
+        let mut values = Vec::new();
+        while let Some(((id, outcome, value), is_stored)) = uncommitted.pop() {
             if is_stored {
+                values.extend(value);
                 stored.push((id, outcome));
             } else {
                 self.refuse(&self.path, id, OfferError::StoreFull);
             }
         }
+        self.sent.confirm(values);
         self.sink.complete(stored);
+    }
+
+    /// Returns whether a message only repeats state that its queue does not need. The source sends
+    /// the state of all sites whenever one of them asks.
+    fn is_redundant(&self, envelope: &Envelope) -> bool {
+        if Resent::of(envelope).is_none() {
+            return false;
+        }
+        let Ok(lease) = self.select(envelope) else {
+            return true;
+        };
+        let Some(token) = *lease.resync_token.lock() else {
+            // Without any request, the source has resent a value that it may not have sent before.
+            let queues = self.queues.load();
+            return queues
+                .values()
+                .any(|other| other.resync_token.lock().is_some());
+        };
+        let digest = self.sent.digest(envelope, envelope.topic.as_str());
+        self.sent.has_value((lease.queue.path(), token), digest)
+    }
+
+    /// Records a message that a queue has taken, if its consumer keeps state.
+    fn record(&self, lease: &QueueLease, envelope: &Envelope) -> Option<SentValue> {
+        let token = (*lease.resync_token.lock())?;
+        let digest = self.sent.digest(envelope, envelope.topic.as_str());
+        self.sent.record((lease.queue.path(), token), digest)
     }
 
     fn select(&self, envelope: &Envelope) -> Result<Arc<QueueLease>, SendFailure> {
@@ -113,12 +156,16 @@ impl QueueSink {
         &self,
         room: &mut RoomWatch,
         batch: impl Iterator<Item = Delivery>,
-        uncommitted: &mut PendingCommits<(DeliveryId, Outcome)>,
+        uncommitted: &mut Uncommitted,
     ) {
         // Keys with a refused message, which later messages must not overtake.
         let mut blocked: Vec<(u64, OfferError)> = Vec::new();
         let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
         for delivery in batch {
+            if self.is_redundant(&delivery.envelope) {
+                self.sink.complete([(delivery.id, Outcome::Filtered)]);
+                continue;
+            }
             let lease = match self.select(&delivery.envelope) {
                 Ok(lease) => lease,
                 Err(failure) => {
@@ -140,7 +187,10 @@ impl QueueSink {
                 }
             };
             match queue.offer(envelope) {
-                Ok(commit) => uncommitted.push(commit, (delivery.id, lease.stored())),
+                Ok(commit) => {
+                    let value = self.record(&lease, &delivery.envelope);
+                    uncommitted.push(commit, (delivery.id, lease.stored(), value));
+                }
                 Err(error) => {
                     self.refuse(queue.path(), delivery.id, error);
                     // A message that was spooled waits for a subscription whatever the route says.

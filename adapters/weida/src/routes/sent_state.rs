@@ -1,4 +1,4 @@
-//! Remembers which values the subscribers of a path have.
+//! Remembers which values the subscribers of a path, or the queues of a route, have.
 //!
 //! A source sends all its state whenever one subscriber asks, as each does after a reconnection.
 //! Only the values that a subscriber lacks cross its line.
@@ -52,8 +52,13 @@ impl SentState {
 
     /// Returns whether a message only repeats what the subscriber has.
     pub(super) fn is_redundant(&self, subscriber: impl Hash, digest: Digest) -> bool {
+        digest.is_resent && self.has_value(subscriber, digest)
+    }
+
+    /// Returns whether the subscriber has the value of a message that is state, whatever its expiry.
+    pub(super) fn has_value(&self, subscriber: impl Hash, digest: Digest) -> bool {
         let slot = self.hasher.hash_one((subscriber, digest.topic));
-        digest.is_resent && self.values.lock().get(&slot).copied() == digest.value.zip(Some(true))
+        self.values.lock().get(&slot).copied() == digest.value.zip(Some(true))
     }
 
     /// Records that a message is sent.
