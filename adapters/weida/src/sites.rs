@@ -40,7 +40,7 @@ const MAX_DENIALS: usize = 16;
 const DENIAL_LIFETIME: Duration = Duration::from_mins(2);
 
 const KEY: Bytes = Bytes::from_static(b"!sites");
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// The least time between two writes to the store, and the most while a site is online.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,6 +62,8 @@ struct State {
     /// The connections of all gateways, whether they are sites or not.
     links: HashMap<ConnectionId, Link>,
     denials: VecDeque<(DeniedPeer, Instant)>,
+    /// The sites that were online in the last run, and were removed or renamed before this one.
+    former: BTreeMap<String, Fingerprint>,
 }
 
 struct Site {
@@ -79,6 +81,7 @@ struct Site {
 /// A site in the store.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct SavedSite {
+    name: String,
     /// In seconds since 1970.
     last_seen: u64,
     keep_alive_seconds: u64,
@@ -206,11 +209,16 @@ impl Sites {
     /// Returns, by name, the key of each site that is online or gone, and which of the two it is.
     pub(crate) fn presence(&self) -> BTreeMap<String, (Fingerprint, bool)> {
         let state = self.state.lock();
-        state
-            .sites
-            .iter()
-            .filter_map(|(key, site)| Some((self.name(key), (*key, site.is_present?))))
-            .collect()
+        let former = state.former.iter();
+        let mut presence: BTreeMap<_, _> = former
+            .map(|(name, key)| (name.clone(), (*key, false)))
+            .collect();
+        for (key, site) in &state.sites {
+            if let Some(is_present) = site.is_present {
+                presence.insert(self.name(key), (*key, is_present));
+            }
+        }
+        presence
     }
 
     fn name(&self, key: &Fingerprint) -> String {
@@ -276,13 +284,7 @@ impl Sites {
         let mut saved: BTreeMap<String, SavedSite> = row
             .and_then(|row| record::decode(&KEY, VERSION, &row).ok())
             .unwrap_or_default();
-        for (key, site) in &mut self.state.lock().sites {
-            if let Some(saved) = saved.get(&key.to_string())
-                && site.last_seen.is_none()
-            {
-                site.restore(saved, Instant::now());
-            }
-        }
+        self.restore(&saved);
         self.changed.send_replace(());
         let mut changes = self.changes();
         loop {
@@ -302,19 +304,38 @@ impl Sites {
         }
     }
 
+    fn restore(&self, saved: &BTreeMap<String, SavedSite>) {
+        let mut state = self.state.lock();
+        for (key, saved) in saved {
+            let Ok(key) = key.parse::<Fingerprint>() else {
+                continue;
+            };
+            let is_current = state.sites.contains_key(&key) && self.name(&key) == saved.name;
+            if !is_current && !saved.is_gone {
+                state.former.insert(saved.name.clone(), key);
+            }
+            if let Some(site) = state.sites.get_mut(&key)
+                && site.last_seen.is_none()
+            {
+                site.restore(saved, Instant::now());
+            }
+        }
+    }
+
     fn to_saved(&self) -> BTreeMap<String, SavedSite> {
         let state = self.state.lock();
         state
             .sites
             .iter()
-            .filter_map(|(key, site)| Some((key.to_string(), site.to_saved()?)))
+            .filter_map(|(key, site)| Some((key.to_string(), site.to_saved(self.name(key))?)))
             .collect()
     }
 }
 
 impl Site {
-    fn to_saved(&self) -> Option<SavedSite> {
+    fn to_saved(&self, name: String) -> Option<SavedSite> {
         Some(SavedSite {
+            name,
             last_seen: self.last_seen?.duration_since(UNIX_EPOCH).ok()?.as_secs(),
             keep_alive_seconds: self.keep_alive.as_secs(),
             is_gone: self.is_present == Some(false),
@@ -425,5 +446,16 @@ mod tests {
         save(&sites, &store).await;
 
         assert!(is_gone(&start(&store, |_| {}).await));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn site_that_was_removed_between_two_runs_does_not_stay_online() {
+        let store = MemoryStore::new(64, 1 << 16);
+        start(&store, |site| site.last_seen = Some(SystemTime::now())).await;
+        assert!(start(&store, |_| {}).await.presence().is_empty());
+
+        let sites = Sites::default();
+        save(&sites, &store).await;
+        assert!(!sites.presence()["s7"].1);
     }
 }
