@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 use weida::{ConnectionId, Fingerprint, RawConnection, codes};
 use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::{DeniedPeer, SiteInfo};
+use weida_engine::adapter::{DeniedPeer, Incident, SiteInfo};
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
@@ -92,6 +92,8 @@ struct Link {
     connection: RawConnection,
     instance: u64,
     successor: Arc<Notify>,
+    /// When it has answered although another process had connected with its key.
+    duplicated_at: Option<Instant>,
     keep_alive: Duration,
     last_packet: Instant,
     bytes_sent: u64,
@@ -168,12 +170,46 @@ impl Sites {
             connection: connection.clone(),
             instance,
             successor: Arc::default(),
+            duplicated_at: None,
             keep_alive: keep_alive.min(LinkSettings::MAX_KEEP_ALIVE),
             last_packet: Instant::now(),
             bytes_sent: 0,
             bytes_received: 0,
         });
         Arc::clone(&link.successor)
+    }
+
+    /// Records that a connection is still alive after its signal has fired.
+    pub(crate) fn record_duplicate(&self, connection: &RawConnection) {
+        if let Some(link) = self.state.lock().links.get_mut(&connection.id()) {
+            link.duplicated_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns an incident for each site whose key is used by two running gateways.
+    pub(crate) fn incidents(&self) -> Vec<Incident> {
+        let state = self.state.lock();
+        let mut duplicates = HashMap::new();
+        for link in state.links.values() {
+            let is_twin = |other: &Link| {
+                other.instance != link.instance && other.connection.peer() == link.connection.peer()
+            };
+            if let Some(since) = link.duplicated_at
+                && let Some(key) = key_of(&link.connection)
+                && state.sites.contains_key(&key)
+                && state.links.values().any(is_twin)
+            {
+                duplicates.insert(key, since);
+            }
+        }
+        let incidents = duplicates.into_iter().map(|(key, since)| Incident {
+            code: "site_key_shared",
+            subject: self.name(&key).into(),
+            message: "two running gateways have this site's key, and only one of them gets its \
+                      commands; give each a key and a `[[peer]]` entry of its own",
+            count: since.elapsed().as_secs() + 1,
+        });
+        incidents.collect()
     }
 
     pub(crate) fn set_backlog(&self, connection: &RawConnection, messages: u64) {

@@ -274,7 +274,9 @@ impl Component<WeidaAdapter> for WeidaComponent {
     }
 
     fn incidents(&self) -> Vec<Incident> {
-        self.0.active.lock().routes.incidents()
+        let mut incidents = self.0.active.lock().routes.incidents();
+        incidents.extend(self.0.sites.incidents());
+        incidents
     }
 
     fn refresh_metrics(&self) {

@@ -401,3 +401,16 @@ async fn new_site_gets_its_retained_commands_and_no_other_site_a_second_copy() {
     hub.wait_for_page("/api/v1/sites", r#""hub_backlog":2"#, TIMEOUT)
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_running_sites_with_one_key_raise_an_alarm() {
+    let (hub, address) = start_hub().await;
+    let site = start_site(&hub, address, "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    let key_file = site.path("data/identity.key");
+    let identity = format!("[identity]\nkey_file = '{}'", key_file.display());
+    let _clone = start_site(&hub, address, &identity).await;
+    expect_status(&hub, "site_key_shared").await;
+    assert!(hub.has_alarm("site_key_shared", "s7").await);
+}

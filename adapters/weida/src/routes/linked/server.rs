@@ -227,7 +227,11 @@ impl LinkServer {
                     stream.send(&Frame::Reloaded);
                     probe.set(close_if_silent(&connection).fuse());
                 }
-                () = &mut probe => {}
+                () = &mut probe => {
+                    if !connection.is_closed() {
+                        self.sites.record_duplicate(&connection);
+                    }
+                }
                 Ok(()) = services.changed() => {
                     if self.acl.has_permission(connection.peer().as_ref()) {
                         stream.send(&Frame::Reloaded);
