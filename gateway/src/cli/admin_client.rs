@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
-use super::{Exit, GlobalArgs, config_input, terminal};
+use super::{Exit, GlobalArgs, config_input, serving, terminal};
 use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
@@ -298,7 +298,8 @@ fn from_config(
     global: &GlobalArgs,
     tls: &TlsFiles,
 ) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), Exit> {
-    let admin = admin_location(&config_input(global.running_config_file()));
+    let file = global.running_config_file();
+    let admin = admin_location(&config_input(file.clone()));
     let token = admin.token.as_ref().and_then(client_token);
     if let Some(socket) = admin.socket
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()
@@ -312,12 +313,16 @@ fn from_config(
         );
         Exit::InvalidConfig
     })?;
-    if bind.port() == 0 {
-        return Err(terminal::usage(
-            "`admin.bind` has port 0, so the port is unknown: pass --url with the address from \
-             the gateway's startup log",
-        ));
-    }
+    let bind = if bind.port() == 0 {
+        serving::announced_admin(&file).ok_or_else(|| {
+            terminal::usage(
+                "`admin.bind` has port 0, so the port is unknown: pass --url with the address \
+                 from the gateway's startup log",
+            )
+        })?
+    } else {
+        bind
+    };
 
     let scheme = if admin.uses_tls { "https" } else { "http" };
     let url = format!("{scheme}://{}", reachable(bind));

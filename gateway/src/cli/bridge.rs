@@ -470,7 +470,8 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
     let stop = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
     let gateway = crate::start(config, stop.clone(), |started: Started| {
-        drop(on_start.send(started))
+        serving::announce_admin(started.admin);
+        drop(on_start.send(started));
     });
     let mut gateway = Box::pin(gateway);
     let started = tokio::select! {

@@ -55,7 +55,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     };
     let runtime = runtime(&config)?;
     let stop = CancellationToken::new();
-    let running = crate::start_with(config, inherited, stop, |_: Started| {});
+    let running = crate::start_with(config, inherited, stop, |started: Started| {
+        serving::announce_admin(started.admin);
+    });
     let report = block_on(runtime, running);
     if let (ExitStatus::Rejoin, Some(active)) = (report.exit, &report.active) {
         let Err(error) = restart(environment, active);

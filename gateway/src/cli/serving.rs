@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
@@ -20,9 +20,17 @@ use crate::config::{self, IMAGE_VARIABLE};
 /// The name of the admin token's file, beside the configuration.
 pub(super) const TOKEN_FILE: &str = "admin_token";
 
-/// Holds the path of the configuration that runs in this container. Unlike the volume, this folder
-/// is not shared with other containers, and it is writable even with `--read-only`.
-const RUNNING_FILE: &str = "/dev/shm/weida-gateway.config";
+/// Holds the path of the configuration that runs in this container.
+const RUNNING_FILE: &str = "weida-gateway.config";
+/// Holds the admin address of that configuration, whose port the system may have chosen.
+const ADDRESS_FILE: &str = "weida-gateway.address";
+
+/// Returns the path of a file in `$RUNTIME_DIRECTORY`, or else in `/dev/shm`. Unlike the volume, that
+/// folder is not shared with other containers, and it is writable even with `--read-only`.
+fn runtime_file(name: &str) -> PathBuf {
+    let folder = std::env::var_os("RUNTIME_DIRECTORY").unwrap_or_else(|| "/dev/shm".into());
+    Path::new(&folder).join(name)
+}
 
 /// Returns whether this process runs in the container image.
 pub(super) fn is_in_image() -> bool {
@@ -76,12 +84,31 @@ pub(super) fn announce(file: &Path) {
         && let Ok(file) = std::path::absolute(file)
     {
         // Without it, they only need `--config`.
-        let _: io::Result<()> = fs::write(RUNNING_FILE, file.as_os_str().as_bytes());
+        let _: io::Result<()> = fs::write(runtime_file(RUNNING_FILE), file.as_os_str().as_bytes());
     }
 }
 
 /// Returns the file that was last passed to [`announce`] in this container.
 pub(super) fn announced() -> Option<PathBuf> {
-    let path = is_in_image().then(|| fs::read(RUNNING_FILE).ok())??;
+    let path = is_in_image().then(|| fs::read(runtime_file(RUNNING_FILE)).ok())??;
     Some(std::ffi::OsStr::from_bytes(&path).into())
+}
+
+/// Lets the health check find the admin API if a read-only volume cannot have its socket.
+pub(super) fn announce_admin(address: SocketAddr) {
+    if is_in_image() {
+        // Without it, the health check needs the socket.
+        let _: io::Result<()> = fs::write(runtime_file(ADDRESS_FILE), address.to_string());
+    }
+}
+
+/// Returns the address that the gateway of `file` has passed to [`announce_admin`].
+pub(super) fn announced_admin(file: &Path) -> Option<SocketAddr> {
+    if announced()? != file {
+        return None;
+    }
+    fs::read_to_string(runtime_file(ADDRESS_FILE))
+        .ok()?
+        .parse()
+        .ok()
 }

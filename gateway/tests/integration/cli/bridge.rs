@@ -204,6 +204,30 @@ async fn bridge_under_systemd_keeps_the_state_that_it_has_elsewhere() {
     }
 }
 
+/// A read-only volume cannot have the socket.
+#[tokio::test(flavor = "multi_thread")]
+async fn bridge_in_the_image_is_healthy_without_its_admin_socket() {
+    let volume = tempfile::tempdir().unwrap();
+    let runtime = tempfile::tempdir().unwrap();
+    let process = Process::builder(BINARY)
+        .args("bridge --from mqtt://127.0.0.1:1 --topic a --to nats://127.0.0.1:1".split(' '))
+        .env("WEIDA_GATEWAY_IMAGE", "image")
+        .env("RUNTIME_DIRECTORY", runtime.path())
+        .env("STATE_DIRECTORY", volume.path())
+        .ready(Ready::Line("is running".to_owned()))
+        .ready_within(TIMEOUT);
+    let _bridge = process.spawn().await.unwrap();
+    let folder = std::fs::read_dir(volume.path()).unwrap().next().unwrap();
+    std::fs::remove_file(folder.unwrap().path().join("admin.sock")).unwrap();
+    let check = std::process::Command::new(BINARY)
+        .args(["status", "--ready"])
+        .env("WEIDA_GATEWAY_IMAGE", "image")
+        .env("RUNTIME_DIRECTORY", runtime.path())
+        .output()
+        .unwrap();
+    assert!(check.status.success(), "{check:?}");
+}
+
 #[test]
 fn printed_file_passes_check() {
     let folder = tempfile::tempdir().unwrap();
