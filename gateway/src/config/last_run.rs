@@ -128,7 +128,7 @@ impl Config {
         file.write_all(content)?;
         file.as_file().sync_all()?;
         file.persist(path)?;
-        Ok(())
+        fs::File::open(&self.gateway.data_dir)?.sync_all()
     }
 
     fn last_run_file(&self) -> PathBuf {
