@@ -133,17 +133,24 @@ impl GatewayState {
         }));
     }
 
-    /// Returns a file of `next` with an expired certificate whose predecessor is still valid.
-    pub(crate) fn expired_replacement<'a>(&self, next: &'a Config) -> Option<&'a Path> {
+    /// Returns a file of `next` whose certificate has expired or is not valid yet, although its
+    /// predecessor is valid.
+    pub(crate) fn invalid_replacement<'a>(&self, next: &'a Config) -> Option<&'a Path> {
         let now = SystemTime::now();
         let active = self.active_config.load();
+        let is_valid_in_use = |subject: &str| {
+            let mut ends = active.certificates.iter();
+            let mut starts = active.certificate_starts.iter();
+            ends.any(|(name, expiry)| **name == *subject && *expiry > now)
+                && !starts.any(|(name, start)| **name == *subject && *start > now)
+        };
+        let is_invalid = |file: &Path| {
+            certificate_expiry(file).is_some_and(|expiry| expiry <= now)
+                || certificate_start(file).is_some_and(|start| start > now)
+        };
         let mut files = own_certificates(next).into_iter();
-        let expired = files.find(|(subject, file)| {
-            let mut in_use = active.certificates.iter();
-            in_use.any(|(name, expiry)| **name == **subject && *expiry > now)
-                && certificate_expiry(file).is_some_and(|expiry| expiry <= now)
-        });
-        expired.map(|(_, file)| file)
+        let found = files.find(|(subject, file)| is_valid_in_use(subject) && is_invalid(file));
+        found.map(|(_, file)| file)
     }
 
     /// Returns a number that changes with the secret and certificate files of a broker.

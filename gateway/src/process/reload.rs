@@ -194,15 +194,16 @@ impl Preparer {
         })))
     }
 
-    /// Fails if `config` would replace a valid certificate with an expired one.
+    /// Fails if `config` would replace a valid certificate with one that is not valid now.
     fn check_certificates(&self, config: &Config) -> Result<(), Vec<Diagnostic>> {
-        let Some(path) = self.state.expired_replacement(config) else {
+        let Some(path) = self.state.invalid_replacement(config) else {
             return Ok(());
         };
         let mut out = Diagnostics::default();
         report!(out, error "E027" at Location::default(),
-            "the certificate in {} has expired, and the one in use has not", path.display();
-            help: "replace the file with a newly issued certificate");
+            "the certificate in {} has expired or is not valid yet, and the one in use is valid",
+            path.display();
+            help: "replace the file with a valid certificate, or check the system clock");
         Err(out.entries().to_vec())
     }
 }

@@ -37,6 +37,13 @@ fn expired_certificate_is_an_alarm_but_never_replaces_a_valid_one() {
     write_certificate(&gateway, true);
     assert_ne!(exit_code(&gateway, "reload"), Some(0));
     assert_eq!(gateway.wait_for_log("LIF022")["finding"], "E027");
+    let mut early = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    early.not_before = rcgen::date_time_ymd(4000, 1, 1);
+    let key = rcgen::KeyPair::generate().unwrap();
+    gateway.write("tls.crt", &early.self_signed(&key).unwrap().pem());
+    gateway.write("tls.key", &key.serialize_pem());
+    assert_ne!(exit_code(&gateway, "reload"), Some(0));
+    write_certificate(&gateway, true);
 
     gateway.stop();
     gateway.start();
