@@ -233,6 +233,8 @@ enum LineProblem {
     Series,
     #[error("a field is not written as `key=value`")]
     Field,
+    #[error("a name ends with a backslash")]
+    Backslash,
     #[error("a quoted value does not end on this line")]
     OpenQuote,
     #[error("a value is not a number, a boolean or quoted text")]
@@ -262,9 +264,7 @@ pub(crate) fn stamp(text: &str, timestamp: i64) -> Result<String, InvalidLine> {
 
 fn stamp_line(line: &str, default_timestamp: &str, out: &mut String) -> Result<(), LineProblem> {
     let (series, rest) = split_at_unescaped(line, b" ");
-    if !is_series(series) {
-        return Err(LineProblem::Series);
-    }
+    check_series(series)?;
     let mut rest = rest.trim_start_matches(' ');
     let mut fields = Vec::new();
     loop {
@@ -272,6 +272,7 @@ fn stamp_line(line: &str, default_timestamp: &str, out: &mut String) -> Result<(
         if key.is_empty() {
             return Err(LineProblem::Field);
         }
+        check_name(key)?;
         let value = after_key.strip_prefix('=').ok_or(LineProblem::Field)?;
         let (is_finite, after_value) = skip_value(value)?;
         if is_finite {
@@ -296,18 +297,33 @@ fn stamp_line(line: &str, default_timestamp: &str, out: &mut String) -> Result<(
     Ok(())
 }
 
-fn is_series(text: &str) -> bool {
+fn check_series(text: &str) -> Result<(), LineProblem> {
     let (measurement, mut tags) = split_at_unescaped(text, b",");
+    // InfluxDB skips NUL like white space.
+    if measurement.is_empty() || measurement.starts_with('\0') {
+        return Err(LineProblem::Series);
+    }
+    check_name(measurement)?;
     while let Some(tag) = tags.strip_prefix(',') {
         let (key, rest) = split_at_unescaped(tag, b"=,");
         let (value, rest) = split_at_unescaped(rest.strip_prefix('=').unwrap_or_default(), b",");
         if key.is_empty() || value.is_empty() {
-            return false;
+            return Err(LineProblem::Series);
         }
+        check_name(key)?;
+        check_name(value)?;
         tags = rest;
     }
-    // InfluxDB skips NUL like white space.
-    !measurement.is_empty() && !measurement.starts_with('\0')
+    Ok(())
+}
+
+/// Rejects a name that ends with an escaped backslash. Parts of InfluxDB take the delimiter after
+/// it for an escaped one and others do not, which crashes version 1.6.
+fn check_name(name: &str) -> Result<(), LineProblem> {
+    if name.ends_with('\\') {
+        return Err(LineProblem::Backslash);
+    }
+    Ok(())
 }
 
 /// Returns whether the value at the start of `text` can be stored, and the text after it.

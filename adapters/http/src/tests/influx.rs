@@ -118,6 +118,11 @@ fn line_protocol_is_validated_and_stamped() {
         "m v=1 now",
         "m,t v=1",
         "m,t=1",
+        r#"f k\\="a=""#,
+        r#"m a\\=1,b="x""#,
+        r"m\\ v=1",
+        r"m,t\\=a v=1",
+        r"m,t=a\\,u=b v=1",
     ] {
         let reason = encode(&reading("7", payload));
         assert!(
