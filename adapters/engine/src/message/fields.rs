@@ -29,6 +29,9 @@ pub const CORRELATION: &str = "correlation-id";
 pub const TIME: &str = "message-time";
 /// [`Envelope::expires_at`] in a protocol without an expiry, in milliseconds since the Unix epoch.
 pub const EXPIRY: &str = "message-expiry";
+/// September 2001. A lower [`EXPIRY`] is a duration, has another unit, or comes from a clock that
+/// was not set. It must not make a route discard the message.
+const MIN_EXPIRY: i64 = 1_000_000_000_000;
 /// The protocol headers from which an expiry is read.
 pub const EXPIRY_ORIGINS: &[&str] = &["amqp.expiration", "amqp.absolute-expiry-time"];
 /// An MQTT Content Type that is too long for [`Envelope::content_type`].
@@ -109,7 +112,7 @@ pub enum Field {
     Correlation,
     /// [`TIME`], which is above 0.
     Time(i64),
-    /// [`EXPIRY`], which is above 0.
+    /// [`EXPIRY`], which is after the year 2000.
     Expiry(i64),
 }
 
@@ -121,7 +124,9 @@ impl Field {
             REPLY_TO if value_type == HeaderType::TEXT => Some(Self::ReplyTo),
             CORRELATION if value_type != HeaderType::NULL => Some(Self::Correlation),
             TIME => millis().map(Self::Time),
-            EXPIRY => millis().map(Self::Expiry),
+            EXPIRY => millis()
+                .filter(|millis| *millis >= MIN_EXPIRY)
+                .map(Self::Expiry),
             _ => None,
         }
     }
@@ -468,6 +473,19 @@ mod tests {
             let mut envelope = message(headers);
             envelope.pin_arrival();
             assert_eq!(envelope.time_or_arrival_nanos(), envelope.arrival_nanos());
+        }
+    }
+
+    #[test]
+    fn header_that_is_no_plausible_time_is_no_expiry() {
+        for (text, expires) in [
+            ("3600", false),
+            ("1700000000", false),
+            ("1700000000000", true),
+        ] {
+            let mut envelope = message(&[(EXPIRY, text)]);
+            envelope.read_expiry_header(Instant::now());
+            assert_eq!(envelope.expires_at.is_some(), expires, "{text}");
         }
     }
 }

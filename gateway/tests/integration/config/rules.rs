@@ -686,7 +686,8 @@ fn route_removes_and_replaces_the_content_type_and_the_expiry() {
         assert_eq!(names, kept, "{keys}");
     }
 
-    let gateway = RouteSet::new(&[with_keys(A_TO_B, "headers.set = { message-expiry = '1' }")]);
+    let keys = "headers.set = { message-expiry = '1700000000000' }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
     let mut envelope = gateway.receive("ab", "x", &Via::new());
     envelope.expires_at = Some(envelope.received_at + Duration::from_secs(3600));
     assert_eq!(gateway.apply("ab", &mut envelope), Err(Outcome::Expired));
