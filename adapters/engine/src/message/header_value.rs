@@ -39,10 +39,13 @@ pub fn to_text(
 }
 
 /// Percent-encodes the control characters, spaces, colons and non-ASCII characters of a header name
-/// that a protocol does not allow.
+/// that a protocol does not allow. The empty name becomes `%%`.
 #[must_use]
 pub fn encode_name(name: &str) -> Cow<'_, str> {
     const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b':');
+    if name.is_empty() {
+        return "%%".into();
+    }
     utf8_percent_encode(name, ESCAPED).into()
 }
 

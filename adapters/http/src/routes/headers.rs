@@ -81,8 +81,11 @@ pub(crate) fn value(text: &str) -> HeaderValue {
 }
 
 /// Returns `text` as a field name, with the characters that a name cannot have percent-encoded.
-/// Returns `None` if it is empty or longer than 64 KiB.
+/// Returns `None` if it is longer than 64 KiB.
 fn name(text: &str) -> Option<HeaderName> {
+    if text.is_empty() {
+        return HeaderName::try_from(&*header_value::encode_name(text)).ok();
+    }
     HeaderName::try_from(text).ok().or_else(|| {
         let mut encoded = String::new();
         let keep = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
@@ -175,5 +178,10 @@ mod tests {
         let headers = read(&fields).unwrap();
         let values = Vec::from_iter(headers.outgoing().map(|header| header.bytes()));
         assert_eq!(values.concat(), b"\xff\xff");
+    }
+
+    #[test]
+    fn empty_name_is_encoded() {
+        assert_eq!(name("").unwrap().as_str(), "%%");
     }
 }
