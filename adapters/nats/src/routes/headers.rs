@@ -391,6 +391,8 @@ impl HeaderEncoder {
             let value = header.text;
             let name = match name {
                 _ if is_implied(header, &envelope.headers) => continue,
+                // Only the message's deletion field may delete a key.
+                _ if (is_bucket || !is_from_nats) && kv::is_removal(header) => continue,
                 SOURCE_MSG_ID if original_id.is_some() => MSG_ID,
                 MESSAGE_ID if original_id == Some(value) && !has(HAS_MESSAGE_ID) => continue,
                 MESSAGE_ID if sets_id && original_id.is_none() => MSG_ID,

@@ -1,6 +1,6 @@
 //! The changes to a key of a bucket, and the headers that represent them.
 
-use weida_engine::message::fields::DELETION;
+use weida_engine::message::fields::{DELETION, Header};
 use weida_engine::{Envelope, HeadersError};
 
 use crate::codec::HeaderList;
@@ -20,6 +20,11 @@ pub(super) const REPLACES: &str = "nats.kv-replaces";
 pub(super) const OPERATION: &str = "KV-Operation";
 /// The NATS header of the marker that a server writes when it removes a key itself.
 const MARKER_REASON: &str = "Nats-Marker-Reason";
+
+/// Returns whether clients take a message with this header for the removal of a key.
+pub(super) fn is_removal(header: Header<'_>) -> bool {
+    header.name.eq_ignore_ascii_case(OPERATION) && matches!(&*header.bytes(), b"DEL" | b"PURGE")
+}
 
 /// A change to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

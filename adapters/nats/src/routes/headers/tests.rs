@@ -306,3 +306,31 @@ fn ttl_sets_the_expiry() {
     let (mapped, _) = map_delivery(&[("Nats-TTL", "60")], Some(&old)).unwrap();
     assert!(mapped.is_expired(mapped.received_at));
 }
+
+#[test]
+fn header_of_a_publisher_does_not_delete_a_key() {
+    for (destination, is_from_nats, expected) in [
+        (Destination::Bucket, false, None),
+        (Destination::Bucket, true, None),
+        (Destination::Stream, false, None),
+        (Destination::Stream, true, Some("PURGE")),
+    ] {
+        let mut message = envelope();
+        message.payload = "value".into();
+        let headers = &mut message.headers;
+        headers.push(kv::OPERATION, "PURGE").unwrap();
+        // `DEL` as an AMQP byte array.
+        let pushed = headers.push_typed(kv::OPERATION, "REVM", HeaderType::BINARY);
+        pushed.unwrap();
+        if is_from_nats {
+            message.headers.push(SOURCE_SUBJECT, "a").unwrap();
+        }
+        let mut encoder = encoder(destination, &[]);
+        encoder.encode(&message).unwrap();
+        assert_eq!(
+            encoder.headers.get(kv::OPERATION),
+            expected,
+            "{destination:?}"
+        );
+    }
+}
