@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig};
-use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, ServerPool, with_timeout};
 
 use super::login::Login;
 use super::server_details::ServerDetails;
@@ -57,7 +57,8 @@ impl Broker {
         url: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<C, Disconnect> {
-        let connection = with_timeout(self.connect_timeout, C::open(self, url, metrics)).await?;
+        let opened = with_timeout(self.connect_timeout, C::open(self, url, metrics)).await;
+        let connection = opened.map_err(|error| without_pin_advice(error, url))?;
         // A WebSocket URL usually leads to a proxy, which hides the announced addresses.
         if self.nats.discover && url.websocket.is_none() {
             let announced = connection.server_info().cluster_urls.iter();
@@ -75,6 +76,18 @@ impl Broker {
             url.configured_host = Some(announcer.certificate_name().into());
         }
         Some(url)
+    }
+}
+
+/// Replaces the advice to pin a server's key, if an attacker may have announced that server.
+fn without_pin_advice(error: Disconnect, url: &BrokerUrl) -> Disconnect {
+    match &url.configured_host {
+        Some(name) if error.kind == DisconnectKind::Tls => error.with_detail(format_args!(
+            "{}:{} was announced outside TLS, and needs a certificate for {name}; if the server \
+             is yours, add it to `url`",
+            url.host, url.port
+        )),
+        _ => error,
     }
 }
 

@@ -110,7 +110,14 @@ async fn log_in_at_announced_server<C: Connect>(
     let first = Box::pin(broker.connect::<C>(&broker.urls[0], &metrics)).await;
     assert_eq!(first.err().map(|error| error.to_string()), None);
     let second = Box::pin(broker.connect::<C>(&broker.pool.urls()[1], &metrics)).await;
-    second.map(drop).map_err(|error| error.kind)
+    second.map(drop).map_err(|error| {
+        let text = error.to_string();
+        assert!(
+            text.contains("announced") && !text.contains("tls.pin"),
+            "{text}"
+        );
+        error.kind
+    })
 }
 
 #[tokio::test]
