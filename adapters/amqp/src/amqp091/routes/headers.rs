@@ -24,6 +24,8 @@ use crate::text::random_id;
 use crate::topic::{ERROR, ID, PEER, SENT_TO, VIA, VIA_PROPERTY, is_forged};
 use field_text::{from_text, to_text};
 
+/// RabbitMQ's direct reply-to pseudo-queue.
+pub(super) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// Ten years. RabbitMQ closes the channel if `expiration` is longer.
 const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
 
@@ -312,7 +314,12 @@ fn set_property(properties: &mut Properties, name: &str, text: &str, value_type:
         MESSAGE_ID if text.contains('\0') => headers.push(("x-message-id".into(), text.into())),
         MESSAGE_ID => properties.message_id = encoded("x-message-id"),
         PRIORITY => properties.priority = text.parse().ok(),
-        EXPIRATION => properties.expiration = owned(),
+        EXPIRATION => {
+            let millis = text.parse::<u128>();
+            if millis.is_ok_and(|millis| millis <= MAX_EXPIRATION_MILLIS) {
+                properties.expiration = owned();
+            }
+        }
         AMQP_TYPE => properties.kind = short_or_header(text, name, headers),
         AMQP_APP_ID => properties.app_id = short_or_header(text, name, headers),
         USER_ID => properties.user_id = owned(),
@@ -321,6 +328,8 @@ fn set_property(properties: &mut Properties, name: &str, text: &str, value_type:
             properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000);
         }
         CORRELATION_ID => properties.correlation_id = encoded("x-correlation-id"),
+        // RabbitMQ would close the channel, which has no consumer for direct replies.
+        REPLY_TO if text == DIRECT_REPLY_TO => headers.push(("x-reply-to".into(), text.into())),
         REPLY_TO => properties.reply_to = short_or_header(text, "x-reply-to", headers),
         _ => {
             // RabbitMQ converts the same annotations to headers.

@@ -5,6 +5,7 @@ use std::task::{Context, Poll};
 
 use weida_engine::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
 
+use super::headers::DIRECT_REPLY_TO;
 use super::headers::to_reply;
 use crate::amqp091::{
     Channel, ChannelDelivery, ClientError, ConsumeOptions, Consumer, Properties, Queue,
@@ -12,9 +13,6 @@ use crate::amqp091::{
 };
 use crate::text::random_id;
 use crate::topic::{ERROR, ERROR_PROPERTY, outcome_of_error};
-
-/// RabbitMQ's direct reply-to pseudo-queue.
-const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 /// The smallest number of pending requests at which the timed-out ones are removed.
 const MIN_PRUNE_AT: usize = 64;

@@ -334,3 +334,15 @@ fn property_that_does_not_fit_is_encoded_or_becomes_a_header() {
     let built = build(&envelope(&[(MESSAGE_ID, "\u{1a}")]));
     assert_eq!(built.id(), "base64url:Gg");
 }
+
+#[test]
+fn values_over_which_the_broker_closes_the_channel_are_not_properties() {
+    let built = build(&envelope(&[
+        (REPLY_TO, DIRECT_REPLY_TO),
+        (PERSISTENT, "1"),
+        (EXPIRATION, "soon"),
+    ]));
+    assert_eq!(built.reply_to, None);
+    assert_eq!(built.text_header("x-reply-to"), Some(DIRECT_REPLY_TO));
+    assert_eq!(built.expiration, None);
+}

@@ -262,7 +262,13 @@ pub(super) fn from_headers(
 ) -> Message {
     let mut message = Message::default();
     write_body(&mut message, headers, payload, content_type);
-    for (field, text, value_type) in fields(headers) {
+    for (mut field, text, value_type) in fields(headers) {
+        // RabbitMQ accepts a longer value, and then disconnects each 0-9-1 consumer of the queue.
+        if let Field::Property(name @ (CONTENT_ENCODING | AMQP_TYPE | AMQP_APP_ID)) = field
+            && text.len() > u8::MAX.into()
+        {
+            field = Field::Application(name);
+        }
         match field {
             Field::Property(name) => set_property(&mut message, name, text, value_type),
             Field::Application(name) => insert(

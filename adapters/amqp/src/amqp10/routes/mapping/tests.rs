@@ -256,3 +256,16 @@ fn error_property_is_not_a_reply() {
         Outcome::Refused(Refusal::TooLarge)
     );
 }
+
+#[test]
+fn value_that_is_too_long_for_a_0_9_1_consumer_stays_a_header() {
+    for name in ["content-encoding", "amqp-type", "amqp-app-id"] {
+        for (size, is_header) in [(255, false), (256, true)] {
+            let mut headers = Headers::new();
+            headers.push(name, "x".repeat(size)).unwrap();
+            let message = from_headers(&headers, &"".into(), None);
+            let header = message.application_properties.get(name);
+            assert_eq!(header.is_some(), is_header, "{name}");
+        }
+    }
+}
