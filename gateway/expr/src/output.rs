@@ -91,7 +91,7 @@ pub(crate) fn payload(
     as_cbor: bool,
 ) -> Result<(Vec<u8>, &'static str), EvalProblem> {
     let value = unwrap_optional(value);
-    let encoder = Encoder { value, depth: 0 };
+    let encoder = Encoder::new(value);
     let mut out = Vec::with_capacity(128);
     if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
         Ok((bytes.inner().to_vec(), "application/octet-stream"))
@@ -108,20 +108,46 @@ pub(crate) fn payload(
     }
 }
 
+/// Encodes a value so that equal values have equal bytes. Unlike JSON, CBOR has every number.
+pub(crate) fn comparable(value: &dyn Val) -> Result<Vec<u8>, EvalProblem> {
+    let mut encoder = Encoder::new(value);
+    encoder.unifies_numbers = true;
+    let mut out = Vec::new();
+    let written = ciborium::into_writer(&encoder, &mut out);
+    written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
+    Ok(out)
+}
+
 /// Returns a value as JSON, for display.
 pub(crate) fn display(value: &dyn Val) -> String {
-    serde_json::to_string(&Encoder { value, depth: 0 }).unwrap_or_else(|error| error.to_string())
+    serde_json::to_string(&Encoder::new(value)).unwrap_or_else(|error| error.to_string())
 }
+
+/// 2^53, up to which a double holds every integer.
+const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 struct Encoder<'a, 'v> {
     value: &'a (dyn Val + 'v),
     depth: usize,
+    /// Whether a double without a fraction is written as an integer.
+    unifies_numbers: bool,
+}
+
+impl<'a, 'v> Encoder<'a, 'v> {
+    const fn new(value: &'a (dyn Val + 'v)) -> Self {
+        Self {
+            value,
+            depth: 0,
+            unifies_numbers: false,
+        }
+    }
 }
 
 impl Serialize for Encoder<'_, '_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         let value = unwrap_optional(self.value);
         let depth = self.depth + 1;
+        let unifies_numbers = self.unifies_numbers;
         if self.depth > MAX_VALUE_DEPTH {
             Err(S::Error::custom("it nests too deeply"))
         } else if let Some(text) = value.downcast_ref::<CelString<'_>>() {
@@ -131,7 +157,11 @@ impl Serialize for Encoder<'_, '_> {
         } else if let Some(number) = value.downcast_ref::<CelUInt>() {
             out.serialize_u64(*number.inner())
         } else if let Some(number) = value.downcast_ref::<CelDouble>() {
-            if number.is_finite() || !out.is_human_readable() {
+            let is_whole =
+                number.inner().fract() == 0.0 && number.inner().abs() < MAX_EXACT_INTEGER;
+            if unifies_numbers && is_whole {
+                out.serialize_i64(*number.inner() as i64)
+            } else if number.is_finite() || !out.is_human_readable() {
                 out.serialize_f64(*number.inner())
             } else {
                 // JSON has no infinity or NaN, and the other values must not be lost.
@@ -150,6 +180,7 @@ impl Serialize for Encoder<'_, '_> {
             out.collect_seq(elements.map(|element| Encoder {
                 value: element.as_ref(),
                 depth,
+                unifies_numbers,
             }))
         } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
             // CEL maps have no order. Sorting gives equal messages equal payloads.
@@ -160,10 +191,12 @@ impl Serialize for Encoder<'_, '_> {
                     Encoder {
                         value: key.inner(),
                         depth,
+                        unifies_numbers,
                     },
                     Encoder {
                         value: field.as_ref(),
                         depth,
+                        unifies_numbers,
                     },
                 )
             }))

@@ -458,9 +458,7 @@ impl Run<'_, '_> {
     }
 
     fn reported_value(&mut self, on_change: &Expression) -> Result<Option<Vec<u8>>, EvalError> {
-        // Unlike JSON, CBOR can encode every number.
-        let encode = |value: &dyn Val| Ok(output::payload(value, true)?.0);
-        self.step(&"report.on_change", on_change, encode)
+        self.step(&"report.on_change", on_change, output::comparable)
     }
 
     /// Adds the values that `values` lacks. Returns `false` if one needs the payload of a deletion.

@@ -239,3 +239,10 @@ async fn name_that_shows_the_value_does_not_hide_a_change() {
         assert_eq!(route.delivered().await.len(), expected, "{keys}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn another_spelling_of_a_number_is_no_change() {
+    let mut route = TestRoute::restart(&FaultyStore::new(), ON_CHANGE).await;
+    route.report(&["a [1]", "a [1.0]", "a [1.5]"]).await;
+    assert_eq!(route.delivered().await, ["a [1]", "a [1.5]"]);
+}
