@@ -39,7 +39,7 @@ use weida_protocol::Agreed;
 
 use crate::access::AcceptedConnection;
 use crate::exec::Exec;
-use crate::link::{Link, OpenError, RecvHalf, SendError, SendHalf};
+use crate::link::{Link, OpenError, RecvHalf, SendError, SendHalf, SendQueue};
 use crate::shared::RuntimeShared;
 use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
@@ -135,6 +135,8 @@ struct Inner {
     read_limits: ReadLimits,
     /// Held by a sender while the connection's flow control may block it. See `start.rs`.
     write_turn: tokio::sync::Mutex<()>,
+    /// Set on QUIC.
+    send_queue: Option<Arc<SendQueue>>,
     receipts: Mutex<PendingReceipts>,
     /// Number of streams that the application holds.
     in_use: AtomicUsize,
@@ -147,6 +149,10 @@ struct Inner {
 impl Connection {
     pub(crate) fn new(shared: &Arc<RuntimeShared>, link: Link, auth: PeerAuth) -> Self {
         let limits = &shared.config.limits;
+        let send_queue = match &link {
+            Link::Quic(quic) => Some(SendQueue::new(quic, shared)),
+            Link::Inproc(_) | Link::Unix(_) => None,
+        };
         Self(Arc::new(Inner {
             id: ConnectionId::next(),
             link,
@@ -165,6 +171,7 @@ impl Connection {
             local_close: OnceLock::new(),
             read_limits: ReadLimits::new(limits),
             write_turn: tokio::sync::Mutex::default(),
+            send_queue,
             receipts: Mutex::new(PendingReceipts::new(
                 limits.max_concurrent_uni_streams as usize
                     + limits.max_concurrent_bidi_streams as usize,
@@ -297,7 +304,8 @@ impl Connection {
     /// This method is cancel safe.
     pub(crate) async fn open_uni(&self) -> Result<SendHalf> {
         let opened = self.0.link.open_uni().await;
-        opened.map_err(|error| self.open_error(error))
+        let stream = opened.map_err(|error| self.open_error(error))?;
+        Ok(stream.with_queue(self.0.send_queue.clone()))
     }
 
     /// Opens a bidirectional stream. See [`Connection::open_uni`].

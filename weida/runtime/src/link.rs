@@ -17,11 +17,13 @@ mod error;
 mod halves;
 pub(crate) mod inproc;
 mod priority;
+mod send_queue;
 pub(crate) mod unix;
 
 pub(crate) use self::error::{RecvError, SendError};
 use crate::socket::canonical;
 pub(crate) use halves::{RecvHalf, SendHalf, varint};
+pub(crate) use send_queue::SendQueue;
 
 /// An established transport connection.
 #[derive(Clone)]

@@ -5,16 +5,19 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::future::{Either, FutureExt as _};
 use quinn::VarInt;
 use tokio::io::ReadBuf;
+use weida_protocol::{Decoded, decode_preamble};
 
 use super::error::{RecvError, SendError};
 use super::inproc::{PipeReader, PipeWriter};
 use super::priority::{self, DefaultPriority};
+use super::send_queue::{QueuedStream, SendQueue};
 use super::unix::{UnixRecv, UnixSend};
 use crate::exec::{count_written_message, poll_once};
 
@@ -26,11 +29,15 @@ pub(crate) struct SendHalf {
     ended: bool,
     /// `None` on a local transport, or once the application has set a priority.
     priority: Option<DefaultPriority>,
+    /// Set for a one-way QUIC stream.
+    queue: Option<Arc<SendQueue>>,
 }
 
 enum SendKind {
     /// A QUIC send stream.
     Quic(quinn::SendStream),
+    /// A QUIC send stream whose last write went to the queue.
+    Queued(Arc<SendQueue>, Arc<QueuedStream>),
     /// An in-process stream.
     Inproc(PipeWriter),
     /// A Unix socket stream. It and its futures are boxed to keep the other variants small.
@@ -44,6 +51,7 @@ impl SendHalf {
             stream: SendKind::Quic(stream),
             ended: false,
             priority: Some(DefaultPriority::default()),
+            queue: None,
         }
     }
 
@@ -52,6 +60,7 @@ impl SendHalf {
             stream: SendKind::Inproc(pipe),
             ended: false,
             priority: None,
+            queue: None,
         }
     }
 
@@ -60,7 +69,50 @@ impl SendHalf {
             stream: SendKind::Unix(Box::new(stream)),
             ended: false,
             priority: None,
+            queue: None,
         }
+    }
+
+    /// Makes this stream respect the held bodies of its connection, and lets its own be held.
+    pub(crate) fn with_queue(mut self, queue: Option<Arc<SendQueue>>) -> Self {
+        self.queue = queue;
+        self
+    }
+
+    /// Passes the first write that makes a stream more than small to the queue, except for the
+    /// frame head. Returns whether the queue has taken `chunks`.
+    fn try_queue(&mut self, chunks: &mut [Bytes], bytes: usize) -> bool {
+        let (Some(queue), Some(default), SendKind::Quic(stream)) =
+            (&self.queue, &mut self.priority, &mut self.stream)
+        else {
+            return false;
+        };
+        if !default.leaves_first_line(bytes) || !queue.takes(default.written() + bytes as u64) {
+            return false;
+        }
+        if default.written() == 0 && !try_write_head(stream, &mut chunks[0]) {
+            return false;
+        }
+        let priority = default.after_write(bytes).unwrap_or_default();
+        let queued = QueuedStream::new(chunks, priority);
+        let kind = SendKind::Queued(Arc::clone(queue), Arc::clone(&queued));
+        if let SendKind::Quic(stream) = std::mem::replace(&mut self.stream, kind) {
+            queued.attach(stream);
+        }
+        queue.push(queued);
+        true
+    }
+
+    /// Waits until `bytes` may be written past the queue. The stream is then not `Queued`.
+    fn poll_pass_queue(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<Result<(), SendError>> {
+        if let SendKind::Queued(queue, queued) = &self.stream {
+            let stream = ready!(queue.poll_take(cx, queued))?;
+            self.stream = SendKind::Quic(stream);
+        }
+        if let Some(queue) = &self.queue {
+            ready!(queue.poll_pass(cx, bytes as u64));
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Writes a prefix of `buf` and returns its length.
@@ -69,6 +121,7 @@ impl SendHalf {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<Result<usize, SendError>> {
+        ready!(self.poll_pass_queue(cx, buf.len()))?;
         match &mut self.stream {
             SendKind::Quic(stream) => {
                 let written = ready!(Pin::new(&mut *stream).poll_write(cx, buf))?;
@@ -77,6 +130,7 @@ impl SendHalf {
                 }
                 Poll::Ready(Ok(written))
             }
+            SendKind::Queued(..) => Poll::Ready(Err(SendError::Closed)),
             SendKind::Inproc(pipe) => pipe.poll_write(cx, buf),
             SendKind::Unix(stream) => stream.poll_write(cx, buf),
         }
@@ -89,9 +143,13 @@ impl SendHalf {
     /// This method is not cancel safe. Some data may have been written; the rest remains in
     /// `chunks`.
     pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
+        if self.try_queue(chunks, bytes) {
+            return Ok(());
+        }
+        poll_fn(|cx| self.poll_pass_queue(cx, bytes)).await?;
         match &mut self.stream {
             SendKind::Quic(stream) => {
-                let bytes = chunks.iter().map(Bytes::len).sum();
                 if let Some(priority) = next_priority(&mut self.priority, bytes) {
                     // quinn sends one more packet at the priority with which it has queued a
                     // stream. Writing first thus keeps the frame heads in the order of their
@@ -104,6 +162,7 @@ impl SendHalf {
                 }
                 Ok(stream.write_all_chunks(chunks).await?)
             }
+            SendKind::Queued(..) => Err(SendError::Closed),
             SendKind::Inproc(pipe) => pipe.write_chunks(chunks).await,
             SendKind::Unix(stream) => Box::pin(stream.write_chunks(chunks)).await,
         }
@@ -132,6 +191,7 @@ impl SendHalf {
                 count_written_message();
                 stream.finish().map_err(|_| SendError::Closed)
             }
+            SendKind::Queued(queue, queued) => queue.finish(queued),
             SendKind::Inproc(pipe) => pipe.finish(),
             SendKind::Unix(stream) => stream.finish(),
         }
@@ -143,6 +203,10 @@ impl SendHalf {
         match &mut self.stream {
             // This fails only if the stream is already fully acknowledged or stopped.
             SendKind::Quic(stream) => drop(stream.reset(varint(code))),
+            SendKind::Queued(queue, queued) => {
+                queue.abandon(queued);
+                drop(queued.stream().reset(varint(code)));
+            }
             SendKind::Inproc(pipe) => pipe.reset(code),
             SendKind::Unix(stream) => stream.reset(code),
         }
@@ -153,6 +217,7 @@ impl SendHalf {
         self.priority = None;
         match &mut self.stream {
             SendKind::Quic(stream) => drop(stream.set_priority(priority::explicit(priority))),
+            SendKind::Queued(_, queued) => queued.set_priority(priority::explicit(priority)),
             SendKind::Inproc(_) | SendKind::Unix(_) => {}
         }
     }
@@ -164,6 +229,7 @@ impl SendHalf {
     ) -> impl Future<Output = Result<(), SendError>> + Send + use<> {
         match &self.stream {
             SendKind::Quic(stream) => Either::Left(stream.stopped().map(receipt)),
+            SendKind::Queued(_, queued) => Either::Left(queued.stream().stopped().map(receipt)),
             SendKind::Inproc(pipe) => Either::Right(Either::Left(pipe.acknowledged())),
             SendKind::Unix(stream) => Either::Right(Either::Right(Box::pin(stream.acknowledged()))),
         }
@@ -299,4 +365,20 @@ pub(crate) fn varint(code: u64) -> VarInt {
 
 fn next_priority(priority: &mut Option<DefaultPriority>, written: usize) -> Option<i32> {
     priority.as_mut()?.after_write(written)
+}
+
+/// Writes the frame head at the start of `chunk`. Returns whether all of it was written.
+fn try_write_head(stream: &mut quinn::SendStream, chunk: &mut Bytes) -> bool {
+    let Ok(Decoded::Value { value, consumed }) = decode_preamble(chunk, chunk.len() as u64) else {
+        return false;
+    };
+    let Some(head) = chunk.get(..consumed + value.header_len as usize) else {
+        return false;
+    };
+    let Poll::Ready(Ok(written)) = poll_once(stream.write(head)) else {
+        return false;
+    };
+    let is_complete = written == head.len();
+    chunk.advance(written);
+    is_complete
 }

@@ -47,6 +47,16 @@ pub(super) struct DefaultPriority {
 }
 
 impl DefaultPriority {
+    /// Returns the number of bytes that were written so far.
+    pub(super) const fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// Returns whether a write takes the stream out of the first line.
+    pub(super) const fn leaves_first_line(&self, bytes: usize) -> bool {
+        self.written <= SMALL_BYTES && self.written + bytes as u64 > SMALL_BYTES
+    }
+
     /// Counts a write, and returns the stream's new priority if it changes.
     pub(super) fn after_write(&mut self, bytes: usize) -> Option<i32> {
         let before = turn(self.written);

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use weida::{ClientTls, EndpointAddr, Handshake, RuntimeConfig, SimLink, TransferMeta, Trust};
+use weida::{
+    ClientTls, EndpointAddr, Handshake, Limits, RuntimeConfig, SimLink, TransferMeta, Trust,
+};
 
 use super::fixture::{Fixture, with_timeout};
 
@@ -70,15 +72,8 @@ async fn backlog_on_a_lossy_line_arrives_in_order_and_from_the_start() {
             let puller = fixture.listener().puller("/push").unwrap();
             let (runtime, _) = fixture.client();
             let pusher = runtime.pusher(Trust::by_address());
+            fixture.net.set_link(narrow_lossy_line());
             pusher.connect(&fixture.url("/push")).await.unwrap();
-            fixture.net.set_link(SimLink {
-                latency: Duration::from_millis(150),
-                bytes_per_second: Some(8000),
-                loss: 0.03,
-                queue_bytes: 16_000,
-                mtu: 1500,
-                ..SimLink::default()
-            });
             let start = Instant::now();
             let count = BACKLOG_BYTES / size;
             let body = |number: usize| number.to_be_bytes().repeat(size / 8);
@@ -106,6 +101,108 @@ async fn backlog_on_a_lossy_line_arrives_in_order_and_from_the_start() {
             );
         }
     }
+}
+
+/// A line of 64 kbit/s that loses packets, and whose queue is smaller than the first window.
+fn narrow_lossy_line() -> SimLink {
+    SimLink {
+        latency: Duration::from_millis(150),
+        bytes_per_second: Some(8000),
+        loss: 0.03,
+        queue_bytes: 16_000,
+        mtu: 1500,
+        ..SimLink::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_message_overtakes_a_backlog_whose_heads_were_lost() {
+    const COUNT: usize = 40;
+    const SIZE: usize = 20_000;
+
+    for seed in 0..4 {
+        let fixture = Fixture::start(seed).await;
+        let puller = fixture.listener().puller("/push").unwrap();
+        let (runtime, _) = fixture.client();
+        let pusher = runtime.pusher(Trust::by_address());
+        fixture.net.set_link(narrow_lossy_line());
+        pusher.connect(&fixture.url("/push")).await.unwrap();
+        for _ in 0..COUNT {
+            // A gateway and a queue send like this.
+            let mut transfer = pusher.open(TransferMeta::default()).await.unwrap();
+            transfer.write_chunk(vec![0; SIZE]).await.unwrap();
+            transfer.finish().unwrap();
+        }
+        let alarm = TransferMeta::default().with_topic("alarm");
+        pusher.send_with(alarm, b"alarm").await.unwrap();
+        let mut sizes = Vec::new();
+        for _ in 0..=COUNT {
+            let message = with_timeout(puller.recv_message(SIZE)).await.unwrap();
+            sizes.push(message.payload().len());
+        }
+        let overtook = sizes[..COUNT / 4].contains(&b"alarm".len());
+        assert!(overtook, "seed {seed}: {sizes:?}");
+    }
+}
+
+/// The backlog exceeds the receiver's window. Some of it is canceled or streamed.
+#[tokio::test(start_paused = true)]
+async fn mixed_backlog_arrives_whole_and_in_order_at_a_sequential_reader() {
+    const SIZES: [usize; 7] = [9000, 40_000, 10, 8000, 30_000, 70_000, 20_000];
+    const COUNT: usize = 200;
+
+    let limits = Limits {
+        stream_receive_window: 64 << 10,
+        connection_receive_window: 1 << 20,
+        ..Limits::default()
+    };
+    let fixture = Fixture::with_limits(1, limits.clone()).await;
+    let puller = fixture.listener().puller("/push").unwrap();
+    let (runtime, _) = fixture.client_with(RuntimeConfig {
+        limits,
+        ..RuntimeConfig::default()
+    });
+    let pusher = runtime.pusher(Trust::by_address());
+    fixture.net.set_link(SimLink {
+        latency: Duration::from_millis(40),
+        bytes_per_second: Some(625_000),
+        loss: 0.015,
+        ..SimLink::default()
+    });
+    pusher.connect(&fixture.url("/push")).await.unwrap();
+    let body = |number: usize| vec![number as u8; SIZES[number % SIZES.len()]];
+    let send = async {
+        for number in 0..COUNT {
+            if number % 5 == 0 {
+                let mut canceled = pusher.open(TransferMeta::default()).await.unwrap();
+                canceled.write_chunk(vec![255; 20_000]).await.unwrap();
+            }
+            let body = body(number);
+            if number % 31 == 0 {
+                let (first, second) = body.split_at(body.len() / 2);
+                let mut streamed = pusher.open(TransferMeta::default()).await.unwrap();
+                streamed.write_chunk(first.to_vec()).await.unwrap();
+                streamed.write_all(second).await.unwrap();
+                streamed.finish().unwrap();
+            } else {
+                pusher.send(&body).await.unwrap();
+            }
+        }
+        runtime.clone().drain(Duration::from_secs(300)).await
+    };
+    let receive = async {
+        sleep(Duration::from_secs(8)).await;
+        let mut number = 0;
+        while number < COUNT {
+            let transfer = puller.recv().await.unwrap();
+            if let Ok(payload) = transfer.collect(1 << 20).await {
+                assert!(payload == body(number), "message {number}");
+                number += 1;
+            }
+        }
+    };
+    let (drained, ()) = with_timeout(Box::pin(async { tokio::join!(send, receive) })).await;
+    assert_eq!(drained.outstanding, 0);
 }
 
 /// Sends 4 MB over a line of 5 Mbit/s and 80 ms. Returns the share of the line that they have used,
