@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
+use weida_engine::engine::{Overflow, RouteSettings};
 use weida_engine::metrics::BROKER_DISCONNECTS;
 use weida_engine::{
     AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, Route, RouteId,
@@ -146,6 +147,31 @@ async fn every_dropped_message_of_a_burst_is_counted() {
     probe.resume();
     assert!(eventually(|| probe.seen() == 8192, TIMEOUT).await);
     assert_eq!(fixture.count(&SLOW_CONSUMER), lost());
+    fixture.stop().await;
+}
+
+#[tokio::test]
+async fn burst_waits_for_the_spool_of_a_route_that_spills() {
+    const MESSAGES: u64 = 200;
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let settings = RouteSettings {
+        overflow: Overflow::Spill,
+        keeps_received: true,
+        buffer_bytes: 10_000,
+        window_bytes: 10_000,
+        ..RouteSettings::default()
+    };
+    let route = route_table.add_route("in", settings);
+    let source = subject_source("in", Pattern::Push);
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
+    let mut peer = server.accept(INFO).await;
+    let sid = peer.wait_for_subscription("a.>").await;
+    let one = server::message("a.b", &sid, None, &[b'x'; 5000]);
+    peer.write(&one.repeat(MESSAGES as usize)).await;
+    let _server_task = peer.serve_in_background();
+    assert!(eventually(|| route.counters().received == MESSAGES, TIMEOUT).await);
+    assert_eq!(route.counters().dropped.total(), 0);
     fixture.stop().await;
 }
 
