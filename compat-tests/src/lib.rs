@@ -6,6 +6,7 @@
 pub mod bench_gateway;
 pub mod clients;
 pub mod counting_peer;
+pub mod device_load;
 mod environment;
 pub mod figures;
 pub mod fleet;

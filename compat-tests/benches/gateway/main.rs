@@ -22,6 +22,7 @@ mod client;
 #[path = "../mqtt/publisher.rs"]
 mod publisher;
 
+mod devices;
 mod http;
 mod idle;
 mod latency;

@@ -2,6 +2,7 @@
 
 use weida_compat_tests::figures::{BenchTarget, Better};
 
+use super::devices::{self, Metric, Role};
 use super::harness::{self, Contender, Options};
 use super::publisher::PAYLOAD_BYTES;
 use super::{http, idle, latency, peers, throughput};
@@ -32,6 +33,12 @@ pub(crate) enum Workload {
     StartupTime,
     /// Maximum latency during a configuration reload.
     Reload,
+    /// Many devices that publish on a schedule, at this total rate per second.
+    Devices {
+        role: Role,
+        rate: u32,
+        metric: Metric,
+    },
 }
 
 const MOSQUITTO: &str = "Mosquitto";
@@ -59,7 +66,16 @@ const fn case(
     }
 }
 
-/// All cases. Payloads are 64 bytes.
+const fn device_case(name: &'static str, role: Role, rate: u32, metric: Metric) -> Case {
+    let reference = match role {
+        Role::Listener => MOSQUITTO,
+        Role::Bridge => "Mosquitto's bridge",
+    };
+    let workload = Workload::Devices { role, rate, metric };
+    case(name, "µs", Better::Lower, reference, None, workload)
+}
+
+/// All cases. Payloads are 64 bytes, except those of the devices.
 pub(crate) const CASES: &[Case] = &[
     case(
         "MQTT to a second broker, QoS 0",
@@ -165,6 +181,78 @@ pub(crate) const CASES: &[Case] = &[
         None,
         Workload::Reload,
     ),
+    device_case(
+        "devices, listener, 500/s: p50",
+        Role::Listener,
+        500,
+        Metric::P50,
+    ),
+    device_case(
+        "devices, listener, 500/s: p99",
+        Role::Listener,
+        500,
+        Metric::P99,
+    ),
+    device_case(
+        "devices, listener, 500/s: CPU",
+        Role::Listener,
+        500,
+        Metric::CpuTime,
+    ),
+    device_case(
+        "devices, listener, 8 000/s: p50",
+        Role::Listener,
+        8000,
+        Metric::P50,
+    ),
+    device_case(
+        "devices, listener, 8 000/s: p99",
+        Role::Listener,
+        8000,
+        Metric::P99,
+    ),
+    device_case(
+        "devices, listener, 8 000/s: CPU",
+        Role::Listener,
+        8000,
+        Metric::CpuTime,
+    ),
+    device_case(
+        "devices, bridge, 500/s: p50",
+        Role::Bridge,
+        500,
+        Metric::P50,
+    ),
+    device_case(
+        "devices, bridge, 500/s: p99",
+        Role::Bridge,
+        500,
+        Metric::P99,
+    ),
+    device_case(
+        "devices, bridge, 500/s: CPU",
+        Role::Bridge,
+        500,
+        Metric::CpuTime,
+    ),
+    device_case(
+        "devices, bridge, 8 000/s: p50",
+        Role::Bridge,
+        8000,
+        Metric::P50,
+    ),
+    device_case(
+        "devices, bridge, 8 000/s: p99",
+        Role::Bridge,
+        8000,
+        Metric::P99,
+    ),
+    device_case(
+        "devices, bridge, 8 000/s: CPU",
+        Role::Bridge,
+        8000,
+        Metric::CpuTime,
+    ),
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -197,6 +285,9 @@ pub(crate) async fn run(
         Workload::IdleMemory => idle::memory(use_gateway).await,
         Workload::StartupTime => latency::startup_time(use_gateway).await,
         Workload::Reload => latency::reload(use_gateway, length).await,
+        Workload::Devices { role, rate, metric } => {
+            Ok(devices::sample(use_gateway, role, rate, metric, options).await)
+        }
     }
     .map(Some)
 }

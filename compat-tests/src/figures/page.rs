@@ -58,6 +58,10 @@ const GATEWAY: &str = "
 Gateway routes, with 64 B payloads. The p50 and p99 cases compare a path through the gateway and
 Mosquitto with a path through Mosquitto alone. In the spooling case the destination is down: the
 gateway writes messages to disk, whereas Mosquitto queues them in memory.
+
+In the `devices` cases, 500 clients send single QoS 1 readings of 200 B on a schedule. The gateway has
+its default settings, and is either their broker or the bridge between two Mosquittos. The CPU time
+is per reading, for all brokers and gateways together.
 ";
 
 const ROUTES: &str = "

@@ -10,6 +10,7 @@ mod certificates;
 mod clients;
 mod crashes;
 mod cross_protocol;
+mod device_load;
 mod durable_links;
 mod endurance;
 mod examples;
