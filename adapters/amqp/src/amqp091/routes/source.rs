@@ -72,6 +72,8 @@ pub(crate) struct QueueConsumer {
     missing_since: Option<Instant>,
     /// Whether this source has created the queue.
     has_created_queue: bool,
+    /// Whether the route's own queue has existed. `None` before the first connection.
+    had_own_queue: Option<bool>,
     /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
     needs_slow_pace: bool,
     /// Whether the last channel has returned a message because the [`OversizeSlot`] was taken.
@@ -114,6 +116,7 @@ impl QueueConsumer {
             found_in_generation: 0,
             missing_since: None,
             has_created_queue: false,
+            had_own_queue: None,
             needs_slow_pace: false,
             needs_slot: false,
             holds_unread: Arc::default(),
@@ -147,6 +150,8 @@ impl QueueConsumer {
             if self.config.owns_queue {
                 let queue = format!("queue {:?}", self.config.queue);
                 let state = SourceState::AtBroker(queue);
+                self.had_own_queue
+                    .get_or_insert_with(|| recorder.contains(&state));
                 recorder.warn_if_id_is_new(&state);
                 recorder.record(state);
             } else {
@@ -365,7 +370,15 @@ impl QueueConsumer {
             || is_overdue
             || config.topology.needs_watching()
         {
-            self.has_created_queue |= config.topology.declare_missing(connection).await?;
+            let is_created = config.topology.declare_missing(connection).await?;
+            self.has_created_queue |= is_created;
+            if is_created && self.had_own_queue == Some(true) {
+                let reason = format!(
+                    "queue {:?} was gone, and with it its messages",
+                    config.queue
+                );
+                self.handle.report_gap(None, reason);
+            }
         }
         let channel = connection.channel().await?;
         let queue = config
@@ -374,6 +387,7 @@ impl QueueConsumer {
             .await?;
         self.found_in_generation = generation;
         self.missing_since = None;
+        self.had_own_queue = Some(config.owns_queue);
         channel
             .set_prefetch(self.prefetch_at(connection.pace()))
             .await?;

@@ -146,7 +146,8 @@ pub(super) async fn operator_can_force_a_reconnect(
     client.take("down").await;
 }
 
-/// Each route keeps the default queue of its ID, and so its backlog and its bindings.
+/// Each route keeps the default queue of its ID, and so its backlog and its bindings. The loss of
+/// that queue is reported.
 pub(super) async fn default_queues_follow_routes_that_swap_names(
     harness: &Harness,
     client: &Client,
@@ -187,8 +188,18 @@ pub(super) async fn default_queues_follow_routes_that_swap_names(
     assert!(gateway.process.stop(TIMEOUT).await.unwrap().success());
     publish("swap-x").await;
     publish("swap-y").await;
-    let _gateway = start(["b", "a"]).await;
+    let mut gateway = start(["b", "a"]).await;
     for queue in ["swap-x", "swap-y"] {
         assert_eq!(client.take(queue).await.data, queue.as_bytes());
     }
+    assert_eq!(gateway.sum("route_missed_total").await, 0.0);
+    assert!(gateway.process.stop(TIMEOUT).await.unwrap().success());
+
+    let queues = harness.rabbit.ctl(&["list_queues", "name"]).await;
+    let is_default = |name: &&str| name.starts_with("weida-") && name.ends_with("swap-x");
+    let queue = queues.split_whitespace().find(is_default).unwrap();
+    client.delete(queue).await;
+    let gateway = start(["b", "a"]).await;
+    let missed = r#"weida_gateway_route_missed_total{route="b"}"#;
+    gateway.wait_for_metric(missed, 1.0).await;
 }
