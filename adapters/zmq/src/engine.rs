@@ -90,6 +90,8 @@ pub(crate) struct SharedSocket {
     calls: AtomicU32,
     /// The current `xpub_nodrop`, which a send reads without the lock.
     nodrop: AtomicBool,
+    /// Set when a further part of a large frame arrives. The gateway clears it.
+    pub(crate) is_downloading: AtomicBool,
     pub(crate) readable: Arc<Notify>,
     pub(crate) writable: Arc<Notify>,
     pub(crate) endpoints: Mutex<Vec<EndpointEntry>>,
@@ -118,6 +120,7 @@ impl SharedSocket {
         Self {
             kind,
             nodrop: AtomicBool::new(options.xpub_nodrop),
+            is_downloading: AtomicBool::new(false),
             options: Arc::new(options),
             prefetched: Mutex::default(),
             prefetch_stale: Arc::clone(&core.prefetch_stale),

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +46,9 @@ const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reconnecting to an endpoint that refused the socket, so that the gateway recovers
 /// without an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Interval at which the arrival of a large message is reported to the routes.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A batch that is read from the socket ends after this many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -361,6 +365,8 @@ impl SocketContext {
         let mut events = early.unwrap_or_else(|| self.socket.monitor(EventKind::all()));
         let mut retry_checks = tokio::time::interval(RETRY_CHECK_INTERVAL);
         retry_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut progress_checks = tokio::time::interval(PROGRESS_INTERVAL);
+        progress_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let connects = !self.config.connect.is_empty();
         let mut dropped_events = 0;
@@ -379,6 +385,7 @@ impl SocketContext {
                     }
                     None => return,
                 },
+                _ = progress_checks.tick() => self.report_progress(),
                 now = retry_checks.tick(), if connects => {
                     self.retry_failed_endpoints(&mut failed, now);
                 }
@@ -396,6 +403,16 @@ impl SocketContext {
                 self.register_all_peers();
             }
             self.report_state(&status, last_error.as_deref());
+        }
+    }
+
+    /// Keeps the routes from showing as idle while a large message arrives.
+    fn report_progress(&self) {
+        let is_downloading = &self.socket.shared.is_downloading;
+        if is_downloading.swap(false, Ordering::Relaxed) {
+            for source in &self.routes.lock().0.sources {
+                source.report_progress();
+            }
         }
     }
 

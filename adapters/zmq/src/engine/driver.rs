@@ -411,6 +411,9 @@ async fn close_timeout(signals: &PipeSignals) {
     sleep(CLOSE_GRACE).await;
 }
 
+/// The size from which one frame can keep a slow line busy for seconds.
+const LARGE_FRAME_BYTES: usize = 16 << 10;
+
 struct Reader<'a> {
     shared: &'a SharedSocket,
     stream: &'a Stream,
@@ -441,6 +444,9 @@ impl Reader<'_> {
         loop {
             if let Err(violation) = self.decode(&mut decoder, &mut buffer, &mut batch).await {
                 return StopReason::Violation(violation);
+            }
+            if buffer.len() >= LARGE_FRAME_BYTES {
+                self.shared.is_downloading.store(true, Ordering::Relaxed);
             }
             if since_yield >= READ_BYTES_PER_YIELD {
                 since_yield = 0;

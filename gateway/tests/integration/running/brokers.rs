@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use weida_testkit::free_address;
+use weida_testkit::{TcpRelay, free_address};
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
 use crate::running::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
@@ -408,4 +408,29 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     subscribe_and_wait_for_traffic("out.b", 2.0);
     assert_eq!(gateway.get("brokers/feed")["connects"], 1);
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_is_not_idle_while_a_zeromq_message_arrives_on_a_slow_line() {
+    let producer = PushSocket::new(&Context::new()).unwrap();
+    let address = free_address();
+    producer.bind(format!("tcp://{address}")).unwrap();
+    let relay = TcpRelay::start(address, 0).await.unwrap();
+    relay.faults(|faults| faults.line_rate = Some(16_000));
+    let gateway = BlockingGateway::run(&format!(
+        "drain_timeout = '1s'{MQTT}
+        [[broker]]
+        name = 'in'
+        protocol = 'zmq'
+        pattern = 'pull'
+        url = 'tcp://{}'
+        [[route]]
+        name = 'r'
+        from = {{ socket = 'in' }}
+        to = {{ listener = 'mqtt', topic = 't' }}",
+        relay.addr()
+    ));
+    producer.send(vec![0_u8; 1_000_000]).await.unwrap();
+    wait_until(|| gateway.get("routes/r")["state"] == "flowing");
+    assert_eq!(gateway.get("routes/r")["received"], 0);
 }
