@@ -112,6 +112,8 @@ pub(crate) struct QueueState<C: Codec> {
     log: Log<C>,
     groups: BTreeMap<GroupId, Group>,
     consumers: HashMap<ConsumerKey, ConsumerState>,
+    /// For each group, the probing of a consumer that ended after a requeue. A new one continues it.
+    unfinished_probing: HashMap<GroupId, evidence::Probing>,
     next_consumer: ConsumerKey,
     /// The number of unsettled messages of each connection that has any.
     connections: HashMap<u64, usize>,
@@ -145,6 +147,7 @@ impl<C: Codec> QueueState<C> {
             log: Log::default(),
             groups: shared.into_iter().collect(),
             consumers: HashMap::new(),
+            unfinished_probing: HashMap::new(),
             next_consumer: 0,
             connections: HashMap::new(),
             unsaved: BTreeSet::new(),

@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::net::UdpSocket;
@@ -194,6 +195,44 @@ async fn worker_that_exits_after_each_job_does_every_job_once() {
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
     .await;
+}
+
+#[tokio::test]
+async fn job_that_makes_its_worker_return_from_main_is_dead_lettered() {
+    const GOOD_JOBS: usize = 5;
+
+    let tls = Client::new().tls;
+    let store = Arc::default();
+    with_queue(QueueKind::Shared, &store, async |queue, url| {
+        queue.set_limits(QueueLimits {
+            max_attempts: 2,
+            ..QueueLimits::default()
+        });
+        queue.enqueue(Message::new("bad", "bad")).await.unwrap();
+        for job in 0..GOOD_JOBS {
+            let job = Message::new(job.to_string(), "good");
+            queue.enqueue(job).await.unwrap();
+        }
+        let done = Arc::new(AtomicUsize::new(0));
+        while done.load(Ordering::Relaxed) < GOOD_JOBS {
+            let url = url.to_owned();
+            let done = Arc::clone(&done);
+            run_process(&tls, async move |client| {
+                let consumer = client.consume(&url, None).await;
+                let job = consumer.recv().await.unwrap();
+                if job.payload() == b"good" {
+                    job.ack().await.unwrap();
+                    done.fetch_add(1, Ordering::Relaxed);
+                }
+            })
+            .await;
+            assert!(eventually(|| queue.stats().consumers == 0, TIMEOUT).await);
+        }
+        assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
+    })
+    .await;
+    let [(message, _)] = store.take_dead_letters().try_into().unwrap();
+    assert_eq!(message.payload, "bad");
 }
 
 #[tokio::test]

@@ -196,7 +196,12 @@ impl<C: Codec> QueueState<C> {
         for seq in consumer.unsettled.clone() {
             self.requeue(key, seq);
         }
-        self.consumers.remove(&key);
+        let removed = self.consumers.remove(&key);
+        if let Some(probing) = removed.and_then(|removed| removed.probing.for_successor()) {
+            self.unfinished_probing.insert(id, probing);
+            self.unfinished_probing
+                .retain(|id, _| self.groups.contains_key(id));
+        }
         if let Some(group) = self.groups.get_mut(&id) {
             group.consumers.retain(|other| *other != key);
             for other in &group.consumers {
@@ -315,6 +320,7 @@ impl<C: Codec> QueueState<C> {
             Verdict::Done | Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {
                 if verdict == Verdict::Done {
                     group.successes += 1;
+                    self.unfinished_probing.remove(&id);
                     consumer.probing = Probing::default();
                 }
                 group.active_at = now;
@@ -413,9 +419,15 @@ impl<C: Codec> QueueState<C> {
             if self.connections.get(connection) >= Some(&MAX_UNSETTLED_PER_CONNECTION) {
                 continue;
             }
+            let from = consumer.scan_from;
             let next = if consumer.is_paused {
-                let from = consumer.scan_from;
                 consumer.probing.choose(group, &self.log, filter, from)
+            } else if consumer.delivered == 0
+                && let Some(probing) = self.unfinished_probing.remove(&id)
+            {
+                consumer.probing = probing;
+                let probe = consumer.probing.choose(group, &self.log, filter, from);
+                probe.or_else(|| group.peek(&self.log, filter, &mut consumer.scan_from))
             } else {
                 group.peek(&self.log, filter, &mut consumer.scan_from)
             };

@@ -2,7 +2,9 @@
 //!
 //! A requeue does not say whether the message or the consumer is at fault. It counts as an attempt
 //! only if another message has succeeded since the previous one. To get that evidence, a consumer
-//! that has returned all its messages is sent one other message, a *probe*, while it backs off.
+//! that has returned all its messages is sent one other message, a *probe*, while it backs off. If
+//! the consumer ends instead, as a program does that returns the error from `main`, the next
+//! consumer starts with that probe.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -24,6 +26,8 @@ const MAX_CANDIDATES: usize = 1024;
 pub(super) struct Probing {
     /// Set by a requeue, until a probe is sent or the consumer is no longer paused.
     due: Option<DueProbe>,
+    /// The probe that the last requeue called for, until a probe has a result.
+    unanswered: Option<DueProbe>,
     /// The probe that the consumer holds.
     sent: Option<u64>,
     /// The probes so far, so that the next one is another message.
@@ -71,6 +75,7 @@ impl Probing {
     fn on_requeue(&mut self, seq: u64, same_topic_at: Instant, now: Instant) {
         // A probe that fails is followed by the backoff, not by another probe.
         if self.sent.take() == Some(seq) {
+            self.unanswered = None;
             return;
         }
         let earliest = self
@@ -82,6 +87,18 @@ impl Probing {
             after: self.due.map_or(seq, |due| due.after.max(seq)),
             may_overtake: now >= earliest,
         });
+        self.unanswered = self.due;
+    }
+
+    /// Returns the state with which the next consumer starts, if this one has had a failure since
+    /// its last success.
+    pub(super) fn for_successor(self) -> Option<Self> {
+        self.same_topic_at?;
+        Some(Self {
+            due: self.unanswered,
+            sent: None,
+            ..self
+        })
     }
 
     /// Ends the wait for a probe, because the consumer gets messages in their order again.
