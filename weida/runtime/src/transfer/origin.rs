@@ -303,7 +303,8 @@ impl TransferMeta {
     /// Sets the topic in MQTT syntax, with `/` between its levels. A gateway publishes the message
     /// on exactly this topic, and a program reads it with [`IncomingMeta::original_topic`].
     ///
-    /// This also sets the field `topic`, to the same topic in weida syntax.
+    /// This also sets the field `topic`, to the same topic in weida syntax. MQTT forbids `+` and `#`
+    /// in a published topic, so a gateway writes them as `%2B` and `%23`.
     ///
     /// ```
     /// let meta = weida::TransferMeta::default().with_original_topic("pump/v1.2/speed")?;
