@@ -111,6 +111,8 @@ impl<C: Codec> QueueState<C> {
     /// Adds a consumer without credit. Returns `None` if its group no longer exists.
     pub(crate) fn attach(&mut self, attachment: Attachment, now: Instant) -> Option<ConsumerKey> {
         let group = self.groups.get_mut(&attachment.group)?;
+        self.unfinished_probing
+            .retain(|_, probing| probing.is_recent(now));
         self.next_consumer += 1;
         group.consumers.push_back(self.next_consumer);
         if std::mem::take(&mut group.has_progressed) {

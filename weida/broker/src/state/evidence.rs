@@ -18,6 +18,9 @@ use crate::codec::Codec;
 
 /// How long a message fails before later ones of its topic may overtake it as probes.
 pub(super) const SAME_TOPIC_AFTER: Duration = Duration::from_secs(30);
+/// How long after a requeue the next consumer still starts with a probe. Kubernetes waits up to five
+/// minutes before it restarts a program.
+pub(super) const RESTART_WITHIN: Duration = Duration::from_mins(6);
 /// Number of waiting messages among which a probe is chosen.
 const MAX_CANDIDATES: usize = 1024;
 
@@ -28,6 +31,7 @@ pub(super) struct Probing {
     due: Option<DueProbe>,
     /// The probe that the last requeue called for, until a probe has a result.
     unanswered: Option<DueProbe>,
+    requeued_at: Option<Instant>,
     /// The probe that the consumer holds.
     sent: Option<u64>,
     /// The probes so far, so that the next one is another message.
@@ -73,6 +77,7 @@ impl Group {
 
 impl Probing {
     fn on_requeue(&mut self, seq: u64, same_topic_at: Instant, now: Instant) {
+        self.requeued_at = Some(now);
         // A probe that fails is followed by the backoff, not by another probe.
         if self.sent.take() == Some(seq) {
             self.unanswered = None;
@@ -93,12 +98,17 @@ impl Probing {
     /// Returns the state with which the next consumer starts, if this one has had a failure since
     /// its last success.
     pub(super) fn for_successor(self) -> Option<Self> {
-        self.same_topic_at?;
+        self.requeued_at?;
         Some(Self {
             due: self.unanswered,
             sent: None,
             ..self
         })
+    }
+
+    /// Returns whether a consumer that starts `now` may be the restart after the last requeue.
+    pub(super) fn is_recent(&self, now: Instant) -> bool {
+        self.requeued_at.is_some_and(|at| now < at + RESTART_WITHIN)
     }
 
     /// Ends the wait for a probe, because the consumer gets messages in their order again.
@@ -147,6 +157,7 @@ impl Probing {
             // A message that arrives later would not directly follow a failure. If the outage has
             // ended by then, it must not overtake its topic.
             due.may_overtake = false;
+            self.unanswered = Some(*due);
             if scanned == MAX_CANDIDATES {
                 self.due = None;
             }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use weida_core::Fingerprint;
 
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
-use super::evidence::SAME_TOPIC_AFTER;
+use super::evidence::{RESTART_WITHIN, SAME_TOPIC_AFTER};
 use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
 use super::producers::{MAX_NAMES_PER_KEY, MAX_RANGES};
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
@@ -261,6 +261,26 @@ fn probes_find_poison_messages_at_a_prefetch_of_one() {
         done.sort_unstable();
         poison.sort_unstable();
         assert_eq!((done, poison), (Vec::from_iter(2..20), vec![0, 1]));
+    }
+}
+
+#[test]
+fn only_a_prompt_restart_lets_a_probe_overtake_its_topic() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 2);
+    let at_once = Duration::ZERO;
+    for (delay, expected) in [
+        (at_once, 0),
+        (SAME_TOPIC_AFTER, 0),
+        (at_once, 1),
+        (at_once, 0),
+        (RESTART_WITHIN, 0),
+    ] {
+        queue.now += delay;
+        let consumer = queue.attach(SHARED_GROUP, 1, "", 1);
+        assert_eq!(queue.receive(consumer), [expected]);
+        queue.settle(consumer, &[expected], Verdict::Requeued);
+        queue.state.detach(consumer);
     }
 }
 
