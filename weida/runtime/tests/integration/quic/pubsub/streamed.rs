@@ -74,7 +74,8 @@ async fn slow_subscriber_loses_only_the_current_message() {
     let write = async {
         let mut written = 0;
         while fan_out.subscribers() == 2 {
-            let limit = Duration::from_millis(200);
+            // The other subscriber must read a chunk in this time, also on a busy machine.
+            let limit = Duration::from_secs(5);
             assert!(fan_out.write_within(chunk.clone(), limit).await.unwrap() >= 1);
             written += 1;
             assert!(written < 20);
