@@ -73,7 +73,7 @@ def create(topic, count, config):
     new = api.NewTopic(topic, count, replicas, config=config)
     # With ZooKeeper, a deleted topic keeps its name for a moment after it has left the metadata.
     until(lambda: wait(admin.create_topics([new], validate_only=True)))
-    wait(admin.create_topics([new]))
+    wait(admin.create_topics([new], request_timeout=TIMEOUT))
     until(lambda: len(ends(topic)) == count)
 
 
