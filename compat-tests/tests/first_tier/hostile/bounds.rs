@@ -41,14 +41,16 @@ async fn headers_wait_when_all_slots_are_stalled(case: Case) {
         ..Tuning::default()
     };
     let mut fixture = Fixture::connect_with(case, &tuning).await;
-    // One slot is still free. Our runtime lets a message overtake after half of the timeout.
-    let started = Instant::now();
-    let _two = [
+    // One slot is still free. Our runtime lets a message overtake before these time out. Other
+    // traffic, such as MTU probes, extends both waits.
+    let two = [
         fixture.raw.open_uni(&[0x57]).await,
         fixture.raw.open_uni(&[0x57]).await,
     ];
     fixture.assert_alive().await;
-    assert!(started.elapsed() < stall, "{:?}", started.elapsed());
+    for stream in &two {
+        assert!(is_unstopped(stream).await);
+    }
 
     let started = Instant::now();
     let mut stalled = Vec::new();
