@@ -100,7 +100,7 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
         limit /= 2;
     }
     // The slot is rarely in use, so it borrows from the other half. Its message is copied twice on
-    // the way to the store. In 128 MiB, it holds the largest message that RabbitMQ 4 accepts.
+    // the way to the store. In 128 MiB, it holds 16 MiB, a common limit of brokers.
     let slot = usize::try_from(budget / 5 * 2).unwrap_or(usize::MAX);
     let slot = slot.min(RouteSettings::MAX_READ_BYTES);
     for route in routes {

@@ -23,7 +23,7 @@ const SERIES_WARNING_THRESHOLD: usize = 10_000;
 const PROCESS_SERIES: usize = 320;
 const ROUTE_SERIES: usize = 135;
 const INSTANCE_SERIES: usize = 55;
-/// With this `max_held_bytes`, a queue still takes the largest message of a default MQTT listener.
+/// With this `max_held_bytes`, a queue still takes the largest message of a default listener.
 const MIN_HELD_BYTES: u64 = 24 * MIB;
 const MIN_RETAINED_BYTES: u64 = 4 * MIB;
 /// The memory of a retained message that `max_retained_bytes` does not count.
@@ -86,7 +86,7 @@ pub(super) fn read(
     (limits, thresholds)
 }
 
-/// Lowers the defaults of what MQTT clients may hold. Retained messages and offline sessions stay,
+/// Lowers the defaults of what clients may hold. Retained messages and offline sessions stay,
 /// so memory pressure that they cause would never end.
 fn fit_defaults(limits: &mut Limits, memory_high: u64, section: &Section) {
     if !section.has("max_held_bytes") {

@@ -320,7 +320,7 @@ fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
     let is_served = |from: &AnyEnd| next.components.iter().any(|spec| serves(spec, from));
     let loses_source = route.from.as_ref().is_some_and(|from| !is_served(from));
     if loses_source && route.source.is_queue && !route.source.redelivers.is_yes() {
-        // The queue of a ZeroMQ socket has to reach the spool before the socket closes.
+        // Only the source's socket has its queue, which must reach the spool before that closes.
         next.settings.drain_timeout / 4
     } else {
         next.gateway.drain_timeout.get()
