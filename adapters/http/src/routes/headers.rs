@@ -1,7 +1,10 @@
 //! Converts between HTTP header fields and message headers.
 
+use std::borrow::Cow;
+
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use weida_engine::message::fields::LONG_CONTENT_TYPE;
 use weida_engine::message::header_value::{self, fits_line};
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
@@ -144,6 +147,19 @@ pub(crate) fn content_type(fields: &HeaderMap) -> Option<Box<str>> {
     (text.len() <= MAX_CONTENT_TYPE_BYTES).then(|| text.into())
 }
 
+/// Returns a content type that its source has left among the headers, because it is long or not
+/// text. [`write()`] omits such a header.
+pub(crate) fn unusual_content_type(headers: &Headers) -> Option<Cow<'_, str>> {
+    let found = headers.outgoing().find(|header| {
+        let is_named = header.name.eq_ignore_ascii_case(CONTENT_TYPE.as_str())
+            || header.name == LONG_CONTENT_TYPE;
+        let is_unusual =
+            header.text.len() > MAX_CONTENT_TYPE_BYTES || header.value_type == HeaderType::BINARY;
+        is_named && is_unusual
+    });
+    found.map(|header| header.to_text(fits_line))
+}
+
 /// Returns the `Content-Type` for a payload. Many protocols have no content type, while most
 /// servers parse JSON only if it is labelled.
 pub(crate) fn content_type_for(declared: Option<&str>, payload: &[u8]) -> HeaderValue {
@@ -183,5 +199,25 @@ mod tests {
     #[test]
     fn empty_name_is_encoded() {
         assert_eq!(name("").unwrap().as_str(), "%%");
+    }
+
+    #[test]
+    fn long_or_binary_content_type_is_found_among_the_headers() {
+        let long = &*"x".repeat(300);
+        for (name, text, value_type, expected) in [
+            ("Content-Type", long, HeaderType::TEXT, Some(long)),
+            (LONG_CONTENT_TYPE, long, HeaderType::TEXT, Some(long)),
+            (
+                "content-type",
+                "_w",
+                HeaderType::BINARY,
+                Some("base64url:_w"),
+            ),
+            ("content-type", "text/plain", HeaderType::TEXT, None),
+        ] {
+            let mut headers = Headers::new();
+            headers.push_typed(name, text, value_type).unwrap();
+            assert_eq!(unusual_content_type(&headers).as_deref(), expected);
+        }
     }
 }

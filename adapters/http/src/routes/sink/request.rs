@@ -266,7 +266,8 @@ impl RequestEncoder {
         if self.method == http::Method::GET {
             return Ok(Bytes::new());
         }
-        let declared = envelope.content_type.as_deref();
+        let unusual = headers::unusual_content_type(&envelope.headers);
+        let declared = envelope.content_type.as_deref().or(unusual.as_deref());
         let content_type = headers::content_type_for(declared, &envelope.payload);
         fields.insert(CONTENT_TYPE, content_type);
         Ok(envelope.payload.clone())
