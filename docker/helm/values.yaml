@@ -42,7 +42,7 @@ prometheusRule:
 networkPolicy:
   enabled: false
 
-# Runs an active gateway and standbys on NATS JetStream; see docs/cluster-containers.md. The chart
+# Runs an active gateway and standbys on NATS JetStream; see docs/cluster.md. The chart
 # adds `[cluster]` and `identity.key_file` to the configuration. `secret` must contain
 # `identity.key`. Needs Kubernetes 1.30.
 cluster:
