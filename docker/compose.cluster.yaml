@@ -1,5 +1,5 @@
 # An active gateway and a standby on three NATS servers, behind HAProxy.
-# See docs/cluster.md.
+# See docs/operations/cluster.md.
 #
 #   docker compose -f docker/compose.cluster.yaml up
 #

@@ -1,5 +1,5 @@
 # Three independent gateways behind HAProxy, with readings and commands in JetStream.
-# See docs/scaling.md.
+# See docs/operations/scaling.md.
 #
 #   docker compose -f docker/compose.fleet.yaml up
 #

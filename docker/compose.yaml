@@ -32,7 +32,8 @@ services:
       - ./gateway.toml:/etc/weida-gateway/gateway.toml:ro
       - gateway-data:/var/lib/weida-gateway
     secrets: [admin_token, mosquitto_password, rabbitmq_password]
-    # For high weida throughput, raise the UDP buffer limits on the host: see docs/sizing.md.
+    # For high weida throughput, raise the UDP buffer limits on the host: see
+    # docs/operations/sizing.md.
 
   mosquitto:
     image: docker.io/library/eclipse-mosquitto:2

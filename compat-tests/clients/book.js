@@ -13,15 +13,15 @@ const TIMEOUT_MS = 60_000;
 
 /** Search terms, each with the page of its first result. */
 const FIRST_RESULTS = {
-  failover: "failover.html",
-  Kafka: "protocols/kafka.html",
+  failover: "operations/failover.html",
+  Kafka: "guides/protocols/kafka.html",
   InfluxDB: "cookbook.html",
-  MQTT: "protocols/mqtt.html",
-  "{rest}": "templates.html",
-  max_in_flight: "configuration/route.html",
+  MQTT: "guides/protocols/mqtt.html",
+  "{rest}": "guides/templates.html",
+  max_in_flight: "reference/configuration/route.html",
 };
 /** The longest keys, and the widest tables. */
-const WIDE_PAGES = ["configuration/listener.html", "pairs.html"];
+const WIDE_PAGES = ["reference/configuration/listener.html", "reference/pairs.html"];
 
 async function checkSearch(page) {
   await page.goto(`${book}/index.html`);

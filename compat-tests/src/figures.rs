@@ -1,5 +1,5 @@
-//! Benchmark results, their targets, and the generators of `docs/benchmarks.md` and of the
-//! README's table and chart.
+//! Benchmark results, their targets, and the generators of `docs/reference/benchmarks.md` and of
+//! the README's table and chart.
 
 use std::borrow::Cow;
 

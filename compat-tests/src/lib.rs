@@ -1,5 +1,5 @@
 //! Fixtures that this package's tests and benchmarks share, and the generator of
-//! `docs/benchmarks.md`.
+//! `docs/reference/benchmarks.md`.
 //!
 //! Fixtures that other packages can use are in `weida-testkit`.
 

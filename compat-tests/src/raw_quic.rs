@@ -20,7 +20,8 @@ pub use client::{DialOptions, socket};
 /// The time limit for one step.
 pub const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The HELLO frame of a peer with default settings. See `docs/wire-protocol.md#test-vectors`.
+/// The HELLO frame of a peer with default settings. See
+/// `docs/internals/wire-protocol.md#test-vectors`.
 pub const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,

@@ -42,7 +42,7 @@ prometheusRule:
 networkPolicy:
   enabled: false
 
-# Runs an active gateway and standbys on NATS JetStream; see docs/cluster.md. The chart
+# Runs an active gateway and standbys on NATS JetStream; see docs/operations/cluster.md. The chart
 # adds `[cluster]` and `identity.key_file` to the configuration. `secret` must contain
 # `identity.key`. Needs Kubernetes 1.30.
 cluster:
@@ -59,7 +59,8 @@ cluster:
       requests: { cpu: 100m, memory: 256Mi }
 
 # Runs independent gateways behind HAProxy, which picks one by the MQTT client ID; see
-# docs/scaling.md. `ports` must have one named `mqtt`. The chart runs no broker for a fleet.
+# docs/operations/scaling.md. `ports` must have one named `mqtt`. The chart runs no broker for a
+# fleet.
 fleet:
   enabled: false
   replicas: 3              # the number of gateways; changing it moves devices

@@ -1,4 +1,4 @@
-# Alert rules for the gateway. docs/alarms.md explains what to do for each.
+# Alert rules for the gateway. docs/operations/alarms.md explains what to do for each.
 groups:
   - name: weida-gateway
     rules:

@@ -2,7 +2,7 @@
 "use strict";
 
 (() => {
-  const REFERENCE = /^(configuration\/|decisions|runtime\/|benchmarks|(api|architecture|commands|log-codes|metrics|wire-protocol)\.)/;
+  const REFERENCE = /^(reference|internals|guides\/runtime)\//;
   const REFERENCE_WEIGHT = 0.4;
   const { search } = elasticlunr.Index.prototype;
   elasticlunr.Index.prototype.search = function (...query) {

@@ -8,7 +8,7 @@
 //! stable. The stable interfaces are the command line, the configuration file, the admin API and
 //! the metrics.
 //!
-//! `docs/glossary.md` in the repository defines the project's terms.
+//! `docs/reference/glossary.md` in the repository defines the project's terms.
 //!
 //! # Modules
 //!

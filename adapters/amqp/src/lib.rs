@@ -10,10 +10,10 @@
 //! | `amqp10` | `[[broker]]` | a client for AMQP 1.0 brokers |
 //! | `amqp10` | `[[listener]]` | a listener for AMQP 1.0 clients |
 //!
-//! The gateway uses them through [`adapters`]. See `docs/protocols/amqp.md` in the repository for
-//! delivery guarantees and limitations.
+//! The gateway uses them through [`adapters`]. See `docs/guides/protocols/amqp.md` in the
+//! repository for delivery guarantees and limitations.
 //!
-//! `docs/glossary.md` in the repository defines the project's terms.
+//! `docs/reference/glossary.md` in the repository defines the project's terms.
 
 #[doc(hidden)]
 pub mod amqp091;

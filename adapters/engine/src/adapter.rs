@@ -3,7 +3,7 @@
 //! An [`Adapter`] describes one kind of `[[broker]]` or `[[listener]]` table in the configuration:
 //! its keys, what it can guarantee as a route's source or sink (the two *ends* of a route), and how
 //! to build it. A [`Component`] is the handle to a running broker connection or listener.
-//! `docs/writing-an-adapter.md` walks through a complete example.
+//! `docs/internals/writing-an-adapter.md` walks through a complete example.
 //!
 //! The gateway calls an adapter in this order:
 //!

@@ -3,7 +3,8 @@
 //!
 //! Each route has one [`Engine`]. It holds a state machine without I/O behind a mutex. Sources and
 //! the sink call into it once per batch, through their handles, and [`Engine::run`], the *driver*
-//! task, runs its timers and its store operations. `docs/delivery.md` specifies the behaviour.
+//! task, runs its timers and its store operations. `docs/guides/delivery.md` specifies the
+//! behaviour.
 //!
 //! An engine outlives configurations, which it numbers as *epochs*. A reload calls
 //! [`Engine::prepare`], gives the new handles to the adapters, and then calls

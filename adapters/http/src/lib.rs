@@ -4,8 +4,8 @@
 //! change in any release.
 //!
 //! `HttpBroker` sends a route's messages to an HTTP server, and `HttpListener` turns
-//! `POST /topic` into a message. Both use HTTP/1.1, through hyper. `docs/protocols/http.md` in the
-//! repository describes their behaviour.
+//! `POST /topic` into a message. Both use HTTP/1.1, through hyper. `docs/guides/protocols/http.md`
+//! in the repository describes their behaviour.
 
 mod adapter;
 mod client;

@@ -9,7 +9,7 @@
 //! with routes. `MqttBroker` runs a `client::MqttClient` for each existing broker. The README
 //! shows how to run a server without the gateway.
 //!
-//! `docs/glossary.md` in the repository defines the project's terms.
+//! `docs/reference/glossary.md` in the repository defines the project's terms.
 //!
 //! A module imports only those below it in this table.
 //!

@@ -11,9 +11,9 @@
 //! - `codec` encodes and decodes the client's side of the NATS protocol without I/O. It is all
 //!   that remains without the default `client` feature.
 //!
-//! See `docs/protocols/nats.md` in the repository for delivery guarantees and limitations.
+//! See `docs/guides/protocols/nats.md` in the repository for delivery guarantees and limitations.
 //!
-//! `docs/glossary.md` in the repository defines the project's terms.
+//! `docs/reference/glossary.md` in the repository defines the project's terms.
 
 #[cfg(feature = "client")]
 mod adapter;

@@ -1,12 +1,12 @@
 //! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
-//! `docs/wire-protocol.md#refusal-codes` lists the codes.
+//! `docs/internals/wire-protocol.md#refusal-codes` lists the codes.
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_broker::ReadError;
 use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal, RequestFailure};
 
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
-// to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).
+// to the protocol's stream stop codes (`docs/internals/wire-protocol.md#error-codes`).
 const TOO_LARGE: u64 = ReadError::TooLarge.code();
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;

@@ -1,8 +1,8 @@
 //! The link between two gateways: one connection, with one compressed stream per route.
 //!
 //! The *site* dials the *hub* and opens every stream, as a long request at [`PATH`]. Messages then
-//! flow in either direction, and their outcomes in the other. `docs/wire-protocol.md#gateway-links`
-//! specifies the format.
+//! flow in either direction, and their outcomes in the other.
+//! `docs/internals/wire-protocol.md#gateway-links` specifies the format.
 //!
 //! | Module | Job |
 //! | --- | --- |

@@ -205,7 +205,8 @@ pub struct Keepalive {
     pub count: Option<u32>,
 }
 
-/// The options of a socket. Most correspond to a libzmq option; see `docs/zmq-options.md`.
+/// The options of a socket. Most correspond to a libzmq option; see
+/// `docs/reference/zmq-options.md`.
 ///
 /// Each field has a builder method of the same name. Options are validated when you create the
 /// socket.

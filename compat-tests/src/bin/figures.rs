@@ -1,5 +1,5 @@
-//! `figures REPOSITORY RESULTS`: generates `docs/benchmarks.md`, its charts and the README's table
-//! from the folder with the JSON results of all benchmarks.
+//! `figures REPOSITORY RESULTS`: generates `docs/reference/benchmarks.md`, its charts and the
+//! README's table from the folder with the JSON results of all benchmarks.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -46,12 +46,12 @@ fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
     let previous = std::fs::read_to_string(root.join("README.md"))?;
     std::fs::write(root.join("README.md"), readme(&previous, &benchmarks)?)?;
     std::fs::write(root.join("docs/images/link.svg"), link_chart(&benchmarks)?)?;
-    std::fs::write(root.join("docs/benchmarks.md"), page(&benchmarks))?;
+    std::fs::write(root.join("docs/reference/benchmarks.md"), page(&benchmarks))?;
     for (name, figures) in &benchmarks {
         for (chart, svg) in plots(name, figures)? {
-            std::fs::write(root.join("docs/benchmarks").join(chart), svg)?;
+            std::fs::write(root.join("docs/reference/benchmarks").join(chart), svg)?;
         }
     }
-    println!("wrote docs/benchmarks.md, the charts and the table in README.md");
+    println!("wrote docs/reference/benchmarks.md, the charts and the table in README.md");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Generates `docs/benchmarks.md`.
+//! Generates `docs/reference/benchmarks.md`.
 
 use std::fmt::Write as _;
 

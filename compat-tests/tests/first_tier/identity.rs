@@ -1,5 +1,5 @@
 //! Shows that no unauthenticated value converts into a `PeerIdentity`. See
-//! `docs/decisions/0006-peer-identity.md`.
+//! `docs/internals/decisions/0006-peer-identity.md`.
 
 use std::any::{Any, TypeId};
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Black-box fault tests of the delivery guarantees in `docs/delivery.md`.
+//! Black-box fault tests of the delivery guarantees in `docs/guides/delivery.md`.
 //!
 //! Producers send numbered messages through real gateways and brokers while a seeded [`driver`]
 //! injects faults. A *flow* is the messages of one producer on one topic. The driver checks the

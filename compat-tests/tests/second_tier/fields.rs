@@ -2,7 +2,7 @@
 //!
 //! Each module names the places in which its protocol has the fields. The test writes each field
 //! to its place at the source, and expects it in its place at the destination. The same names make
-//! up the table in `docs/message-fields.md`. `BLESS=1` rewrites it.
+//! up the table in `docs/reference/message-fields.md`. `BLESS=1` rewrites it.
 
 mod amqp091;
 mod amqp10;
@@ -409,7 +409,10 @@ fn book_has_the_table_of_places() {
     for (_, title, places) in PROTOCOLS {
         table += &format!("| {title} | {} |\n", places.join(" | "));
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/message-fields.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/reference/message-fields.md"
+    );
     let page = std::fs::read_to_string(path).unwrap();
     let (before, rest) = page.split_once("| Protocol |").unwrap();
     let (_, after) = rest.split_once("\n\n").unwrap();

@@ -1,4 +1,4 @@
-//! Independent gateways that share the work of a real broker. See `docs/workers.md`.
+//! Independent gateways that share the work of a real broker. See `docs/operations/workers.md`.
 
 mod devices;
 mod fixture;

@@ -1,7 +1,7 @@
 //! CEL expressions for the routes of the weida gateway.
 //!
 //! [`Expression::compile`] validates one expression. A [`Pipeline`] holds all expressions of a
-//! route and evaluates them for a message. `docs/expressions.md` describes the language.
+//! route and evaluates them for a message. `docs/guides/expressions.md` describes the language.
 //!
 //! The `cel` crate parses and interprets expressions. This crate adds what a gateway needs:
 //!

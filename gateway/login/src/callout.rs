@@ -1,4 +1,4 @@
-//! Asks an HTTP server whether a client may log in. `docs/logins.md` specifies the exchange.
+//! Asks an HTTP server whether a client may log in. `docs/guides/logins.md` specifies the exchange.
 
 use std::net::IpAddr;
 use std::sync::Arc;

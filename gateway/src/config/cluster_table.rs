@@ -165,7 +165,7 @@ pub(super) fn check_broker(
     let Some(log) = spec.open_log(&cluster.log_spec(LogPart::Members)) else {
         return report!(out, error "E008" at location,
             "{} brokers cannot hold the store of a cluster", spec.adapter.title;
-            help: "name a `[[broker]]` with replicated streams, as in docs/cluster.md");
+            help: "name a `[[broker]]` with replicated streams, as in docs/operations/cluster.md");
     };
     // Only the weida protocol tells a sender that its message is on disk.
     let is_weida = |end: &AnyEnd| end.adapter.end_key.is_some();

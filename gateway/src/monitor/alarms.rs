@@ -48,7 +48,7 @@ pub(super) const SESSIONS_NOT_PERSISTED: &str =
 /// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Alarm {
-    /// The kind of alarm, such as `broker_down`. `docs/alarms.md` lists them.
+    /// The kind of alarm, such as `broker_down`. `docs/operations/alarms.md` lists them.
     pub code: String,
     /// The affected broker, route or listener.
     pub subject: String,

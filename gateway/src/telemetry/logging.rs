@@ -1,5 +1,5 @@
-//! Log output on stderr, as text or JSON lines, with a rate limit. `docs/log-codes.md` explains the
-//! `code` field.
+//! Log output on stderr, as text or JSON lines, with a rate limit. `docs/reference/log-codes.md`
+//! explains the `code` field.
 
 mod json;
 mod level;

@@ -696,10 +696,10 @@ fn check_prints_a_schema_of_the_file() {
     assert_eq!(schema["properties"]["route"]["type"], "array");
 }
 
-/// Asserts that a generated page in `docs/` has the expected content. `BLESS=1` rewrites it.
+/// Asserts that a page in `docs/reference/` has the expected content. `BLESS=1` rewrites it.
 fn assert_up_to_date(page: &str, expected: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../docs")
+        .join("../docs/reference")
         .join(page);
     if std::env::var_os("BLESS").is_some() {
         std::fs::write(&file, expected).unwrap();
@@ -707,7 +707,7 @@ fn assert_up_to_date(page: &str, expected: &str) {
     let old = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
         old == expected,
-        "docs/{page} is out of date: run with BLESS=1"
+        "docs/reference/{page} is out of date: run with BLESS=1"
     );
 }
 
@@ -732,7 +732,8 @@ fn commands_page_is_up_to_date() {
     let whole = help(&[]);
     let mut page = format!(
         "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n\
-         [Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
+         [Operating the gateway](../operations/operating.md) for when to use each one.\n\n\
+         ```text\n{whole}\n```\n"
     );
     for command in commands(&whole) {
         let command_help = help(&[&command]);
@@ -750,7 +751,7 @@ fn api_page_is_up_to_date() {
     let description = serde_json::to_value(weida_gateway::admin::description()).unwrap();
     let mut page = "# Admin API\n\n\
         A running gateway serves the full OpenAPI description, with every field, at\n\
-        `/api/v1/openapi.json`. See [how to get access](operations-reference.md#access-to-the-admin-api).\n\n\
+        `/api/v1/openapi.json`. See [how to get access](operations.md#access-to-the-admin-api).\n\n\
         | Request | Description |\n| --- | --- |\n"
         .to_owned();
     for (path, methods) in description["paths"].as_object().unwrap() {

@@ -1,4 +1,4 @@
-//! Runs the example of `docs/writing-an-adapter.md` in a real gateway.
+//! Runs the example of `docs/internals/writing-an-adapter.md` in a real gateway.
 
 mod failures;
 mod lines;
@@ -126,7 +126,7 @@ fn example_adapter_gets_diagnostics_for_its_keys() {
 fn guide_quotes_the_example() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     let example = words(include_str!("example_adapter/lines.rs"));
-    let guide = include_str!("../../../docs/writing-an-adapter.md");
+    let guide = include_str!("../../../docs/internals/writing-an-adapter.md");
     let blocks: Vec<_> = guide
         .split("```rust\n")
         .skip(1)

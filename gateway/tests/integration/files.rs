@@ -340,7 +340,7 @@ fn explicit_limits_must_fit_the_memory() {
 
 #[test]
 fn mosquitto_migration_example_is_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/mqtt.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/protocols/mqtt.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rest) = page.split_once("# weida-gateway.toml\n").unwrap();
     let (text, _) = rest.split_once("```").unwrap();
@@ -360,7 +360,7 @@ fn mosquitto_migration_example_is_valid() {
 
 #[test]
 fn introductory_examples_have_no_diagnostics() {
-    for name in ["../README.md", "../docs/quick-start.md"] {
+    for name in ["../README.md", "../docs/guides/quick-start.md"] {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let page = std::fs::read_to_string(page).unwrap();
         let (_, rest) = page.split_once("```toml\n").unwrap();
@@ -379,7 +379,9 @@ fn routes_of_the_broker_guide_extend_the_quick_start() {
         let (_, rest) = page.split_once("```toml\n").unwrap();
         rest.split_once("```").unwrap().0.to_owned()
     };
-    let text = ["quick-start.md", "brokers.md"].map(first_example).concat();
+    let text = ["guides/quick-start.md", "guides/brokers.md"]
+        .map(first_example)
+        .concat();
     let folder = tempfile::tempdir().unwrap();
     let found = diagnostics_for(folder.path(), &text);
     assert!(found.entries().is_empty(), "{}", found.to_text(false));
@@ -440,7 +442,7 @@ fn cookbook_recipes_are_valid() {
 
 #[test]
 fn cluster_example_is_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cluster.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/cluster.md");
     let page = std::fs::read_to_string(page).unwrap();
     let folder = tempfile::tempdir().unwrap();
     write_pair(folder.path(), (2090, 1, 1));
@@ -454,7 +456,7 @@ fn cluster_example_is_valid() {
 #[test]
 fn access_control_examples_are_valid() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let pages = ["acl.md", "security-reference.md"];
+    let pages = ["guides/acl.md", "reference/security.md"];
     let page = pages.map(|name| std::fs::read_to_string(docs.join(name)).unwrap());
     let page = page.concat();
     let folder = tempfile::tempdir().unwrap();
@@ -468,7 +470,7 @@ fn access_control_examples_are_valid() {
 /// The examples of the AMQP guide form one valid configuration.
 #[test]
 fn amqp_guide_example_is_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/amqp.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/protocols/amqp.md");
     let page = std::fs::read_to_string(page).unwrap();
     let blocks = page.split("```toml\n").skip(1);
     let text: String = blocks
@@ -484,7 +486,7 @@ fn amqp_guide_example_is_valid() {
 
 #[test]
 fn http_guide_examples_are_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/http.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/protocols/http.md");
     let page = std::fs::read_to_string(page).unwrap();
     let blocks = page.split("```toml\n").skip(1);
     let text = String::from_iter(blocks.map(|rest| rest.split_once("```").unwrap().0));
@@ -498,7 +500,7 @@ fn http_guide_examples_are_valid() {
 
 #[test]
 fn zeromq_guide_example_is_valid() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/zmq.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/protocols/zmq.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rest) = page.split_once("```toml\n").unwrap();
     let (text, _) = rest.split_once("```").unwrap();

@@ -1,4 +1,4 @@
-//! Checks that `docs/log-codes.md` explains exactly the codes that the source code logs.
+//! Checks that `docs/reference/log-codes.md` explains exactly the codes that the source code logs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -37,7 +37,7 @@ fn every_log_code_has_one_section_in_alphabetical_order() {
     ] {
         collect_codes(&root.join(folder), &mut logged);
     }
-    let page = std::fs::read_to_string(root.join("docs/log-codes.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/reference/log-codes.md")).unwrap();
     let sections: Vec<_> = page
         .lines()
         .filter_map(|line| line.strip_prefix("## `")?.strip_suffix('`'))
@@ -48,6 +48,7 @@ fn every_log_code_has_one_section_in_alphabetical_order() {
     let unused: Vec<_> = explained.difference(&logged).collect();
     assert!(
         missing.is_empty() && unused.is_empty(),
-        "codes missing from docs/log-codes.md: {missing:?}; documented but never logged: {unused:?}"
+        "codes missing from docs/reference/log-codes.md: {missing:?}; \
+         documented but never logged: {unused:?}"
     );
 }

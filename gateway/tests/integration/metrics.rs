@@ -1,4 +1,4 @@
-//! Tests of the metrics of a running gateway, and of `docs/metrics.md`, which lists them.
+//! Tests of the metrics of a running gateway, and of `docs/reference/metrics.md`, which lists them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -336,7 +336,7 @@ fn reference() -> String {
 /// `BLESS=1` regenerates the page.
 #[test]
 fn the_metrics_page_is_up_to_date() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let text = std::fs::read_to_string(&page).unwrap();
     let marker = "<!-- generated from the list of metrics; regenerate with BLESS=1 -->\n";
     let (head, old) = text.split_once(marker).expect("the page has the marker");
@@ -346,7 +346,7 @@ fn the_metrics_page_is_up_to_date() {
     } else {
         assert!(
             old == expected,
-            "docs/metrics.md differs from the list of names: run with BLESS=1"
+            "docs/reference/metrics.md differs from the list of names: run with BLESS=1"
         );
     }
 }

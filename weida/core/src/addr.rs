@@ -2,7 +2,7 @@
 //!
 //! The scheme selects the transport; there is no fallback between transports. The endpoint path is
 //! opaque and compared byte for byte: it has no hierarchy, wildcards or query. See
-//! `docs/wire-protocol.md#addresses`.
+//! `docs/internals/wire-protocol.md#addresses`.
 
 mod local;
 mod quic;

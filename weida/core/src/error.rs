@@ -52,7 +52,7 @@ pub enum Error {
     #[error("the endpoint at the path does not support this messaging pattern")]
     Unsupported,
     /// A server could not open a stream to a Unix socket client because the client had no spare
-    /// ("parked") connection open. See `docs/wire-protocol.md#local-transports`.
+    /// ("parked") connection open. See `docs/internals/wire-protocol.md#local-transports`.
     #[error("the Unix socket peer has no spare connection to receive on")]
     NoParkedConnection,
     /// The peer accepted the request but will not reply. The request may have had an effect.

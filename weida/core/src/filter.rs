@@ -2,7 +2,7 @@
 //!
 //! Matching splits the filter and the topic on `.` and makes a single pass without backtracking or
 //! allocation, so an untrusted filter cannot make it expensive. See
-//! `docs/wire-protocol.md#topics-and-filters`.
+//! `docs/internals/wire-protocol.md#topics-and-filters`.
 
 use std::{fmt, ops::Deref};
 

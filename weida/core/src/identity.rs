@@ -2,7 +2,7 @@
 //!
 //! A [`Fingerprint`] is a plain value that can be parsed and compared. A [`PeerIdentity`] is the
 //! result of authentication: only the transport creates one, never from data sent by a peer. See
-//! `docs/decisions/0006-peer-identity.md`.
+//! `docs/internals/decisions/0006-peer-identity.md`.
 
 use std::{fmt, ops::Deref};
 

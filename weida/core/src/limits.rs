@@ -1,4 +1,5 @@
-//! Per-connection limits on the resources that a remote peer can consume. See `docs/limits.md`.
+//! Per-connection limits on the resources that a remote peer can consume. See
+//! `docs/guides/runtime/limits.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Topics: strings of `.`-separated segments. See `docs/wire-protocol.md#topics-and-filters`.
+//! Topics: strings of `.`-separated segments. See
+//! `docs/internals/wire-protocol.md#topics-and-filters`.
 
 /// Maximum length of a topic, in bytes.
 ///

@@ -1,4 +1,4 @@
-//! The strict CBOR subset used by frame headers. See `docs/wire-protocol.md#cbor`.
+//! The strict CBOR subset used by frame headers. See `docs/internals/wire-protocol.md#cbor`.
 
 mod read;
 mod write;

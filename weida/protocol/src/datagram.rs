@@ -2,7 +2,7 @@
 //!
 //! Over QUIC, each datagram is prefixed with its flow ID. Local transports send datagrams as
 //! length-prefixed records on the FLOW stream instead. In the radio/dish pattern, the payload
-//! starts with a segment number. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! starts with a segment number. See `docs/internals/wire-protocol.md#flows-and-datagrams`.
 //!
 //! ```text
 //! DATAGRAM frame     varint flow    | payload

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The header size limit is enforced while decoding the preamble, before any allocation. See
-//! `docs/wire-protocol.md#stream-framing`.
+//! `docs/internals/wire-protocol.md#stream-framing`.
 
 mod head;
 mod kind;

@@ -1,4 +1,4 @@
-//! Frame headers, one module per frame kind. See `docs/wire-protocol.md#frame-headers`.
+//! Frame headers, one module per frame kind. See `docs/internals/wire-protocol.md#frame-headers`.
 //!
 //! Decoded strings borrow from the input. Encoders validate a header by the same rules as the
 //! decoders and then write its canonical form.

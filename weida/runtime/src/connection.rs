@@ -14,16 +14,16 @@
 //! The fields and submodules use these terms of the wire protocol:
 //!
 //! - A *receipt* confirms that the peer's transport has a whole stream
-//!   (`docs/wire-protocol.md#dispatch`).
+//!   (`docs/internals/wire-protocol.md#dispatch`).
 //! - A *report* tells a sender, on a CURSOR stream, how far the receiver has processed a message
-//!   (`docs/wire-protocol.md#cursors`).
-//! - A *flow* is a sequence of datagrams (`docs/wire-protocol.md#flows-and-datagrams`).
+//!   (`docs/internals/wire-protocol.md#cursors`).
+//! - A *flow* is a sequence of datagrams (`docs/internals/wire-protocol.md#flows-and-datagrams`).
 //! - A *segment* is live data that the next segment makes obsolete
-//!   (`docs/wire-protocol.md#segments`).
+//!   (`docs/internals/wire-protocol.md#segments`).
 //! - A *parked connection* is a spare Unix socket on which a server can open a stream to its client
-//!   (`docs/wire-protocol.md#local-transports`).
-//! - A *path report* has statistics of the network path (`docs/wire-protocol.md#report`), which
-//!   `PathEstimate` also describes. Otherwise a *path* names an endpoint, such as `/echo`.
+//!   (`docs/internals/wire-protocol.md#local-transports`).
+//! - A *path report* has statistics of the network path (`docs/internals/wire-protocol.md#report`),
+//!   which `PathEstimate` also describes. Otherwise a *path* names an endpoint, such as `/echo`.
 
 use std::fmt;
 use std::pin::pin;

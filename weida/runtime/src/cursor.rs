@@ -9,7 +9,7 @@
 //! The sender requests a report per transfer. Reports are best effort: no transfer waits for one,
 //! and a failed CURSOR stream affects only its report. `requests.rs` requests a report,
 //! `incoming.rs` reads CURSOR streams, and `outgoing.rs` writes them through `report_stream.rs`.
-//! See `docs/wire-protocol.md#cursors`.
+//! See `docs/internals/wire-protocol.md#cursors`.
 
 mod cursors;
 mod incoming;

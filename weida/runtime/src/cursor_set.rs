@@ -1,4 +1,4 @@
-//! The latest reported offset per level. See `docs/wire-protocol.md#cursors`.
+//! The latest reported offset per level. See `docs/internals/wire-protocol.md#cursors`.
 
 use std::fmt;
 

@@ -7,7 +7,8 @@
 //!
 //! On QUIC, each datagram carries its flow ID. Local transports have no datagrams, so the FLOW
 //! stream carries them as records. Each side drops its oldest datagrams when its buffer is full.
-//! Flows require the datagram capability. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! Flows require the datagram capability. See
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 mod incoming;
 mod meta;

@@ -2,7 +2,7 @@
 //!
 //! Peers are identified by their public key; the certificate exists because TLS requires one.
 //! [`IdentitySource`] handles rotation, `trust.rs` decides which peers to accept, and `tls.rs`
-//! builds the TLS configurations. See `docs/wire-protocol.md#identity`.
+//! builds the TLS configurations. See `docs/internals/wire-protocol.md#identity`.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};

@@ -48,7 +48,7 @@
 //!
 //! Each message is its own stream, a *transfer*, so payloads of any size can be
 //! [streamed](streams). A receiver gets the messages of one topic and connection in order.
-//! `docs/glossary.md` in the repository defines the project's terms.
+//! `docs/reference/glossary.md` in the repository defines the project's terms.
 //!
 //! # The crate on crates.io
 //!
@@ -56,8 +56,8 @@
 //! crates.io (0.1.0-alpha.11). `cargo install weida` and a crates.io dependency give you that
 //! crate, not this one. In a clone of this repository, run
 //! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
-//! directory for the library. `docs/migration.md` lists the differences. The names in the modules
-//! below can also be imported from the crate root, where that crate has them.
+//! directory for the library. `docs/guides/migrating-from-alpha-11.md` lists the differences. The
+//! names in the modules below can also be imported from the crate root, where that crate has them.
 
 // The modules form layers. Each uses only those listed before it:
 //
@@ -256,22 +256,22 @@ struct Readme;
 /// Runs the examples of the user guide as doctests.
 #[cfg(doctest)]
 mod chapters {
-    #[doc = include_str!("../../../docs/runtime/addresses.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/addresses.md")]
     struct Addresses;
-    #[doc = include_str!("../../../docs/runtime/identity.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/identity.md")]
     struct Identity;
-    #[doc = include_str!("../../../docs/runtime/patterns.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/patterns.md")]
     struct Patterns;
-    #[doc = include_str!("../../../docs/queues.md")]
+    #[doc = include_str!("../../../docs/guides/queues.md")]
     struct Queues;
-    #[doc = include_str!("../../../docs/rust-receiver.md")]
+    #[doc = include_str!("../../../docs/guides/rust-receiver.md")]
     struct Receiver;
-    #[doc = include_str!("../../../docs/runtime/guarantees.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/guarantees.md")]
     struct Guarantees;
-    #[doc = include_str!("../../../docs/runtime/failures.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/failures.md")]
     struct FailureWindow;
-    #[doc = include_str!("../../../docs/limits.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/limits.md")]
     struct Limits;
-    #[doc = include_str!("../../../docs/runtime/tuning.md")]
+    #[doc = include_str!("../../../docs/guides/runtime/tuning.md")]
     struct Tuning;
 }

@@ -1,5 +1,5 @@
 //! The transport underneath a connection: QUIC, Unix sockets or in-process queues. All carry the
-//! same frames, but only QUIC uses TLS. See `docs/wire-protocol.md#local-transports`.
+//! same frames, but only QUIC uses TLS. See `docs/internals/wire-protocol.md#local-transports`.
 //!
 //! A [`Link`] opens streams and reports when and why it closed; it does not interpret stream data.
 //! It is an enum rather than a trait object, so the QUIC path costs one predictable branch.

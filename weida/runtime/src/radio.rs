@@ -8,7 +8,8 @@
 //!
 //! A *segment* is a numbered unit of a topic, such as a group of video frames, with up to 16
 //! *layers* of decreasing importance. Opening a segment supersedes the previous one, and receivers
-//! discard segments older than the latest they have seen. See `docs/wire-protocol.md#segments`.
+//! discard segments older than the latest they have seen. See
+//! `docs/internals/wire-protocol.md#segments`.
 //!
 //! - `segment.rs` is the application's handle for writing a segment.
 //! - `copy.rs` sends one segment to one receiver.

@@ -4,7 +4,7 @@
 //! Every connection performs a full TLS 1.3 handshake with the ring provider. The process-wide
 //! default provider is neither used nor installed. Session resumption and 0-RTT are disabled, so
 //! every certificate is verified against the current trust. See
-//! `docs/wire-protocol.md#quic-and-tls`.
+//! `docs/internals/wire-protocol.md#quic-and-tls`.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -3,7 +3,7 @@
 //!
 //! The gateway uses only this data to validate a route's configuration and to derive its delivery
 //! guarantee and defaults. Configuration keys such as `ack_on` and `overflow` are explained in
-//! `docs/delivery.md`.
+//! `docs/guides/delivery.md`.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -115,7 +115,7 @@ pub enum Severity {
 /// One error or warning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
-    /// A stable code such as `E003` or `W001`, listed in `docs/configuration/codes.md`.
+    /// A stable code such as `E003` or `W001`, listed in `docs/reference/configuration/codes.md`.
     pub code: &'static str,
     /// Whether this is an error or a warning.
     pub severity: Severity,

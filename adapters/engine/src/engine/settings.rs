@@ -1,4 +1,4 @@
-//! The settings of a route's engine. `docs/configuration/route.md` describes their keys.
+//! The settings of a route's engine. `docs/reference/configuration/route.md` describes their keys.
 
 use std::sync::Arc;
 use std::time::Duration;

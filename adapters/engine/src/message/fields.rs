@@ -2,7 +2,7 @@
 //!
 //! The content type and the expiry are members of the [`Envelope`]. The deletion mark, the reply
 //! address, the correlation and the time are headers with fixed names, so stores, links and
-//! expressions treat them like any other header. See `docs/message-fields.md`.
+//! expressions treat them like any other header. See `docs/reference/message-fields.md`.
 //!
 //! - A source turns its protocol's property into the field. If the sender has also used the
 //!   field's name for a header, the source marks that one as [ordinary](HeaderType::ordinary).

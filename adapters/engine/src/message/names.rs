@@ -29,7 +29,7 @@ pub use reserved::{ReservedNameError, ReservedNames};
 pub use template::{Captures, Template, TemplateError};
 
 /// The syntax of weida topics: the separator `.`, the wildcards `*` and a final `#`, and at most
-/// 256 bytes. See `docs/wire-protocol.md#topics-and-filters`.
+/// 256 bytes. See `docs/internals/wire-protocol.md#topics-and-filters`.
 pub const WEIDA: TopicSyntax = TopicSyntax::new('.')
     .single_level("*")
     .multi_level("#")

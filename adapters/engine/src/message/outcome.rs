@@ -51,7 +51,7 @@ pub enum Outcome {
     Indeterminate,
     /// The destination refused the message, and its answer does not say whether the message or the
     /// destination is at fault. Only sinks report this. The route decides from the outcomes of
-    /// other messages, as `docs/delivery.md` describes.
+    /// other messages, as `docs/guides/delivery.md` describes.
     Uncertain,
 }
 

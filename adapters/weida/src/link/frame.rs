@@ -1,4 +1,4 @@
-//! The frames of a link stream. See `docs/wire-protocol.md#link-frames`.
+//! The frames of a link stream. See `docs/internals/wire-protocol.md#link-frames`.
 
 use bytes::{Buf, BufMut, Bytes};
 use weida::filter::Filter;
@@ -90,7 +90,8 @@ pub(crate) enum Frame {
 /// The level that a message has reached, or the code with which it was refused.
 pub(crate) type Verdict = Result<Level, RefusalCode>;
 
-/// A code of `docs/wire-protocol.md#refusal-codes`. A peer may send one that is not listed there.
+/// A code of `docs/internals/wire-protocol.md#refusal-codes`. A peer may send one that is not
+/// listed there.
 pub(crate) type RefusalCode = u64;
 
 /// The difference between the arrival times of two messages. Its parts are small or repeat.

@@ -1,4 +1,5 @@
-//! The encoding of messages and replies on a link. See `docs/wire-protocol.md#link-messages`.
+//! The encoding of messages and replies on a link. See
+//! `docs/internals/wire-protocol.md#link-messages`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tokio::time::Instant;

@@ -70,7 +70,10 @@ fn message(key: u64, payload: impl Into<Bytes>) -> Encoded {
 }
 
 fn vector(name: &str) -> Bytes {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/wire-protocol.md");
+    let page = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/internals/wire-protocol.md"
+    );
     let page = std::fs::read_to_string(page).unwrap();
     let (_, vectors) = page.split_once("### Link test vectors").unwrap();
     let line = vectors

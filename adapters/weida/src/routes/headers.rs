@@ -1,7 +1,7 @@
 //! Encodes a message's metadata for a plain weida peer, and decodes it.
 //!
 //! The metadata travels in the frame header: topic, content type and trace context in the
-//! protocol's own fields, and the rest under extension keys. See `docs/wire-protocol.md`.
+//! protocol's own fields, and the rest under extension keys. See `docs/internals/wire-protocol.md`.
 
 use std::borrow::Cow;
 use std::num::NonZeroU64;

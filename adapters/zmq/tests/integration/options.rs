@@ -1,4 +1,4 @@
-//! Checks that `docs/zmq-options.md` matches the option table.
+//! Checks that `docs/reference/zmq-options.md` matches the option table.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ fn render_options_table() -> String {
 
 #[test]
 fn options_page_is_up_to_date() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/zmq-options.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/zmq-options.md");
     let text = std::fs::read_to_string(&page).unwrap();
     let marker = "<!-- generated from adapters/zmq/src/options/table.rs; \
                   run its test with BLESS=1 to update -->\n";
@@ -34,7 +34,7 @@ fn options_page_is_up_to_date() {
     } else {
         assert!(
             old == expected,
-            "docs/zmq-options.md differs from the table: run with BLESS=1"
+            "docs/reference/zmq-options.md differs from the table: run with BLESS=1"
         );
     }
 }

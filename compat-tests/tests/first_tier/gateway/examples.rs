@@ -60,7 +60,7 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
 
     let example = include_str!("../../../../weida/runtime/examples/receiver.rs");
     let code = &example[example.find("use ").unwrap()..example.find("#[expect").unwrap()];
-    assert!(include_str!("../../../../docs/rust-receiver.md").contains(code));
+    assert!(include_str!("../../../../docs/guides/rust-receiver.md").contains(code));
 }
 
 /// Starts an example that prints its URL, in the gateway's folder.

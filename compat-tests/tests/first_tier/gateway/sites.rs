@@ -1,4 +1,4 @@
-//! A hub and its sites, as in `docs/sites.md`. Each gateway is its own MQTT broker.
+//! A hub and its sites, as in `docs/guides/sites.md`. Each gateway is its own MQTT broker.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests of malformed and abusive cursor reports (`docs/wire-protocol.md#cursors`).
+//! Tests of malformed and abusive cursor reports (`docs/internals/wire-protocol.md#cursors`).
 //!
 //! The runtime under test requests the reports: as a server in its replies, and as a client in its
 //! pushes.

@@ -1,7 +1,7 @@
 //! Tests of malformed, truncated and slow frame heads.
 //!
 //! The head of a frame is everything before its payload: the preamble (magic byte, frame kind and
-//! header length) and the CBOR header. See `docs/wire-protocol.md#stream-framing`.
+//! header length) and the CBOR header. See `docs/internals/wire-protocol.md#stream-framing`.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Tests that a peer cannot exhaust memory with sequence number scopes.
 //!
 //! A receiver tracks sequence numbers separately for each scope: a combination of path, topic and
-//! producer ID. See `docs/wire-protocol.md#sequence-numbers`.
+//! producer ID. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Tests that a peer cannot exhaust memory with segment topics. A receiver remembers the latest
-//! segment number of each topic; see `docs/wire-protocol.md#segments`.
+//! segment number of each topic; see `docs/internals/wire-protocol.md#segments`.
 
 use weida::{Runtime, RuntimeConfig};
 

@@ -112,7 +112,7 @@ async fn pair_is_bidirectional(transport: Transport) {
         .await
         .unwrap();
     // The client's `path` and the server's `peer_count` differ between the implementations; see
-    // `docs/migration.md`.
+    // `docs/guides/migrating-from-alpha-11.md`.
     assert_eq!(bound.path(), "/pair");
     assert!(stays_pending(bound.send(b"too early")).await);
     with_timeout(client_pair.send(b"hello")).await.unwrap();

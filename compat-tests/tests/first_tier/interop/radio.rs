@@ -1,7 +1,7 @@
 //! Interoperability of radio/dish and segments, over QUIC and Unix sockets.
 //!
 //! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
-//! segments, and a dish receives them. See `docs/wire-protocol.md#segments`.
+//! segments, and a dish receives them. See `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

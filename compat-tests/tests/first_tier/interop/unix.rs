@@ -2,7 +2,7 @@
 //! same API.
 //!
 //! A Unix socket server can send to a client only on a parked connection: an idle socket that the
-//! client has opened in advance. See `docs/wire-protocol.md#local-transports`.
+//! client has opened in advance. See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -18,3 +18,11 @@ fn summary_lists_every_page() {
     unlisted.retain(|path| path.ends_with(".md") && !listed.contains(path));
     assert!(unlisted.is_empty(), "not in SUMMARY.md: {unlisted:#?}");
 }
+
+#[test]
+fn every_page_is_in_one_of_the_four_parts() {
+    let parts = ["guides", "operations", "reference", "internals"];
+    let mut outside = Vec::from_iter(pages(&read("docs/SUMMARY.md")));
+    outside.retain(|path| !parts.contains(&path.split('/').nth(1).unwrap()));
+    assert_eq!(outside, ["docs/introduction.md", "docs/cookbook.md"]);
+}

@@ -96,7 +96,7 @@ fn cited_files_exist() {
 #[test]
 fn each_claim_of_the_threat_model_names_a_test() {
     let files = text_files();
-    let page = std::fs::read_to_string(root().join("docs/threat-model.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/reference/threat-model.md")).unwrap();
     let is_claim = |row: &&str| {
         row.starts_with("| ") && !row.starts_with("| Attack") && !row.starts_with("| ---")
     };
@@ -149,7 +149,7 @@ fn long_identifiers_in_pages_exist_in_the_code() {
 fn rust_examples_of_the_runtime_guide_run_as_doctests() {
     let crate_root = read("weida/runtime/src/lib.rs");
     for (path, text) in text_files() {
-        if path.starts_with("docs/runtime/") && text.contains("```rust") {
+        if path.starts_with("docs/guides/runtime/") && text.contains("```rust") {
             assert!(crate_root.contains(&path), "{path} is not included");
         }
     }

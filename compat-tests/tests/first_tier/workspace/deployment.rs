@@ -6,10 +6,11 @@ use regex::Regex;
 
 use crate::workspace::read;
 
-/// Returns the series in `docs/metrics.md`, which a test of the gateway generates from the code.
+/// Returns the series in `docs/reference/metrics.md`, which a test of the gateway generates from
+/// the code.
 fn exported_series() -> BTreeSet<String> {
     let mut series = BTreeSet::new();
-    for row in read("docs/metrics.md").lines() {
+    for row in read("docs/reference/metrics.md").lines() {
         if !row.starts_with("| `weida_gateway_") {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Runs the commands of `docs/containers.md` and those that `init` prints, verbatim, against
-//! existing brokers.
+//! Runs the commands of `docs/operations/containers.md` and those that `init` prints, verbatim,
+//! against existing brokers.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -155,7 +155,7 @@ impl Drop for Machine {
 
 /// Returns the guide's command blocks that follow the image build.
 fn guide_commands() -> [String; 6] {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/containers.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/containers.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, chapter) = page.split_once("**1. Write the configuration**").unwrap();
     let blocks = chapter.split("```sh\n").skip(1);

@@ -1,5 +1,5 @@
 //! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, and on the first
-//! example of `docs/sites.md`, with only their addresses, logins and TLS changed.
+//! example of `docs/guides/sites.md`, with only their addresses, logins and TLS changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -307,10 +307,13 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
 
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sites.md");
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/sites.md");
     let guide = std::fs::read_to_string(guide).unwrap();
     let example = guide.split("\n## ").nth(1).unwrap();
-    let page = page.replace("See the guide [Link sites to a hub](sites.md).", example);
+    let page = page.replace(
+        "See the guide [Link sites to a hub](guides/sites.md).",
+        example,
+    );
     let seed = driver::seed();
     let only = std::env::var("WEIDA_RECIPE").ok();
     let mut runs = Vec::new();

@@ -480,8 +480,8 @@ impl Driver {
         }
     }
 
-    /// Returns the dead letters of each flow, and reports those that `docs/delivery.md` does not
-    /// allow.
+    /// Returns the dead letters of each flow, and reports those that `docs/guides/delivery.md` does
+    /// not allow.
     async fn dead_letters(
         &self,
         violations: &mut Vec<String>,

@@ -9,9 +9,12 @@ use weida_testkit::{
     Gateway, Process, Ready, TIMEOUT, free_port, http_get, mosquitto, run_command,
 };
 
-/// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.
+/// Returns the example configuration for existing brokers from `docs/guides/protocols/mqtt.md`.
 fn documented_config() -> String {
-    let chapter = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/mqtt.md");
+    let chapter = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/guides/protocols/mqtt.md"
+    );
     let chapter = std::fs::read_to_string(chapter).unwrap();
     let blocks = chapter.split("```toml\n").skip(1);
     let mut texts = blocks.map(|rest| rest.split("```").next().unwrap());

@@ -1,4 +1,5 @@
-//! A fleet of sleeping devices on independent gateways behind HAProxy. See `docs/scaling.md`.
+//! A fleet of sleeping devices on independent gateways behind HAProxy. See
+//! `docs/operations/scaling.md`.
 
 use std::collections::BTreeSet;
 

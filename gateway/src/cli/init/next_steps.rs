@@ -175,8 +175,8 @@ fn print_peer_entry(generated: &GeneratedConfig, config: &Config) {
         "\"sha256:…\"   # from `weida-gateway identity show`, once it has run".to_owned()
     };
     terminal::note(format!(
-        "\nTo make this gateway a site of a hub, give it the routes of docs/sites.md, and add this\n\
-         to the hub's file, with a name that no other site has:\n\n  \
+        "\nTo make this gateway a site of a hub, give it the routes of docs/guides/sites.md,\n\
+         and add this to the hub's file, with a name that no other site has:\n\n  \
          [[peer]]\n  name = \"{name}\"\n  key = {key}\n  groups = [\"sites\"]"
     ));
 }

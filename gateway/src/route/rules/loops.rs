@@ -1,4 +1,4 @@
-//! Loop detection, as `docs/delivery.md` defines it.
+//! Loop detection, as `docs/guides/delivery.md` defines it.
 //!
 //! Every route adds an 8-byte mark to a message's `via` list:
 //!

@@ -10,7 +10,7 @@ use crate::sparkplug;
 
 /// Returns the guide's routes that need no other file, and its tests.
 fn guide() -> (String, String) {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/expressions.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/expressions.md");
     let page = std::fs::read_to_string(page).unwrap();
     let blocks = page.split("```toml\n").skip(1);
     let blocks = blocks.map(|rest| rest.split_once("```").unwrap().0);

@@ -8,7 +8,8 @@ use super::{Loaded, assert_valid, diagnostics, load_with, repository_path};
 
 /// Returns the first example of the quick start.
 fn example_bridge() -> String {
-    let page = std::fs::read_to_string(repository_path("docs/quick-start.md")).expect("the page");
+    let page =
+        std::fs::read_to_string(repository_path("docs/guides/quick-start.md")).expect("the page");
     let example = page
         .split("```toml\n")
         .nth(1)

@@ -64,7 +64,7 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
 
 #[test]
 fn guide_example_filters_transforms_and_rejects() {
-    let page = std::fs::read_to_string(repository_path("docs/expressions.md")).unwrap();
+    let page = std::fs::read_to_string(repository_path("docs/guides/expressions.md")).unwrap();
     let route = load(between(&page, "```toml\n", "```")).remove(0);
     let run = |payload| {
         let mut envelope = message(&route, "sensors/7", payload);
@@ -422,7 +422,7 @@ fn otherwise_neither_joins_nor_shares_queues() {
 
 #[test]
 fn template_examples_give_the_documented_names() {
-    let page = std::fs::read_to_string(repository_path("docs/templates.md")).unwrap();
+    let page = std::fs::read_to_string(repository_path("docs/guides/templates.md")).unwrap();
     let rows = page.lines().filter(|line| line.starts_with("| `plant/"));
     let rows = rows.map(|row| {
         let cells = Vec::from_iter(row.split('|').map(|cell| cell.trim_matches([' ', '`'])));

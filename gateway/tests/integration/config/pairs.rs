@@ -1,4 +1,5 @@
-//! Checks the table of delivery guarantees in `docs/pairs.md` against the configuration loader.
+//! Checks the table of delivery guarantees in `docs/reference/pairs.md` against the configuration
+//! loader.
 
 use std::path::Path;
 
@@ -129,7 +130,7 @@ fn cells(line: &str) -> Vec<&str> {
 
 #[test]
 fn documented_guarantees_match_the_loader() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/pairs.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/pairs.md");
     let page = std::fs::read_to_string(page).expect("the page exists");
     let table = page
         .lines()

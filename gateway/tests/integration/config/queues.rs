@@ -20,7 +20,7 @@ fn with_routes(routes: &[(&str, &str)]) -> String {
 
 #[test]
 fn examples_of_the_guide_are_valid() {
-    let page = std::fs::read_to_string(repository_path("docs/queues.md")).expect("the page");
+    let page = std::fs::read_to_string(repository_path("docs/guides/queues.md")).expect("the page");
     for block in page.split("```toml\n").skip(1) {
         let (text, _) = block.split_once("```").expect("the end of the block");
         assert_valid(load_with(text, &[]));

@@ -96,7 +96,8 @@ fn page_explains_exactly_the_codes_in_use() {
         .map(String::as_str)
         .filter(is_code)
         .collect();
-    let page = std::fs::read_to_string(repository_path("docs/configuration/codes.md")).unwrap();
+    let page =
+        std::fs::read_to_string(repository_path("docs/reference/configuration/codes.md")).unwrap();
     let rows = page
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split('`').next());

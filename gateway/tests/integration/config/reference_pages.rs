@@ -1,5 +1,5 @@
-//! Generates the pages in `docs/configuration/`, one per table. The text above each page's marker
-//! is written by hand.
+//! Generates the pages in `docs/reference/configuration/`, one per table. The text above each
+//! page's marker is written by hand.
 
 use std::collections::BTreeSet;
 
@@ -123,7 +123,7 @@ fn reference_pages_are_up_to_date() {
     let pages = paths.into_iter();
     let pages = pages.map(|path| (path.replace('.', "-"), table_page(&tables, path)));
     for (name, generated) in pages {
-        let name = format!("docs/configuration/{name}.md");
+        let name = format!("docs/reference/configuration/{name}.md");
         let text = std::fs::read_to_string(repository_path(&name)).unwrap_or_default();
         let Some((head, written)) = text.split_once(MARKER) else {
             panic!("create {name} with a title, an example and the line {MARKER}");

@@ -1,4 +1,4 @@
-//! The checks of the contract. `docs/delivery.md` specifies the behaviour.
+//! The checks of the contract. `docs/guides/delivery.md` specifies the behaviour.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

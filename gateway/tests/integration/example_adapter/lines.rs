@@ -1,4 +1,5 @@
-//! The adapter of `docs/writing-an-adapter.md`, for a toy queue server with a line protocol.
+//! The adapter of `docs/internals/writing-an-adapter.md`, for a toy queue server with a line
+//! protocol.
 
 use std::io;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Tests of the ACL query path, at which a peer can ask whether it may subscribe. The wire protocol
-//! does not report denied subscriptions; see `docs/decisions/0007-subscription-verdicts.md`.
+//! does not report denied subscriptions; see
+//! `docs/internals/decisions/0007-subscription-verdicts.md`.
 
 use weida::Error;
 

@@ -2,7 +2,7 @@
 //! gateway to pushers.
 //!
 //! A delivery report is a cursor stream on which a receiver tells the sender which acknowledgement
-//! level a message has reached. See `docs/wire-protocol.md#cursors`.
+//! level a message has reached. See `docs/internals/wire-protocol.md#cursors`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tells a job that fails from a worker that cannot work (`docs/delivery.md#uncertain-failures`).
+//! Tells a job that fails from a worker that cannot work
+//! (`docs/guides/delivery.md#uncertain-failures`).
 //!
 //! A requeue does not say whether the message or the consumer is at fault. It counts as an attempt
 //! only if another message has succeeded since the previous one. To get that evidence, a consumer

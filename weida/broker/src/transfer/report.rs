@@ -1,5 +1,5 @@
 //! Sends delivery reports to weida peers that push. A report tells the pusher the outcome of one
-//! message (`docs/wire-protocol.md#cursors`).
+//! message (`docs/internals/wire-protocol.md#cursors`).
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! Computes how long a fully written radio segment may wait for its acknowledgement after a newer
 //! segment supersedes it. When this grace period ends, the segment's stream is reset. See
-//! `docs/wire-protocol.md#segments`.
+//! `docs/internals/wire-protocol.md#segments`.
 //!
 //! The grace period is the larger of two estimates: one from the round-trip time and congestion
 //! window, and one from earlier segments on the connection (mean plus four deviations). On local

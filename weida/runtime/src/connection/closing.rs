@@ -1,7 +1,7 @@
 //! Closes connections and maps close and stop codes to errors.
 //!
 //! The peer's reason phrase is passed to the application but never interpreted. See
-//! `docs/wire-protocol.md#error-codes`.
+//! `docs/internals/wire-protocol.md#error-codes`.
 
 use std::io;
 

@@ -1,6 +1,6 @@
 //! The control socket of a Unix socket peer. A peer is a group of sockets: one per stream, plus the
 //! control socket, which carries HELLO and then detects when the peer disconnects. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::time::Duration;

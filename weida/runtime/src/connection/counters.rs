@@ -1,5 +1,5 @@
 //! Allocates sequence numbers for outgoing messages. Each *scope* (an endpoint path or a topic) has
-//! its own counter. See `docs/wire-protocol.md#sequence-numbers`.
+//! its own counter. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::collections::HashMap;
 

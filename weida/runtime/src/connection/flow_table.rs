@@ -1,5 +1,5 @@
 //! The datagram flows of one connection, and a buffer for "early" datagrams, which arrived before
-//! their FLOW header. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! their FLOW header. See `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;

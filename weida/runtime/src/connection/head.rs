@@ -1,5 +1,6 @@
 //! Reads and encodes frame heads. A head is the start of a stream: a preamble (magic byte, frame
-//! kind and header length) followed by the CBOR header. See `docs/wire-protocol.md#stream-framing`.
+//! kind and header length) followed by the CBOR header. See
+//! `docs/internals/wire-protocol.md#stream-framing`.
 
 use bytes::{Bytes, BytesMut};
 use weida_core::{Error, ErrorCode, Result};

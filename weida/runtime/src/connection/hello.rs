@@ -1,5 +1,5 @@
 //! Exchanges HELLO frames and applies the negotiated parameters. See
-//! `docs/wire-protocol.md#connection-setup`.
+//! `docs/internals/wire-protocol.md#connection-setup`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
 //! Tracks the latest radio segment received per topic, in order to discard older ones. See
-//! `docs/wire-protocol.md#segments`.
+//! `docs/internals/wire-protocol.md#segments`.
 
 use parking_lot::Mutex;
 

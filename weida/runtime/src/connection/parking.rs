@@ -2,7 +2,7 @@
 //!
 //! A server cannot connect to its client. A client that expects messages therefore opens spare
 //! ("parked") sockets in advance, and the server uses one per message. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::time::Duration;

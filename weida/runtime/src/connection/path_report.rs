@@ -1,5 +1,5 @@
 //! Exchanges network path statistics: one REPORT stream per direction, with a record at the start
-//! and then every 2 s. See `docs/wire-protocol.md#report`.
+//! and then every 2 s. See `docs/internals/wire-protocol.md#report`.
 //!
 //! Used only on QUIC, and only if both sides list the capability. If a report stream fails, the
 //! connection is unaffected and the last record remains available.

@@ -1,6 +1,6 @@
 //! Tracks finished streams whose transport receipt (`Delivery`) the application dropped, so that a
-//! drain can still wait until the peer has acknowledged them. `docs/wire-protocol.md#dispatch`
-//! defines receipts.
+//! drain can still wait until the peer has acknowledged them.
+//! `docs/internals/wire-protocol.md#dispatch` defines receipts.
 
 use std::collections::VecDeque;
 use std::task::Poll;

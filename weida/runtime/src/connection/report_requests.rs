@@ -1,5 +1,5 @@
 //! Tracks the progress reports requested on a connection until their CURSOR streams arrive. See
-//! `docs/wire-protocol.md#cursors`.
+//! `docs/internals/wire-protocol.md#cursors`.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,7 @@
 //! Opens a one-way transfer and assigns its sequence number if ordering was negotiated.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::task::Poll;
 

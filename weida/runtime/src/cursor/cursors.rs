@@ -1,4 +1,5 @@
-//! The sender's handle for receiving a progress report. See `docs/wire-protocol.md#cursors`.
+//! The sender's handle for receiving a progress report. See
+//! `docs/internals/wire-protocol.md#cursors`.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
 //! Reads the CURSOR streams that a peer sends for requested reports. See
-//! `docs/wire-protocol.md#cursors`.
+//! `docs/internals/wire-protocol.md#cursors`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The receiver's handle for reporting progress on a transfer. See `docs/wire-protocol.md#cursors`.
+//! The receiver's handle for reporting progress on a transfer. See
+//! `docs/internals/wire-protocol.md#cursors`.
 
 use std::fmt;
 use std::future::poll_fn;

@@ -1,5 +1,5 @@
 //! The outgoing CURSOR stream of a report, opened lazily for the first record. See
-//! `docs/wire-protocol.md#cursors`.
+//! `docs/internals/wire-protocol.md#cursors`.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Requests a report for an outgoing transfer. See `docs/wire-protocol.md#cursors`.
+//! Requests a report for an outgoing transfer. See `docs/internals/wire-protocol.md#cursors`.
 
 use tokio::sync::watch;
 use weida_core::{CursorLevel, Error, Result};

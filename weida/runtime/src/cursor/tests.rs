@@ -1,4 +1,4 @@
-//! Tests for cursor sets and record decoding. See `docs/wire-protocol.md#cursors`.
+//! Tests for cursor sets and record decoding. See `docs/internals/wire-protocol.md#cursors`.
 
 use bytes::Bytes;
 use proptest::prelude::*;

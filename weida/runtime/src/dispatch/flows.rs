@@ -1,5 +1,5 @@
 //! Accepts inbound flows and receives their datagrams. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::future::Future as _;
 use std::pin::pin;

@@ -1,4 +1,5 @@
-//! Dispatches an inbound stream by frame kind and path. See `docs/wire-protocol.md#dispatch`.
+//! Dispatches an inbound stream by frame kind and path. See
+//! `docs/internals/wire-protocol.md#dispatch`.
 //!
 //! Rejecting a stream leaves the connection open; only a protocol violation closes it. If the
 //! endpoint's queue is full, the stream waits unread and flow control applies backpressure to the
@@ -117,7 +118,7 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
         SubscribeOutcome::Repeated | SubscribeOutcome::Ignored => return None,
         SubscribeOutcome::OverLimit { max } => {
             // This close signals overload only. Declining a filter never closes the connection
-            // (`docs/decisions/0007-subscription-verdicts.md`).
+            // (`docs/internals/decisions/0007-subscription-verdicts.md`).
             // A subscriber gives up after LIMIT_EXCEEDED, but a restriction may be lifted.
             let code = if max < connection.limits().max_subscriptions {
                 codes::REJECTED

@@ -1,7 +1,8 @@
 //! Per-producer ordering and deduplication, on connections that negotiated them.
 //!
 //! Messages are numbered per *scope*: a combination of producer, path and topic. Numbers start at 0
-//! on each connection, so no state outlives it. See `docs/wire-protocol.md#sequence-numbers`.
+//! on each connection, so no state outlives it. See
+//! `docs/internals/wire-protocol.md#sequence-numbers`.
 //!
 //! `inbound.rs` processes incoming messages. It uses `dedup.rs` to discard duplicates,
 //! `reorder.rs` to restore the order, and `release.rs` to deliver.

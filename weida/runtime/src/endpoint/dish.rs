@@ -1,7 +1,7 @@
 //! Receiving side of RADIO/DISH: joins topics and receives the latest segment of each.
 //!
 //! A *segment* is a message that the next one on its topic makes obsolete, such as a video frame.
-//! See `docs/wire-protocol.md#segments`.
+//! See `docs/internals/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 

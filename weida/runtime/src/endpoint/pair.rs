@@ -208,7 +208,7 @@ impl Paired {
     /// A dialing end waits like [`Peer::open`](crate::Peer::open). A bound end waits without a
     /// timeout until it has received a transfer from a peer. On a Unix socket, it then waits up to
     /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for the peer to open a spare
-    /// ("parked") connection; see `docs/wire-protocol.md#local-transports`.
+    /// ("parked") connection; see `docs/internals/wire-protocol.md#local-transports`.
     ///
     /// # Errors
     ///

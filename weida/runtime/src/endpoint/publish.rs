@@ -61,7 +61,7 @@ impl Publisher {
     /// `decide` runs on the subscriber's connection task, one call at a time, and must not block. A
     /// panic declines the filter. Base the decision on the authenticated peer and the path: the
     /// subscriber chooses the filter, so it is not a credential. See
-    /// `docs/decisions/0007-subscription-verdicts.md`.
+    /// `docs/internals/decisions/0007-subscription-verdicts.md`.
     ///
     /// ```no_run
     /// # use weida::{Fingerprint, Listener};

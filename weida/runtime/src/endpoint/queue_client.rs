@@ -1,5 +1,5 @@
 //! The clients of a message queue, which a gateway or a broker serves at a path. See
-//! `docs/wire-protocol.md#queues`.
+//! `docs/internals/wire-protocol.md#queues`.
 //!
 //! ```text
 //! producer ──exchange──▶ queue ◀──SUBSCRIBE, CREDIT── consumer

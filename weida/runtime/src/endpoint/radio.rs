@@ -1,7 +1,7 @@
 //! Sending side of RADIO/DISH: sends the latest segment of each topic to all joined dishes.
 //!
 //! A *segment* is a message that the next one on its topic makes obsolete, such as a video frame.
-//! It may consist of several *layers*. See `docs/wire-protocol.md#segments`.
+//! It may consist of several *layers*. See `docs/internals/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The receiving half of a flow. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! The receiving half of a flow. See `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Flow metadata and statistics. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! Flow metadata and statistics. See `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use weida_core::{PeerIdentity, Result, TraceContext};
 use weida_protocol::{FlowHeader, FrameKind};

@@ -1,5 +1,5 @@
 //! Sends the datagrams of one flow on one connection. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::sync::Arc;
 

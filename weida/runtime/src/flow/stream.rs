@@ -1,8 +1,8 @@
 //! Opens, drives and ends the FLOW stream of an outgoing flow. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use bytes::{Bytes, BytesMut};
 use weida_core::{Error, Result, codes};

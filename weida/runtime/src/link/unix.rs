@@ -10,7 +10,7 @@
 //! connection. A socket joins a group by sending a *preface* with the token that the server issued.
 //! Its kernel credentials must match too, so the token alone grants nothing. The server cannot
 //! connect to the client, so the client keeps spare ("parked") sockets open for it. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 mod acceptor;
 mod connect;

@@ -1,7 +1,7 @@
 //! Carries QUIC packets over byte streams, for networks that block UDP.
 //!
 //! Each packet has a 16-bit big-endian length in front. The handshake and the encryption remain
-//! those of QUIC. See `docs/wire-protocol.md#tunnels`.
+//! those of QUIC. See `docs/internals/wire-protocol.md#tunnels`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

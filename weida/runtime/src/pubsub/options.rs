@@ -1,4 +1,5 @@
-//! Per-filter options that a dish sends with SUBSCRIBE. See `docs/wire-protocol.md#segments`.
+//! Per-filter options that a dish sends with SUBSCRIBE. See
+//! `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

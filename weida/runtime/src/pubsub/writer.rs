@@ -5,7 +5,7 @@
 //! connection and path, so a subscriber that stops reading one path does not block its other paths.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

@@ -1,5 +1,5 @@
 //! Sends one radio segment to one receiver, with one stream per layer. A *copy* is that receiver's
-//! instance of the segment. See `docs/wire-protocol.md#segments`.
+//! instance of the segment. See `docs/internals/wire-protocol.md#segments`.
 //!
 //! ```text
 //! write ─▶ queue of layer 0 ─▶ stream

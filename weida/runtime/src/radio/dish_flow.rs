@@ -1,5 +1,5 @@
 //! The flow that carries a radio's datagrams for one topic to one dish. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 //!
 //! ```text
 //! Opening ──head written──▶ Live ──stopped by the dish──▶ Refused ─┐
@@ -11,7 +11,7 @@
 //! latest datagram is kept. During the backoff after a rejection, datagrams are dropped.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Counts a radio's dropped segments per topic and per dish. A *copy* is one dish's instance of a
-//! segment. See `docs/wire-protocol.md#segments`.
+//! segment. See `docs/internals/wire-protocol.md#segments`.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::sync::Arc;
 

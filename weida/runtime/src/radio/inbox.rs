@@ -1,5 +1,5 @@
 //! The receive buffers of a dish: a queue for streamed segments, and flows for datagrams. See
-//! `docs/wire-protocol.md#segments`.
+//! `docs/internals/wire-protocol.md#segments`.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Join options of a dish. See `docs/wire-protocol.md#segments`.
+//! Join options of a dish. See `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The send queue and state of one layer of a radio segment, for one receiver. See
-//! `docs/wire-protocol.md#segments`.
+//! `docs/internals/wire-protocol.md#segments`.
 
 use std::collections::VecDeque;
 use std::task::Waker;

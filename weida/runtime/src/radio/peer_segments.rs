@@ -1,5 +1,5 @@
 //! Radio-style segments sent by a client `Peer` rather than by a `Radio`. Each goes to one
-//! connection, round-robin. See `docs/wire-protocol.md#segments`.
+//! connection, round-robin. See `docs/internals/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 

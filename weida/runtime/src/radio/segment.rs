@@ -1,5 +1,5 @@
 //! The application's handle for writing one radio segment to all its receivers. A *copy* is one
-//! receiver's instance of the segment. See `docs/wire-protocol.md#segments`.
+//! receiver's instance of the segment. See `docs/internals/wire-protocol.md#segments`.
 
 use std::fmt;
 use std::sync::Arc;

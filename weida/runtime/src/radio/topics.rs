@@ -1,5 +1,5 @@
 //! A radio sender's per-topic state: segment numbers and the in-flight copies (one per receiver) of
-//! the latest segment. See `docs/wire-protocol.md#segments`.
+//! the latest segment. See `docs/internals/wire-protocol.md#segments`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

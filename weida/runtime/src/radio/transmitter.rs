@@ -1,5 +1,5 @@
 //! Sends a radio's segments and datagrams to the joined dishes. See
-//! `docs/wire-protocol.md#segments`.
+//! `docs/internals/wire-protocol.md#segments`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

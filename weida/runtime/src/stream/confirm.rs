@@ -11,7 +11,8 @@ use crate::link::SendError;
 use crate::outbox::Outbox;
 use crate::transfer::TransferMeta;
 
-// The codes that a gateway adds to the stop codes. See `docs/wire-protocol.md#refusal-codes`.
+// The codes that a gateway adds to the stop codes. See
+// `docs/internals/wire-protocol.md#refusal-codes`.
 const TOO_LARGE: u64 = 64;
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;

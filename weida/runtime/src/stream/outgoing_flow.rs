@@ -1,5 +1,5 @@
 //! The sending half of a flow, and the task that reopens it after a reconnect. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The receipt of a finished transfer. `docs/wire-protocol.md#dispatch` defines receipts.
+//! The receipt of a finished transfer. `docs/internals/wire-protocol.md#dispatch` defines receipts.
 
 use std::fmt;
 

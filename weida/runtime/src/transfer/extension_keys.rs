@@ -1,6 +1,6 @@
 //! The extension keys of a DATA header that gateways and queues use, and that
 //! [`IncomingMeta`](crate::IncomingMeta) reads. You need them only to write a relay or a queue.
-//! `docs/decisions/0046-between-gateways.md` lists all keys.
+//! `docs/internals/decisions/0046-between-gateways.md` lists all keys.
 
 /// The number of gateways that the message has passed.
 pub const HOPS: u64 = 64;

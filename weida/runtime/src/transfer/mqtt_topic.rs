@@ -1,7 +1,8 @@
 //! Spells an MQTT topic in weida syntax, so that a gateway spells it back unchanged.
 //!
 //! Each syntax writes its reserved bytes as `%HH`, and adds a `25` after the `%` of text that looks
-//! like such an escape sequence. See `docs/templates.md#special-characters-and-missing-values`.
+//! like such an escape sequence. See
+//! `docs/guides/templates.md#special-characters-and-missing-values`.
 
 /// The bytes that MQTT reserves, with their codes.
 const MQTT_RESERVED: [(&str, &str); 4] = [("/", "2F"), ("+", "2B"), ("#", "23"), ("\0", "00")];

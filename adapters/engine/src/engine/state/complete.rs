@@ -10,7 +10,8 @@ use crate::engine::ack::{Ack, AckAction};
 use crate::engine::sink::DeliveryId;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 
-/// The failure classes of `docs/delivery.md`, and the two kinds of outcome that are not failures.
+/// The failure classes of `docs/guides/delivery.md`, and the two kinds of outcome that are not
+/// failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OutcomeClass {
     Delivered,
@@ -59,7 +60,7 @@ pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
     }
 }
 
-/// Maps a final outcome to the source's action, as specified in `docs/delivery.md`.
+/// Maps a final outcome to the source's action, as specified in `docs/guides/delivery.md`.
 pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
     match outcome {
         Outcome::Receipt

@@ -104,7 +104,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         let key = entry.key;
         // No subscriber is normal for a live publication. But a message that was spooled, or that a
-        // subscriber may have left unacknowledged, waits for one (`docs/delivery.md`).
+        // subscriber may have left unacknowledged, waits for one (`docs/guides/delivery.md`).
         let is_spooled = entry.row != Row::None && !entry.has_row_for_report;
         let must_deliver = (is_spooled || entry.retried) && !self.is_at_most_once(&entry.envelope);
         match self.settings.on_unroutable {

@@ -1,8 +1,8 @@
 //! A seeded simulation of the state machine in virtual time.
 //!
 //! A model queue feeds one route to model consumers, through a model store. The seed determines the
-//! route's settings and a sequence of faults. The invariants of `docs/delivery.md` are checked
-//! after every step, and then again while the faults are repaired.
+//! route's settings and a sequence of faults. The invariants of `docs/guides/delivery.md` are
+//! checked after every step, and then again while the faults are repaired.
 //!
 //! `WEIDA_SEED=n` replays one seed and prints its steps. `WEIDA_SEEDS=n` runs the first `n`.
 

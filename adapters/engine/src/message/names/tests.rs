@@ -290,7 +290,7 @@ fn unmappable_filters_are_rejected() {
     );
 }
 
-/// The examples of `docs/wire-protocol.md#topics-and-filters`.
+/// The examples of `docs/internals/wire-protocol.md#topics-and-filters`.
 #[test]
 fn weida_filters_match_as_specified() {
     let rows: &[(&str, &[&str], &[&str])] = &[

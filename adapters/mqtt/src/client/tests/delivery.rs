@@ -1,4 +1,5 @@
-//! Tests of the guarantees in `docs/delivery.md`, with routes that retry, spool and dead-letter.
+//! Tests of the guarantees in `docs/guides/delivery.md`, with routes that retry, spool and
+//! dead-letter.
 
 use weida_engine::adapter::memory::IngressProbe;
 use weida_engine::engine::DeadLetterTarget;

@@ -1,4 +1,4 @@
-//! Tests of the listener as the destination of a route that retries. See `docs/delivery.md`.
+//! Tests of the listener as the destination of a route that retries. See `docs/guides/delivery.md`.
 
 use std::time::Duration;
 

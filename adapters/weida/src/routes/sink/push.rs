@@ -1,9 +1,10 @@
 //! Pushes a route's messages to one plain weida peer.
 //!
 //! Messages are written one after the other, each on its own stream. They are confirmed
-//! concurrently, either by a transport receipt (`docs/wire-protocol.md#dispatch`) or by a delivery
-//! report from the peer's application (`docs/wire-protocol.md#cursors`). Neither wait has a
-//! timeout: a message is resent only after the peer has rejected it or the connection has ended.
+//! concurrently, either by a transport receipt (`docs/internals/wire-protocol.md#dispatch`) or by a
+//! delivery report from the peer's application (`docs/internals/wire-protocol.md#cursors`). Neither
+//! wait has a timeout: a message is resent only after the peer has rejected it or the connection
+//! has ended.
 
 use std::collections::VecDeque;
 use std::pin::pin;

@@ -1,6 +1,6 @@
 //! Reads the messages that weida peers push to one path, and sends delivery reports to those that
-//! request them. See `docs/wire-protocol.md#cursors` for reports, and
-//! `docs/wire-protocol.md#dispatch` for transport receipts.
+//! request them. See `docs/internals/wire-protocol.md#cursors` for reports, and
+//! `docs/internals/wire-protocol.md#dispatch` for transport receipts.
 
 use std::collections::HashMap;
 use std::fmt;

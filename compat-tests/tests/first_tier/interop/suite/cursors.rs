@@ -1,4 +1,4 @@
-//! Interoperability of cursor reports. See `docs/wire-protocol.md#cursors`.
+//! Interoperability of cursor reports. See `docs/internals/wire-protocol.md#cursors`.
 
 use super::*;
 

@@ -1,5 +1,5 @@
 //! Bridges and pipelines between MQTT and NATS brokers, with the minimal configuration that a user
-//! would write. `docs/delivery.md` describes the expected behavior.
+//! would write. `docs/guides/delivery.md` describes the expected behavior.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! `weida dish`: prints the latest messages ("segments") of each topic from a radio, until
-//! `--count` is reached or a signal arrives. See `docs/wire-protocol.md#segments`.
+//! `--count` is reached or a signal arrives. See `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

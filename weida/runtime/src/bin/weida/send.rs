@@ -1,5 +1,5 @@
 //! `weida send`: pushes one message and waits for its transport receipt.
-//! `docs/wire-protocol.md#dispatch` defines receipts.
+//! `docs/internals/wire-protocol.md#dispatch` defines receipts.
 
 use std::time::Duration;
 

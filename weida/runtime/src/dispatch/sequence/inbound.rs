@@ -1,7 +1,7 @@
 //! Deduplicates and orders messages by sequence number before they reach their endpoint queue.
 //!
 //! Messages are numbered per *scope*: a combination of producer, path and topic. A stream's *head*
-//! is its preamble and header. See `docs/wire-protocol.md#sequence-numbers`.
+//! is its preamble and header. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 

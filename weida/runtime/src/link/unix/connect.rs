@@ -1,5 +1,5 @@
 //! Connects to a Unix socket server and opens the control socket, the first of the group of sockets
-//! that forms one connection. See `docs/wire-protocol.md#local-transports`.
+//! that forms one connection. See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::path::Path;

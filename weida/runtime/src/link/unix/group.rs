@@ -3,7 +3,7 @@
 //!
 //! Every socket starts with a *preface* that identifies its group. The server cannot connect to the
 //! client, so the client keeps spare ("parked") sockets open on which the server can start streams.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

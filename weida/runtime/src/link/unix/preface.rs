@@ -1,5 +1,5 @@
 //! Reads the connection preface: the first bytes that a client writes on each Unix socket, which
-//! identify the socket's purpose and group. See `docs/wire-protocol.md#local-transports`.
+//! identify the socket's purpose and group. See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::io;
 

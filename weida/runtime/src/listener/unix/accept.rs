@@ -1,6 +1,6 @@
 //! Accepts Unix sockets and assigns each to its group, the set of sockets that forms one client's
 //! connection. The first bytes of a socket, its *preface*, identify the group. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::io;

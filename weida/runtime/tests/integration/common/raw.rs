@@ -1,5 +1,5 @@
 //! A plain quinn client and server that send arbitrary bytes, for testing the runtime's side of
-//! `docs/wire-protocol.md`.
+//! `docs/internals/wire-protocol.md`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

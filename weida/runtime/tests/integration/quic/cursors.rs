@@ -1,4 +1,4 @@
-//! Tests of cursor reports (`docs/wire-protocol.md#cursors`).
+//! Tests of cursor reports (`docs/internals/wire-protocol.md#cursors`).
 //!
 //! A sender can request a report for a message. The receiver then sends records, each with an
 //! acknowledgement level and the payload offset up to which that level has been reached.

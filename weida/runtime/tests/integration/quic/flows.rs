@@ -1,6 +1,6 @@
 //! Tests of datagram flows against raw QUIC peers: wire format and malformed input. Behaviour on
 //! all transports is tested in `tests/integration/transports/flows.rs`. See
-//! `docs/wire-protocol.md#flows-and-datagrams`.
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests of per-producer ordering and deduplication. See `docs/wire-protocol.md#sequence-numbers`.
+//! Tests of per-producer ordering and deduplication. See
+//! `docs/internals/wire-protocol.md#sequence-numbers`.
 
 mod dedup;
 mod detect;

@@ -1,5 +1,5 @@
 //! Tests of malformed REPORT streams, on which a peer sends its statistics of the network path. See
-//! `docs/wire-protocol.md#report`.
+//! `docs/internals/wire-protocol.md#report`.
 
 use weida::{Limits, RuntimeConfig};
 

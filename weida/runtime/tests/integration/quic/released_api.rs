@@ -1,5 +1,5 @@
 //! Checks that code written for the released `weida` crate (0.1.0-alpha.11) still compiles. The
-//! differences are listed in `docs/migration.md`.
+//! differences are listed in `docs/guides/migrating-from-alpha-11.md`.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! Behaviour on all transports is tested in `tests/integration/transports/radio.rs`.
 //!
 //! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
-//! segments, and a dish receives them. See `docs/wire-protocol.md#segments`.
+//! segments, and a dish receives them. See `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Tests of receipt latency and of backpressure from slow readers. `docs/wire-protocol.md#dispatch`
-//! defines receipts.
+//! Tests of receipt latency and of backpressure from slow readers.
+//! `docs/internals/wire-protocol.md#dispatch` defines receipts.
 
 use std::time::Duration;
 

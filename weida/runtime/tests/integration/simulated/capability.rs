@@ -1,5 +1,5 @@
 //! Tests of `RuntimeConfig::private_capability`, and of rejections in cursor reports. See
-//! `docs/wire-protocol.md#cursors`.
+//! `docs/internals/wire-protocol.md#cursors`.
 //!
 //! A private capability is an application-defined code that a runtime lists in its HELLO. It is
 //! enabled on a connection if both peers list the same code.

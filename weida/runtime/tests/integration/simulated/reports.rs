@@ -1,5 +1,5 @@
 //! Tests of path reports, with which each peer sends its QUIC statistics (RTT, congestion window,
-//! MTU) to the other. See `docs/wire-protocol.md#report`.
+//! MTU) to the other. See `docs/internals/wire-protocol.md#report`.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Tests of datagram flows on every transport. See `docs/wire-protocol.md#flows-and-datagrams`.
+//! Tests of datagram flows on every transport. See
+//! `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use std::time::Duration;
 

@@ -190,7 +190,7 @@ async fn pair_reconnects_after_a_restart(transport: Transport) {
 }
 
 /// Sends more messages than a Unix socket client keeps reverse sockets open for. The server needs
-/// one such socket per message; see `docs/wire-protocol.md#local-transports`.
+/// one such socket per message; see `docs/internals/wire-protocol.md#local-transports`.
 async fn bound_pair_sends_bursts_and_large_bodies(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();

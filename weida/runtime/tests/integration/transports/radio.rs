@@ -2,7 +2,7 @@
 //!
 //! A segment is a numbered piece of live data that the next one makes obsolete, and it may have
 //! several layers. A radio sends a copy of each segment to every dish that has joined a matching
-//! filter. See `docs/wire-protocol.md#segments`.
+//! filter. See `docs/internals/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! One weida connection is a group of sockets: a control socket plus one socket per stream. Each
 //! socket starts with a preface, which is a type byte and, except on the control socket, the
-//! group's token. See `docs/wire-protocol.md#local-transports`.
+//! group's token. See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 use std::time::Duration;

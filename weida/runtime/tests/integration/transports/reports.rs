@@ -1,4 +1,4 @@
-//! Tests of cursor reports (`docs/wire-protocol.md#cursors`) on every transport.
+//! Tests of cursor reports (`docs/internals/wire-protocol.md#cursors`) on every transport.
 //!
 //! On a Unix socket, the server can send a report only on a parked connection: an idle socket that
 //! the client has opened in advance for streams from the server.

@@ -1,4 +1,5 @@
-//! Tests specific to the Unix socket transport. See `docs/wire-protocol.md#local-transports`.
+//! Tests specific to the Unix socket transport. See
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 

@@ -33,7 +33,7 @@ pub(super) enum Violation {
     NotResent(usize),
     /// The message arrived twice without a lost connection.
     Duplicate(usize),
-    /// The message was dead-lettered for a cause that `docs/delivery.md` does not allow.
+    /// The message was dead-lettered for a cause that `docs/guides/delivery.md` does not allow.
     DeadLetter(usize, DropCause),
     /// The message was returned to the queue more often than there were faults.
     Requeued(usize),

@@ -1,5 +1,5 @@
 //! Handles SUBSCRIBE and UNSUBSCRIBE. Each filter's reason code is decided locally, without
-//! consulting weida peers (`docs/decisions/0007-subscription-verdicts.md`).
+//! consulting weida peers (`docs/internals/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
 

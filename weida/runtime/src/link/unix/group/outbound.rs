@@ -4,7 +4,7 @@
 //! closes its end. Until then, the socket counts against the stream limit.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,5 +1,5 @@
 //! Spare connections that the client parks at the server, so that the server can open streams. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::sync::atomic::Ordering;
 

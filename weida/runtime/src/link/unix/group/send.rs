@@ -1,5 +1,5 @@
 //! The send half of a Unix socket stream, which adds the chunk framing. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};

@@ -1,5 +1,5 @@
 //! Tests that a radio (the sender of live segments) admits dishes (its receivers) by the key they
-//! authenticated with. See `docs/wire-protocol.md#segments`.
+//! authenticated with. See `docs/internals/wire-protocol.md#segments`.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,5 +1,5 @@
 //! Tests of bounded deduplication: the receiver discards a message whose sequence number it has
-//! already seen within a time window. See `docs/wire-protocol.md#sequence-numbers`.
+//! already seen within a time window. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 

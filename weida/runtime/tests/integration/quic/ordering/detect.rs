@@ -1,7 +1,7 @@
 //! Tests of `PerProducerDetect`: messages are delivered in arrival order, and gaps are reported.
 //!
 //! The receiver tracks sequence numbers separately for each scope, which is a path plus an optional
-//! topic. See `docs/wire-protocol.md#sequence-numbers`.
+//! topic. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use weida::{GuaranteeSet, TransferMeta};
 use weida_protocol::{DataHeader, FrameKind};

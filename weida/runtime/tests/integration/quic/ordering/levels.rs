@@ -1,5 +1,5 @@
 //! Tests of which guarantee sets a runtime supports and how it negotiates them. See
-//! `docs/wire-protocol.md#guarantee-sets`.
+//! `docs/internals/wire-protocol.md#guarantee-sets`.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! delivered in sequence.
 //!
 //! The receiver tracks sequence numbers separately for each scope, which is a path plus an optional
-//! topic. See `docs/wire-protocol.md#sequence-numbers`.
+//! topic. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -204,7 +204,7 @@ async fn buffered_transfer_applies_backpressure() {
 }
 
 /// Buffered bodies can fill the connection window. The missing message then cannot be sent until
-/// the sender resets one of them; see `docs/limits.md`.
+/// the sender resets one of them; see `docs/guides/runtime/limits.md`.
 #[tokio::test]
 async fn buffered_bodies_can_exhaust_the_connection_window() {
     for (bodies, fits_in_window) in [(3, true), (4, false)] {

@@ -1,4 +1,5 @@
-//! Tests of how senders assign sequence numbers. See `docs/wire-protocol.md#sequence-numbers`.
+//! Tests of how senders assign sequence numbers. See
+//! `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 

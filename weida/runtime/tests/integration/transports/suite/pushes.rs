@@ -1,7 +1,7 @@
 //! Tests of one-way transfers and their limits.
 //!
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
-//! See `docs/wire-protocol.md#local-transports`.
+//! See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! A group is the set of sockets that make up one weida connection. A parked connection is an idle
 //! socket of the group that the server can use for a stream to the client. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use std::fs;
 use std::time::Duration;

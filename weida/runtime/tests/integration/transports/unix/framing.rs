@@ -1,4 +1,5 @@
-//! Tests of the exact bytes on a Unix socket. See `docs/wire-protocol.md#local-transports`.
+//! Tests of the exact bytes on a Unix socket. See
+//! `docs/internals/wire-protocol.md#local-transports`.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida::{Error, Limits, TransferMeta};

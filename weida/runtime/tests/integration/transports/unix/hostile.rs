@@ -1,8 +1,9 @@
-//! Tests of malformed input from a Unix socket client. See `docs/wire-protocol.md#malformed-input`.
+//! Tests of malformed input from a Unix socket client. See
+//! `docs/internals/wire-protocol.md#malformed-input`.
 //!
 //! A group is the set of sockets that make up one weida connection; they share a token
-//! (`docs/wire-protocol.md#local-transports`). A Unix socket carries no close reason. The tests
-//! therefore detect a closed group by its token being rejected, and an open one by getting a
+//! (`docs/internals/wire-protocol.md#local-transports`). A Unix socket carries no close reason. The
+//! tests therefore detect a closed group by its token being rejected, and an open one by getting a
 //! response to the next request.
 
 use tokio::io::AsyncWriteExt as _;

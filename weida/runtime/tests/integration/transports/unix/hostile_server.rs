@@ -3,7 +3,7 @@
 //!
 //! A group is the set of sockets that make up one weida connection. A parked connection is an idle
 //! socket (type 3) that the client opens for a stream from the server. See
-//! `docs/wire-protocol.md#local-transports`.
+//! `docs/internals/wire-protocol.md#local-transports`.
 //!
 //! On a violation, the client closes the group's control socket. A malformed reply fails only its
 //! request.

@@ -1,8 +1,8 @@
 //! Tests of parked connections, which let a Unix socket server open streams to a client.
 //!
 //! A parked connection is an idle socket (type 3) that the client opens in advance. The server uses
-//! one for each message that it sends. `docs/wire-protocol.md#local-transports` specifies them as
-//! reverse sockets.
+//! one for each message that it sends. `docs/internals/wire-protocol.md#local-transports` specifies
+//! them as reverse sockets.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixSocket, UnixStream};

@@ -1,7 +1,7 @@
 //! Tests of the preface that starts each Unix socket: tokens, other processes and timeouts.
 //!
 //! One weida connection is a group of sockets. The preface is a type byte and, except on the
-//! control socket, the group's token. See `docs/wire-protocol.md#local-transports`.
+//! control socket, the group's token. See `docs/internals/wire-protocol.md#local-transports`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
