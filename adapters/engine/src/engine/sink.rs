@@ -234,7 +234,7 @@ impl Completer {
     }
 
     /// Reports that the destination has received a further part of the messages in flight, so that
-    /// the status does not show a slow line as blocked.
+    /// the status does not show a slow line as blocked or idle. It has no effect on an idle route.
     pub fn report_progress(&self) {
         let now = Instant::now();
         self.ends.engine().lock().core.record_sink_progress(now);

@@ -175,6 +175,22 @@ async fn full_route_follows_its_overflow_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn upload_keeps_only_a_busy_route_flowing() {
+    let mut route = Route::new(|_| {});
+    route.sink.report_progress();
+    assert_eq!(route.state(), RouteState::Idle);
+    route.send("a", [1]);
+    assert_eq!(route.complete_next(Outcome::Accepted).await, [1]);
+    for _ in 0..10 {
+        route.sink.report_progress();
+        sleep(5 * SECOND).await;
+        assert_eq!(route.state(), RouteState::Flowing);
+    }
+    sleep(10 * SECOND).await;
+    assert_eq!(route.state(), RouteState::Idle);
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_message_is_blocked_only_without_progress() {
     let mut route = Route::new(|_| {});
     route.send("a", [1]);

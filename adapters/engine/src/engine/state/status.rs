@@ -223,6 +223,7 @@ impl RouteCore {
 
     fn is_busy(&self, now: Instant) -> bool {
         let last = self.activity.last_input.max(self.activity.last_delivery);
+        let last = last.max(self.activity.last_sink_progress);
         last.is_some_and(|at| now < at + RECENT) || self.oldest().is_some()
     }
 
@@ -232,8 +233,11 @@ impl RouteCore {
     }
 
     /// Records that the destination has received a part of a message.
-    pub(crate) const fn record_sink_progress(&mut self, now: Instant) {
-        self.activity.last_sink_progress = Some(now);
+    pub(crate) fn record_sink_progress(&mut self, now: Instant) {
+        // An idle route may share its connection with the route that is sending.
+        if self.is_busy(now) {
+            self.activity.last_sink_progress = Some(now);
+        }
     }
 
     /// Records how many messages wait at the source of the configuration `epoch`.
