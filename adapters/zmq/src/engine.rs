@@ -92,6 +92,8 @@ pub(crate) struct SharedSocket {
     nodrop: AtomicBool,
     /// Set when a further part of a large frame arrives. The gateway clears it.
     pub(crate) is_downloading: AtomicBool,
+    /// Set when a peer makes room for a write that had to wait. The gateway clears it.
+    pub(crate) is_uploading: AtomicBool,
     pub(crate) readable: Arc<Notify>,
     pub(crate) writable: Arc<Notify>,
     pub(crate) endpoints: Mutex<Vec<EndpointEntry>>,
@@ -121,6 +123,7 @@ impl SharedSocket {
             kind,
             nodrop: AtomicBool::new(options.xpub_nodrop),
             is_downloading: AtomicBool::new(false),
+            is_uploading: AtomicBool::new(false),
             options: Arc::new(options),
             prefetched: Mutex::default(),
             prefetch_stale: Arc::clone(&core.prefetch_stale),

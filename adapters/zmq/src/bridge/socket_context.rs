@@ -47,7 +47,7 @@ const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// without an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Interval at which the arrival of a large message is reported to the routes.
+/// Interval at which the transfer of a large message is reported to the routes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A batch that is read from the socket ends after this many bytes.
@@ -406,12 +406,18 @@ impl SocketContext {
         }
     }
 
-    /// Keeps the routes from showing as idle while a large message arrives.
+    /// Keeps the routes from showing as idle while a large message arrives or leaves.
     fn report_progress(&self) {
         let is_downloading = &self.socket.shared.is_downloading;
         if is_downloading.swap(false, Ordering::Relaxed) {
             for source in &self.routes.lock().0.sources {
                 source.report_progress();
+            }
+        }
+        let is_uploading = &self.socket.shared.is_uploading;
+        if is_uploading.swap(false, Ordering::Relaxed) {
+            for sink in &self.routes.lock().0.sinks {
+                sink.report_progress();
             }
         }
     }

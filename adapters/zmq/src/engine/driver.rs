@@ -164,6 +164,7 @@ impl Connection {
             established.encryptor,
             self.shared.options.write_bytes,
             &in_flight,
+            &self.shared.is_uploading,
         );
         let attached = self.shared.core.lock().attach(new);
         let (key, info) = match attached {

@@ -162,7 +162,7 @@ impl From<Violation> for HandshakeError {
 async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), HandshakeError> {
     let out = handshake.take_output();
     stream
-        .write_all(&mut [IoSlice::new(&out)])
+        .write_all(&mut [IoSlice::new(&out)], || {})
         .await
         .map_err(|_| HandshakeError::Io("connection lost"))
 }

@@ -149,8 +149,12 @@ impl Stream {
         }
     }
 
-    /// Writes all of `slices`, in order.
-    pub(crate) async fn write_all(&self, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+    /// Writes all of `slices`, in order. Calls `on_progress` whenever a wait for the peer ends.
+    pub(crate) async fn write_all(
+        &self,
+        mut slices: &mut [IoSlice<'_>],
+        on_progress: impl Fn(),
+    ) -> io::Result<()> {
         // Skips leading empty slices, because writing no bytes counts as an error.
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
@@ -165,6 +169,7 @@ impl Stream {
                 Ok(written) => IoSlice::advance_slices(&mut slices, written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     poll_fn(|context| self.poll_writable(context)).await?;
+                    on_progress();
                 }
                 Err(error) => return Err(error),
             }

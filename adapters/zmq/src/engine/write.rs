@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 
@@ -28,6 +28,8 @@ pub(crate) struct Writer<'a> {
     flush_bytes: usize,
     /// Number of messages that have been dequeued but not completely written.
     in_flight: &'a AtomicU64,
+    /// Set when the peer makes room for a write that had to wait.
+    is_uploading: &'a AtomicBool,
 }
 
 impl<'a> Writer<'a> {
@@ -36,6 +38,7 @@ impl<'a> Writer<'a> {
         encryptor: Option<CurveEncryptor>,
         flush_bytes: usize,
         in_flight: &'a AtomicU64,
+        is_uploading: &'a AtomicBool,
     ) -> Self {
         Self {
             stream,
@@ -44,6 +47,7 @@ impl<'a> Writer<'a> {
             large_bodies: Vec::new(),
             flush_bytes,
             in_flight,
+            is_uploading,
         }
     }
 
@@ -125,9 +129,11 @@ impl<'a> Writer<'a> {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
+        let is_uploading = self.is_uploading;
+        let on_progress = || is_uploading.store(true, Ordering::Relaxed);
         let result = if self.large_bodies.is_empty() {
             let slices = &mut [IoSlice::new(&self.buffer)];
-            self.stream.write_all(slices).await
+            self.stream.write_all(slices, on_progress).await
         } else {
             let mut slices = Vec::new();
             let mut start = 0;
@@ -136,7 +142,7 @@ impl<'a> Writer<'a> {
                 start = *offset;
             }
             slices.push(IoSlice::new(&self.buffer[start..]));
-            self.stream.write_all(&mut slices).await
+            self.stream.write_all(&mut slices, on_progress).await
         };
         self.buffer.clear();
         self.large_bodies.clear();
@@ -181,9 +187,11 @@ mod tests {
         let write = async move {
             let stream = Stream::from(Transport::Unix(ours));
             let in_flight = AtomicU64::new(0);
-            let mut writer = Writer::new(&stream, None, 1024, &in_flight);
+            let is_uploading = AtomicBool::new(false);
+            let mut writer = Writer::new(&stream, None, 1024, &in_flight, &is_uploading);
             writer.write(&mut Vec::new(), &mut batch).await.unwrap();
             assert!(batch.is_empty());
+            assert!(is_uploading.load(Ordering::Relaxed));
         };
         let ((), read) = tokio::join!(write, theirs.read_to_end(&mut received));
         assert_eq!(read.unwrap(), expected.len());
