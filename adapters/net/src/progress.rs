@@ -1,12 +1,17 @@
 //! Deadlines that measure the time without progress, so that a slow line is not taken for a dead one.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use weida_engine::Completer;
+
+/// The least time between two reports of an upload.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The times at which a connection last moved bytes. Clones refer to the same connection.
 ///
@@ -19,6 +24,7 @@ pub struct Progress(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     times: Mutex<Times>,
+    sent: Notify,
     flushed: Notify,
 }
 
@@ -42,6 +48,29 @@ impl Progress {
     pub fn last(&self) -> Option<Instant> {
         let times = self.0.times.lock();
         times.received.max(times.sent)
+    }
+
+    /// Returns when the peer last acknowledged bytes that a write was waiting for.
+    #[must_use]
+    pub fn last_sent(&self) -> Option<Instant> {
+        self.0.times.lock().sent
+    }
+
+    /// Keeps a route from showing as blocked while its messages leave over a slow line.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn report_uploads(self, route: Completer) -> Infallible {
+        self.watch_uploads(|| route.report_progress()).await
+    }
+
+    async fn watch_uploads(&self, mut report: impl FnMut()) -> Infallible {
+        loop {
+            self.0.sent.notified().await;
+            report();
+            sleep(REPORT_INTERVAL).await;
+        }
     }
 
     /// Returns the number of bytes that have arrived.
@@ -97,6 +126,7 @@ impl Progress {
 
     pub(crate) fn record_sent(&self) {
         self.0.times.lock().sent = Some(Instant::now());
+        self.0.sent.notify_waiters();
     }
 
     pub(crate) fn record_flushed(&self) {
@@ -109,9 +139,32 @@ impl Progress {
 mod tests {
     use std::future::pending;
 
-    use tokio::time::sleep;
-
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn upload_is_reported_only_while_bytes_leave() {
+        let progress = Progress::default();
+        let started_at = Instant::now();
+        let mut reports = Vec::new();
+        let traffic = async {
+            for _ in 0..3 {
+                sleep(Duration::from_secs(4)).await;
+                progress.record_sent();
+                sleep(REPORT_INTERVAL / 2).await;
+                progress.record_sent();
+                sleep(REPORT_INTERVAL / 2).await;
+            }
+            sleep(Duration::from_secs(30)).await;
+            progress.record_received(4000);
+            sleep(Duration::from_secs(30)).await;
+        };
+        let report = || reports.push(started_at.elapsed().as_secs());
+        tokio::select! {
+            never = progress.watch_uploads(report) => match never {},
+            () = traffic => {}
+        }
+        assert_eq!(reports, [4, 9, 14]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn answer_is_awaited_while_data_moves() {

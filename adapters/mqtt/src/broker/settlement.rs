@@ -253,6 +253,11 @@ enum TicketResult {
 }
 
 impl DeliveryTicket {
+    /// Reports that the client is still receiving, so that the route does not show as blocked.
+    pub(crate) fn report_progress(&self) {
+        self.settlement.waker.report_progress();
+    }
+
     /// Reports that the client acknowledged the copy.
     pub(crate) fn acked(mut self) {
         self.result = TicketResult::Acked;
@@ -324,6 +329,18 @@ mod tests {
         let status = settlement.status();
         assert!(!status.is_awaited() && !status.is_open());
         assert!(status.any_acked() && status.any_lost() && !status.any_rejected());
+    }
+
+    #[test]
+    fn overdue_ticket_still_reports_progress() {
+        let waker = Arc::default();
+        let tracker = FanOutTracker::new(&waker, true, true);
+        let ticket = tracker.confirmation(Recipient::Session(1), false);
+        let ticket = ticket.into_overdue().unwrap();
+        assert!(!waker.take_progress());
+        ticket.report_progress();
+        assert!(waker.take_progress());
+        assert!(!waker.take_progress());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 pub(crate) struct SinkWaker {
     waker: AtomicWaker,
     retry: AtomicBool,
+    has_progress: AtomicBool,
     /// Whether the sink is listed in [`WaitingSinks::waiting`].
     waiting: AtomicBool,
 }
@@ -29,6 +30,17 @@ impl SinkWaker {
     pub(crate) fn request_retry(&self) {
         self.retry.store(true, Ordering::Release);
         self.waker.wake();
+    }
+
+    /// Notifies the sink that a subscriber has received a further part of its messages.
+    pub(crate) fn report_progress(&self) {
+        self.has_progress.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Returns whether progress was reported since the last call.
+    pub(crate) fn take_progress(&self) -> bool {
+        self.has_progress.swap(false, Ordering::AcqRel)
     }
 
     /// Returns whether a retry was requested since the last call.

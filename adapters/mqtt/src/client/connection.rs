@@ -46,7 +46,7 @@ const BATCH_BYTES: usize = 64 << 10;
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 /// Number of loop iterations before the task yields.
 const ROUNDS_PER_POLL: usize = 8;
-/// How often the arrival of an incomplete packet is recorded as progress.
+/// How often the transfer of an incomplete packet is recorded as progress.
 const SLOW_PACKET: Duration = Duration::from_secs(1);
 /// A session has no backlog if the broker answers a ping, but has sent no message for this long.
 const DRAINED_AFTER: Duration = Duration::from_secs(10);
@@ -60,6 +60,8 @@ pub(super) struct BrokerDriver<'a, S> {
     progress: Progress,
     /// When the last packet was complete, or the arrival of the next one was last reported.
     received_at: Instant,
+    /// When the progress of an upload was last reported to the routes.
+    upload_reported_at: Instant,
     read: ReadBuffer,
     write: WriteBuffer,
     connection: ClientConnection,
@@ -188,6 +190,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             is_input_drained: false,
             requested_at: None,
             last_progress_at: now,
+            upload_reported_at: now,
             is_broker_slow: false,
             acked_at: now,
             is_backpressured: false,
@@ -265,6 +268,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             self.subscribe(cx)?;
             self.encode_outgoing(cx)?;
             let written = self.poll_output(cx)?;
+            self.report_upload();
             if self.stopping && self.is_done() && self.updates.filters_to_leave.lock().is_empty() {
                 return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
             }
@@ -372,6 +376,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             self.session.endpoints.sources.report_progress();
         }
         Ok(true)
+    }
+
+    /// Keeps the routes from showing as blocked while their messages leave over a slow line.
+    fn report_upload(&mut self) {
+        let due_at = self.upload_reported_at + SLOW_PACKET;
+        if due_at <= self.now && self.progress.last_sent() >= Some(due_at) {
+            self.upload_reported_at = self.now;
+            self.session.endpoints.sinks.report_progress();
+        }
     }
 
     /// Restarts the wait for a SUBACK, which follows the messages that the broker has queued.

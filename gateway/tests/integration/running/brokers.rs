@@ -434,3 +434,19 @@ async fn route_is_not_idle_while_a_zeromq_message_arrives_on_a_slow_line() {
     wait_until(|| gateway.get("routes/r")["state"] == "flowing");
     assert_eq!(gateway.get("routes/r")["received"], 0);
 }
+
+#[test]
+fn route_is_flowing_while_the_broker_reads_a_large_message() {
+    let (gateway, socket) = start_with_broker("drain_timeout = '1s'", "stall_timeout = '5m'");
+    let mut broker = accept_mqtt(&socket);
+    wait_until(|| gateway.get("brokers/b")["state"] == "running");
+    let mut client = gateway.client("device");
+    let head = b"\0\x01t\0\x01\0";
+    client.send(0x32, &[&head[..], &vec![0; 1_000_000]].concat());
+    let reason = "the destination has not acknowledged the messages in flight";
+    let is_blocked = |route: String| route.contains("blocked") && route.contains(reason);
+    wait_until(|| is_blocked(gateway.get("routes/out").to_string()));
+    broker.receive(0x32);
+    wait_until(|| gateway.get("routes/out")["state"] == "flowing");
+    assert_eq!(gateway.get("routes/out")["delivered"], 0);
+}

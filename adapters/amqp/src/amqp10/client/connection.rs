@@ -315,6 +315,10 @@ impl BrokerConnection {
         let _: Result<Result<(), ClientError>, _> = timeout(CLOSE_TIMEOUT, flush).await;
     }
 
+    pub(crate) fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
     /// Returns the next event among the bytes that were already read.
     pub(crate) fn receive(&mut self) -> Result<Option<Event>, ClientError> {
         match self.machine.receive(&mut self.input.bytes, Instant::now()) {

@@ -475,7 +475,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         match written {
             Poll::Ready(Ok(bytes)) => {
-                self.stalled_since = None;
+                if self.stalled_since.take().is_some() {
+                    self.report_upload();
+                }
                 bytes > 0
             }
             Poll::Ready(Err(_)) => {
@@ -487,6 +489,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 self.stalled_since.get_or_insert(self.now);
                 false
             }
+        }
+    }
+
+    /// Reports to the route of the oldest copy in flight that the client has read further bytes.
+    fn report_upload(&self) {
+        let mut in_flight = self.outgoing.in_flight.iter();
+        if let Some(ticket) = in_flight.find_map(|entry| entry.copy.ticket.as_ref()) {
+            ticket.report_progress();
         }
     }
 

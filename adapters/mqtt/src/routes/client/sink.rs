@@ -249,6 +249,13 @@ impl BrokerSinks {
         self.sinks.extend(next.sinks);
     }
 
+    /// Reports to the routes that the broker has received a further part of their messages.
+    pub(crate) fn report_progress(&self) {
+        for sink in &self.sinks {
+            sink.handle.report_progress();
+        }
+    }
+
     /// Prepares for a new connection.
     pub(crate) fn on_connected(
         &mut self,

@@ -204,6 +204,9 @@ impl Egress {
     /// Returns `Ready` when the route has closed.
     fn poll_deliver(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.waker.register(cx.waker());
+        if self.waker.take_progress() {
+            self.sink.report_progress();
+        }
         let mut should_yield = false;
         for round in 0.. {
             let should_retry = self.waker.take_retry();

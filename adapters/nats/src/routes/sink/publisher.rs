@@ -90,6 +90,10 @@ impl Publisher {
         // Set when the publisher stops receiving messages and drains until `deadline`.
         let mut draining: Option<Disconnect> = None;
         let mut deadline = pin!(sleep(Duration::ZERO));
+        let uploads = connection
+            .progress()
+            .report_uploads(self.outbox.sink.completer());
+        let mut uploads = pin!(uploads);
         let mut batch = Vec::new();
         loop {
             if self.handle_events(connection, &mut stream, context)? && draining.is_none() {
@@ -131,6 +135,7 @@ impl Publisher {
                     }
                     false
                 }
+                never = &mut uploads => match never {},
                 exchanged = connection.drive_io() => exchanged.map(|()| false)?,
                 received = self.outbox.sink.recv_many(&mut batch, BATCH_SIZE), if can_receive => {
                     self.outbox.unsent.extend(batch.drain(..));

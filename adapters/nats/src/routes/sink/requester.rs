@@ -78,6 +78,8 @@ impl Requester {
         // Set when the sink stops receiving requests and waits for replies until the deadline.
         let mut draining: Option<(Disconnect, Instant)> = None;
         let mut timer = pin!(sleep_until(Instant::now()));
+        let uploads = connection.progress().report_uploads(self.sink.completer());
+        let mut uploads = pin!(uploads);
         let mut batch = Vec::new();
         loop {
             let now = Instant::now();
@@ -111,6 +113,7 @@ impl Requester {
                 biased;
                 () = &mut stopped, if draining.is_none() => true,
                 () = &mut timer, if deadline.is_some() => false,
+                never = &mut uploads => match never {},
                 exchanged = connection.drive_io() => exchanged.map(|()| false)?,
                 received = self.sink.recv_many(&mut batch, capacity), if draining.is_none() => {
                     self.unsent.extend(batch.drain(..));

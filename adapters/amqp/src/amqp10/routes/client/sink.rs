@@ -5,6 +5,7 @@
 //! connection.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -223,6 +224,10 @@ impl SendingLink<'_> {
         drain: Duration,
     ) -> Result<ServeEnd, ClientError> {
         let mut drain_deadline = None;
+        let uploads = connection
+            .progress()
+            .report_uploads(self.writer.sink.completer());
+        let mut uploads = pin!(uploads);
         let mut batch = Vec::new();
         loop {
             while let Some(event) = connection.receive()? {
@@ -260,6 +265,7 @@ impl SendingLink<'_> {
                         drain_deadline = Some(Instant::now() + drain);
                     }
                 }
+                never = &mut uploads => match never {},
                 progress = connection.poll_io() => progress?,
                 () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
