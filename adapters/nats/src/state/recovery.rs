@@ -39,6 +39,8 @@ pub(crate) struct ConsumerState {
     pub(crate) undelivered: u64,
     pub(crate) redelivered: u64,
     pub(crate) waiting_pulls: u64,
+    /// When the consumer was created, in nanoseconds since the Unix epoch.
+    pub(crate) created: Option<u64>,
 }
 
 impl ConsumerState {

@@ -9,6 +9,7 @@ mod buckets;
 mod clusters;
 mod consumers;
 mod fixture;
+mod gaps;
 mod logins;
 mod max_deliver;
 mod multiple;

@@ -20,6 +20,7 @@ use weida_engine::{GatewayId, SourceHandle};
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
+use super::stored::parse_time;
 use crate::client::reason;
 use crate::client::server_details::ServerDetails;
 use crate::codec::{Subject, covers, is_literal, overlap};
@@ -176,6 +177,7 @@ fn parse_state(info: &Value) -> ConsumerState {
         undelivered: number("/num_pending"),
         redelivered: number("/num_redelivered"),
         waiting_pulls: number("/num_waiting"),
+        created: parse_time(&info["created"]),
     }
 }
 

@@ -112,7 +112,7 @@ fn parse(response: &Json) -> Option<StoredMessage> {
     })
 }
 
-fn parse_time(time: &Json) -> Option<u64> {
+pub(super) fn parse_time(time: &Json) -> Option<u64> {
     let time = humantime::parse_rfc3339(time.as_str()?).ok()?;
     let since_epoch = time.duration_since(UNIX_EPOCH).ok()?;
     since_epoch.as_nanos().try_into().ok()

@@ -21,6 +21,7 @@ use weida_engine::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
+use self::gap::Position;
 use self::large::LargeMessages;
 use self::max_deliver::ExhaustedMessages;
 pub(super) use self::poison::PoisonDetector;
@@ -64,6 +65,8 @@ pub(crate) struct StreamSource {
     large: LargeMessages,
     /// The highest stream sequence that has arrived.
     newest_seq: u64,
+    /// Where the consumer was when this source last read it.
+    position: Position,
 }
 
 impl StreamSource {
@@ -94,6 +97,7 @@ impl StreamSource {
             poison: PoisonDetector::default(),
             large: LargeMessages::default(),
             newest_seq: 0,
+            position: Position::default(),
         }
     }
 

@@ -12,7 +12,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tracing::{debug, info, warn};
 use weida_engine::ConnectionState;
@@ -453,7 +453,7 @@ impl<'a> ConsumerSession<'a> {
             .inbox
             .get_or_insert_with(|| self.client.new_inbox());
         let reader = self.fetcher.subscribe(&self.client, inbox.clone()).await?;
-        let state = self.state().await?;
+        let (state, gaps) = self.find_position().await?;
         let ack_wait = match state.redelivered {
             0 => self.bound.ack_wait,
             _ => self.bound.longest_wait,
@@ -476,9 +476,27 @@ impl<'a> ConsumerSession<'a> {
             ),
             recovery,
             last_consumer_seq: None,
-            gaps: GapDetector::new(&state),
+            gaps,
             late: None,
         }))
+    }
+
+    /// Fetches the consumer's state, and reports what the stream has discarded since the consumer's
+    /// last delivery.
+    async fn find_position(&mut self) -> Result<(ConsumerState, GapDetector), Disconnect> {
+        let known = self.consumer.position;
+        let mut state = self.state().await?;
+        let mut info = Value::Null;
+        if known.may_hide_gap(&state) {
+            info = self.stream_info().await?;
+            state = self.state().await?;
+        }
+        let mut gaps = GapDetector::new(&state, known);
+        if let Some(jump) = gaps.on_start(&state, known, &info) {
+            self.report_gap(&mut gaps, &jump, &info);
+        }
+        self.consumer.position = gaps.position();
+        Ok((state, gaps))
     }
 
     /// Makes the server redeliver the missing messages now. It ignores sequences that are not
@@ -798,26 +816,34 @@ impl<'a> ConsumerSession<'a> {
         gaps: &mut GapDetector,
         jumps: &[Jump],
     ) -> Result<(), Disconnect> {
+        self.consumer.position = gaps.position();
         if jumps.is_empty() {
             return Ok(());
         }
-        let api = self.api.clone();
-        let stream = self.bound.stream.clone();
-        let endpoint = format!("STREAM.INFO.{stream}");
-        let info = self
-            .request(api.request(&endpoint, &json!({})))
-            .await?
-            .unwrap_or_default();
+        let info = self.stream_info().await?;
         for jump in jumps {
-            if let Some(gap) = gaps.confirm(jump, &info, &self.consumer.spec.filters) {
-                let reason = format!(
-                    "stream {stream} discarded messages before the route had read them; raise its \
-                     limits, or find out why the route fell behind"
-                );
-                self.consumer.source.report_gap(gap.messages, reason);
-            }
+            self.report_gap(gaps, jump, &info);
         }
         Ok(())
+    }
+
+    fn report_gap(&self, gaps: &mut GapDetector, jump: &Jump, info: &Value) {
+        if let Some(gap) = gaps.confirm(jump, info, &self.consumer.spec.filters) {
+            let stream = &self.bound.stream;
+            let reason = format!(
+                "stream {stream} discarded messages before the route had read them; raise its \
+                 limits, or find out why the route fell behind"
+            );
+            self.consumer.source.report_gap(gap.messages, reason);
+        }
+    }
+
+    /// Returns the response to `STREAM.INFO`, or `Null` if the request fails.
+    async fn stream_info(&mut self) -> Result<Value, Disconnect> {
+        let api = self.api.clone();
+        let endpoint = format!("STREAM.INFO.{}", self.bound.stream);
+        let info = self.request(api.request(&endpoint, &json!({}))).await?;
+        Ok(info.unwrap_or_default())
     }
 
     async fn send_acks(&mut self, now: Instant) -> Result<(), Disconnect> {

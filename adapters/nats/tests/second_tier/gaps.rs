@@ -1,0 +1,132 @@
+//! Tests of the reports of messages that a stream has discarded unread.
+
+use serde_json::{Value, json};
+use weida_engine::adapter::memory::IngressProbe;
+
+use crate::fixture::{
+    Fixture, Server, TestClient, Version, broker_config, durable, next, stream_source,
+};
+use crate::streams::server_with_orders;
+use crate::with_both;
+
+with_both! {
+    expiry_is_reported_without_a_later_message;
+    purge_during_a_pause_is_reported;
+    purge_of_delivered_messages_is_not_reported;
+    limit_per_subject_is_reported_unless_it_preceded_the_consumer;
+}
+
+const CONSUMER_INFO: &str = "CONSUMER.INFO.ORDERS.weida";
+
+fn start(server: &Server) -> (Fixture, IngressProbe) {
+    let from = durable("ORDERS", "weida").with("provision = 'ensure'");
+    Fixture::with_source(&broker_config(server), stream_source("in", from))
+}
+
+/// Starts a route, and waits until it has read one message.
+async fn start_and_read(server: &Server, client: &TestClient) -> (Fixture, IngressProbe) {
+    client.stream_publish("orders.first", "first").await;
+    let (fixture, probe) = start(server);
+    assert_eq!(next(&probe).await.payload, "first");
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    (fixture, probe)
+}
+
+/// Waits until the consumer has an open pull request, or until it has none.
+async fn wait_for_pulling(client: &TestClient, is_pulling: bool) {
+    let is_reached = |info: &Value| (info["num_waiting"].as_u64() > Some(0)) == is_pulling;
+    client.wait_for(CONSUMER_INFO, json!({}), is_reached).await;
+}
+
+async fn stop(fixture: Fixture, client: &TestClient) {
+    fixture.stop().await;
+    wait_for_pulling(client, false).await;
+}
+
+async fn publish_three(client: &TestClient) {
+    for payload in ["1", "2", "3"] {
+        client.stream_publish("orders.new", payload).await;
+    }
+}
+
+async fn set_limit(client: &TestClient, key: &str, limit: u64) {
+    let config = json!({ "name": "ORDERS", "subjects": ["orders.>"], key: limit });
+    client.api("STREAM.UPDATE.ORDERS", config).await;
+}
+
+fn missed(probe: &IngressProbe) -> Option<u64> {
+    probe.route().gaps().map(|gaps| gaps.messages)
+}
+
+async fn expiry_is_reported_without_a_later_message(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let (fixture, _probe) = start_and_read(&server, &client).await;
+    stop(fixture, &client).await;
+    publish_three(&client).await;
+    set_limit(&client, "max_age", 200_000_000).await;
+    let is_empty = |info: &Value| info["state"]["messages"] == 0;
+    client
+        .wait_for("STREAM.INFO.ORDERS", json!({}), is_empty)
+        .await;
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    set_limit(&client, "max_age", 0).await;
+
+    let (fixture, probe) = start(&server);
+    wait_for_pulling(&client, true).await;
+    assert_eq!(missed(&probe), Some(3));
+    client.stream_publish("orders.new", "later").await;
+    assert_eq!(next(&probe).await.payload, "later");
+    assert_eq!(missed(&probe), Some(3), "the loss is counted once");
+    fixture.stop().await;
+}
+
+async fn purge_during_a_pause_is_reported(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let (fixture, probe) = start_and_read(&server, &client).await;
+    wait_for_pulling(&client, true).await;
+    probe.pause(true);
+    wait_for_pulling(&client, false).await;
+    publish_three(&client).await;
+    client.api("STREAM.PURGE.ORDERS", json!({})).await;
+    client.stream_publish("orders.new", "later").await;
+    probe.pause(false);
+    assert_eq!(next(&probe).await.payload, "later");
+    assert_eq!(missed(&probe), Some(3));
+    fixture.stop().await;
+}
+
+async fn purge_of_delivered_messages_is_not_reported(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    let (fixture, _probe) = start_and_read(&server, &client).await;
+    stop(fixture, &client).await;
+    client.api("STREAM.PURGE.ORDERS", json!({})).await;
+
+    let (fixture, probe) = start(&server);
+    wait_for_pulling(&client, true).await;
+    client.stream_publish("orders.new", "later").await;
+    assert_eq!(next(&probe).await.payload, "later");
+    assert_eq!(missed(&probe), None);
+    fixture.stop().await;
+}
+
+async fn limit_per_subject_is_reported_unless_it_preceded_the_consumer(version: Version) {
+    let (server, client) = server_with_orders(version).await;
+    client.api("STREAM.DELETE.ORDERS", json!({})).await;
+    let config = json!({ "name": "ORDERS", "subjects": ["orders.>"], "max_msgs_per_subject": 2 });
+    client.api("STREAM.CREATE.ORDERS", config).await;
+    client.stream_publish("orders.first", "first").await;
+    publish_three(&client).await;
+    let (fixture, probe) = start(&server);
+    for payload in ["first", "2", "3"] {
+        assert_eq!(next(&probe).await.payload, payload);
+    }
+    assert_eq!(missed(&probe), None);
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    stop(fixture, &client).await;
+
+    publish_three(&client).await;
+    let (fixture, probe) = start(&server);
+    assert_eq!(next(&probe).await.payload, "2");
+    assert_eq!(missed(&probe), Some(1));
+    fixture.stop().await;
+}
