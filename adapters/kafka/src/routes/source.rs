@@ -12,6 +12,7 @@
 mod assignment;
 mod partitions;
 
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -55,6 +56,8 @@ pub(crate) struct Source {
     group: String,
     max_batch_bytes: usize,
     recorder: StateRecorder,
+    /// The IDs of the topics that the route has read, by name.
+    topic_ids: HashMap<String, [u8; 16]>,
     state: ReportedState,
     assignments: Counter,
     /// Owns the route's series, so that they end with it.
@@ -100,6 +103,7 @@ impl Source {
             group,
             max_batch_bytes: route.max_message_bytes.max(DEFAULT_BATCH_LIMIT),
             recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
+            topic_ids: HashMap::new(),
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
             _metrics: metrics,
@@ -190,11 +194,31 @@ impl Source {
             self.recorder.record_no_object();
         }
         while let Some(topics) = self.wait_until_ready(session).await {
+            self.report_recreated(&topics, session.entries);
             if let Err(disconnect) = Box::pin(self.be_member(session, &topics)).await {
                 return disconnect;
             }
         }
         Disconnect::SHUTDOWN
+    }
+
+    /// Reports the topics that have another ID than when the route last read them.
+    fn report_recreated(&mut self, topics: &Topics, entries: &[String]) {
+        // A pattern can match ever new names, so only a named topic is kept while it is missing.
+        self.topic_ids
+            .retain(|name, _| entries.contains(name) || topics.number(name, 0).is_some());
+        // A broker without topic IDs reports zeros.
+        for topic in topics.iter().filter(|topic| topic.topic_id != [0; 16]) {
+            let name = &topic.name;
+            let before = self.topic_ids.insert(name.clone(), topic.topic_id);
+            if before.is_some_and(|before| before != topic.topic_id) {
+                let reason = format!(
+                    "topic {name} was deleted and created again; any records that the route had \
+                     not read are lost"
+                );
+                self.handle.report_gap(None, reason);
+            }
+        }
     }
 
     /// Returns the topics once one exists and the route takes messages, or `None` to stop.

@@ -18,7 +18,7 @@ async fn routes_from_and_to_kafka() {
     tokio::join!(
         Box::pin(records_are_copied_unchanged(kafka)),
         Box::pin(only_committed_records_of_every_codec_are_read(kafka)),
-        Box::pin(topics_may_come_late_grow_and_be_created_again(kafka)),
+        Box::pin(topics_may_come_late_grow_and_be_created_again(kafka, true)),
         Box::pin(renamed_route_continues_and_reports_deleted_records(kafka)),
         Box::pin(oversized_record_is_dead_lettered_alone(kafka)),
         Box::pin(large_backlog_waits_in_kafka(kafka)),
@@ -36,7 +36,7 @@ async fn routes_from_and_to_kafka_2_8() {
     tokio::join!(
         Box::pin(records_are_copied_unchanged(kafka)),
         Box::pin(only_committed_records_of_every_codec_are_read(kafka)),
-        Box::pin(topics_may_come_late_grow_and_be_created_again(kafka)),
+        Box::pin(topics_may_come_late_grow_and_be_created_again(kafka, false)),
         Box::pin(renamed_route_continues_and_reports_deleted_records(kafka)),
         Box::pin(oversized_record_is_dead_lettered_alone(kafka)),
         Box::pin(commands_know_kafka(kafka)),
@@ -149,7 +149,7 @@ async fn only_committed_records_of_every_codec_are_read(kafka: &Kafka) {
     assert_eq!(client.read("codecs-out").await, Ok(Vec::new()));
 }
 
-async fn topics_may_come_late_grow_and_be_created_again(kafka: &Kafka) {
+async fn topics_may_come_late_grow_and_be_created_again(kafka: &Kafka, has_topic_ids: bool) {
     let client = &kafka.client;
     let gateway = Gateway::run(&copy(kafka, "r", "late")).await;
     expect_reason(&gateway, "r", "the topic does not exist").await;
@@ -165,11 +165,17 @@ async fn topics_may_come_late_grow_and_be_created_again(kafka: &Kafka) {
     produce(client, "late-in", &added).await;
     expect_values(client, "late-out", &added).await;
 
+    assert_eq!(gateway.sum("route_missed_total").await, 0.0);
+
     // The old offset lies inside the new topic.
     client.call(json!(["delete", "late-in"])).await;
     client.create("late-in", 2).await;
     produce(client, "late-in", &numbered(10..40)).await;
     expect_values(client, "late-out", &numbered(10..40)).await;
+    if has_topic_ids {
+        let missed = async || gateway.sum("route_missed_total").await;
+        until("the gap", missed, |missed| *missed > 0.0).await;
+    }
 }
 
 async fn renamed_route_continues_and_reports_deleted_records(kafka: &Kafka) {
