@@ -407,12 +407,16 @@ fn keep_alive_get(address: SocketAddr, path: &str, token: &str) -> (TcpStream, u
 /// Only authorized connections use up the limit, and they never block a probe.
 #[test]
 fn strangers_do_not_crowd_out_operators() {
-    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
+    let state = state();
+    let config = admin_config(Some("secret"), false);
+    let server = AdminServer::start(&config, Arc::clone(&state)).unwrap();
     let open = |token| keep_alive_get(server.address(), "/api/v1/routes", token);
     let _strangers: Vec<_> = (0..300).map(|_| open("wrong")).collect();
     let operators: Vec<_> = (0..MAX_CONNECTIONS).map(|_| open("secret")).collect();
     assert!(operators.iter().all(|(_, code)| *code == 200));
     assert_eq!(open("secret").1, 503);
+    // No event loop runs here, and the connections above can take longer than the probe allows.
+    state.tick();
     assert_eq!(get(server.address(), "/livez", "").0, 200);
     drop(operators);
     let started = tokio::time::Instant::now();
