@@ -1,13 +1,13 @@
 //! Behaviour specific to MQTT 3.1.1, which has no CONNACK properties or reason codes.
 
-use weida_engine::config::{Count, Time};
+use weida_engine::config::Count;
 use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 use weida_testkit::wait_for;
 
-use crate::listener::common::{Client, ConnectOptions, TestServer, allow, config, push_route};
+use crate::listener::common::{TestServer, allow, config, push_route};
 use weida_mqtt::testing::message;
 
 /// A 3.1.1 connection is closed without a reason, and a 5.0 client gets 0x9B or 0x9A.
@@ -65,6 +65,10 @@ async fn rejected_publish_follows_v3_deny_action() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn client_without_keep_alive_is_closed_when_idle() {
+    use weida_engine::config::Time;
+
+    use crate::listener::common::{Client, ConnectOptions};
+
     let mut config = config();
     config.listeners[0].options.mqtt.idle_max = Time::new(2000);
     let server = TestServer::with_config(config).await;

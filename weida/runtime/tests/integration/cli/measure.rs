@@ -1,10 +1,9 @@
 //! End-to-end tests of `weida ping` and `weida bench`.
 
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::process::Command;
 use weida::TransferMeta;
 
 use crate::cli::process::{ServerProcess, run, signal, stderr, weida};
@@ -179,6 +178,10 @@ async fn bench_measures_requests_over_quic_and_a_socket() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn bench_shows_progress_only_on_a_terminal() {
+    use std::process::Stdio;
+
+    use tokio::process::Command;
+
     let server = ServerProcess::start(&["--echo"], "/x").await;
     let arguments = ["bench", "--seconds", "1", &server.address];
     let bench = [&[env!("CARGO_BIN_EXE_weida")], &arguments[..]].concat();
