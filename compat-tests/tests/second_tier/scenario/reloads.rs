@@ -506,7 +506,10 @@ delivery = "at-most-once"
     assert!(eventually(|| !is_open(), TIMEOUT).await, "{jobs} is open");
     wait_until_received(&existing, "after").await;
     let broker = r#"weida_gateway_broker_up{broker="b"}"#;
-    assert_eq!(gateway.metric(broker).await, None);
+    // The broker stays until the routes that were removed with it have ended.
+    let is_gone = || async { gateway.metric(broker).await.is_none().then_some(()) };
+    let is_gone = weida_testkit::eventually_some(is_gone, TIMEOUT).await;
+    assert!(is_gone.is_some(), "the removed broker still has metrics");
     let one = &existing.connection_stats()[0];
     println!(
         "2 reloads, {} reconnects of the existing subscriber",
