@@ -365,7 +365,7 @@ async fn flood_each(flood: impl AsyncFn(Listener)) {
 }
 
 /// Asserts that bob's messages pass. The admin API ends every connection after a fixed time, which a
-/// flood can outlast on a busy machine, so there he connects again.
+/// flood can outlast on a busy machine, so there it connects again.
 async fn assert_still_served(fixture: &mut Fixture, bob: &mut Client) {
     if fixture.listener == Listener::Admin {
         let credential = fixture.bob.credential();

@@ -185,11 +185,11 @@ async fn full_queue_and_unknown_name_hold_up_no_other_site() {
         sender.send(&publish("commands/absent", id, b"open")).await;
     }
     sender
-        .send(&publish("commands/nobody", 3001, b"open"))
+        .send(&publish("commands/unknown", 3001, b"open"))
         .await;
     sender.send(&publish("commands/s7", 3002, b"close")).await;
     assert_eq!(commands.acknowledge_next("cmd").await, "close");
-    hub.wait_for_page("/api/v1/deadletters", "commands/nobody", TIMEOUT)
+    hub.wait_for_page("/api/v1/deadletters", "commands/unknown", TIMEOUT)
         .await;
     hub.wait_for_page("/api/v1/sites", r#""hub_backlog":3000"#, TIMEOUT)
         .await;
@@ -362,12 +362,12 @@ async fn commands_with_qos_0_are_spooled_and_dead_lettered() {
     let mut sender = Client::connect(hub.mqtt_port, "sender").await;
     for topic in ["commands/absent"; 30]
         .into_iter()
-        .chain(["commands/nobody"])
+        .chain(["commands/unknown"])
     {
         let body = [encode_string(topic), b"1".to_vec()].concat();
         sender.send(&packet(0x30, &body)).await;
     }
-    hub.wait_for_page("/api/v1/deadletters", "commands/nobody", TIMEOUT)
+    hub.wait_for_page("/api/v1/deadletters", "commands/unknown", TIMEOUT)
         .await;
     // The queue takes 10 of them, and the first that waits stays in memory too.
     hub.wait_for_page("/api/v1/routes", r#""spooled_bytes":19"#, TIMEOUT)
@@ -378,7 +378,7 @@ async fn commands_with_qos_0_are_spooled_and_dead_lettered() {
 async fn new_site_gets_its_retained_commands_and_no_other_site_a_second_copy() {
     let (hub, address) = start_hub().await;
     let mut sender = Client::connect(hub.mqtt_port, "sender").await;
-    for topic in ["commands/absent", "commands/nobody", "commands/s7"] {
+    for topic in ["commands/absent", "commands/unknown", "commands/s7"] {
         let mut retained = publish(topic, 1, b"config");
         retained[0] |= 1;
         sender.send(&retained).await;
