@@ -6,13 +6,9 @@ use weida_testkit::{Gateway, GatewayBuilder, bin};
 
 const BASE_CONFIG: &str = include_str!("bench_gateway.toml");
 
-/// Returns the released binary if `compat-tests/bench` built it, or else the one in the target
-/// directory.
+/// Returns the gateway in the target directory.
 pub fn program() -> PathBuf {
-    match std::env::var_os("WEIDA_IMAGE_CONTEXT") {
-        Some(context) => PathBuf::from(context).join("image/weida-gateway"),
-        None => bin("weida-gateway").unwrap_or_else(|error| panic!("{error}")),
-    }
+    bin("weida-gateway").unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Returns a builder for a gateway that has this configuration and logs only errors.

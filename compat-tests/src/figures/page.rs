@@ -27,8 +27,8 @@ the absolute results. The lowest and highest per-round ratios follow in parenthe
 Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
 met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
 
-All results are from one commit. The gateway is the released binary, which is static and built with
-LTO. The libraries are built with `cargo bench`.
+All results are from one commit. The gateway is the default build, from `cargo build --release`. The
+libraries are built with `cargo bench`. Mosquitto is version 2.0.20.
 
 `compat-tests/bench all` measures everything, and writes this page and the README's table. To run one
 benchmark, pass its heading, as in `compat-tests/bench mqtt`. Add `--case NAME` to run one row. The
