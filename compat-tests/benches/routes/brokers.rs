@@ -27,6 +27,8 @@ pub(crate) enum Path {
     SubjectToSubject,
     MqttToSubject,
     MqttToStream,
+    /// Like `MqttToStream`, from a Mosquitto that sends each message in a TCP segment of its own.
+    NoDelayMqttToStream,
     MqttToKafka,
     KafkaToStream,
 }
@@ -43,10 +45,15 @@ impl Brokers {
         let nats = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(nats.port).await.unwrap();
         client.create_stream("S", "S").await.unwrap();
-        let mosquitto = mosquitto::start("max_inflight_messages 1024\nset_tcp_nodelay true").await;
+        let no_delay = path == Path::NoDelayMqttToStream;
+        let settings = format!("max_inflight_messages 1024\nset_tcp_nodelay {no_delay}");
+        let mosquitto = mosquitto::start(&settings).await;
         let topic = match path {
             Path::MqttToKafka | Path::KafkaToStream => Some(kafka.new_topic().await),
-            Path::SubjectToSubject | Path::MqttToSubject | Path::MqttToStream => None,
+            Path::SubjectToSubject
+            | Path::MqttToSubject
+            | Path::MqttToStream
+            | Path::NoDelayMqttToStream => None,
         };
         Self {
             nats,
@@ -72,7 +79,7 @@ impl Brokers {
         let (publisher, subject) = match path {
             Path::SubjectToSubject => (Publisher::nats(port, "in").await, "out"),
             Path::MqttToSubject => (Publisher::mqtt(mqtt, "in", 1).await, "out"),
-            Path::MqttToStream | Path::MqttToKafka => {
+            Path::MqttToStream | Path::NoDelayMqttToStream | Path::MqttToKafka => {
                 (Publisher::mqtt(mqtt, "in", 1).await, "S.out")
             }
             Path::KafkaToStream => {
@@ -104,9 +111,10 @@ pub(crate) async fn gateway(
     let from = match path {
         Path::KafkaToStream => &at_kafka,
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
-        Path::MqttToSubject | Path::MqttToStream | Path::MqttToKafka => {
-            r#"{ broker = "mosquitto", topic = "in", qos = 1 }"#
-        }
+        Path::MqttToSubject
+        | Path::MqttToStream
+        | Path::NoDelayMqttToStream
+        | Path::MqttToKafka => r#"{ broker = "mosquitto", topic = "in", qos = 1 }"#,
     };
     let to = match path {
         Path::SubjectToSubject | Path::MqttToSubject => {
@@ -115,7 +123,7 @@ delivery = "at-most-once"
 overflow = "drop-newest""#
         }
         Path::MqttToKafka => &at_kafka,
-        Path::MqttToStream | Path::KafkaToStream => {
+        Path::MqttToStream | Path::NoDelayMqttToStream | Path::KafkaToStream => {
             r#"{ broker = "nats", subject = "S.out", expect_stream = "S" }"#
         }
     };
@@ -200,7 +208,10 @@ async fn mq_bridge(
         Path::SubjectToSubject => {
             format!(r#"nats: {{ url: "{nats}", subject: in, stream: S, no_jetstream: true }}"#)
         }
-        Path::MqttToSubject | Path::MqttToStream | Path::MqttToKafka => format!(
+        Path::MqttToSubject
+        | Path::MqttToStream
+        | Path::NoDelayMqttToStream
+        | Path::MqttToKafka => format!(
             "mqtt: {{ url: \"tcp://{mqtt}\", topic: in, qos: 1, protocol: v5, client_id: bridge, \
              max_inflight: 1024, queue_capacity: 4096 }}"
         ),
@@ -208,7 +219,7 @@ async fn mq_bridge(
     let at_nats = |keys| format!("nats: {{ url: \"{nats}\", {keys} }}");
     let output = match path {
         Path::SubjectToSubject | Path::MqttToSubject => at_nats("subject: out, no_jetstream: true"),
-        Path::MqttToStream | Path::KafkaToStream => {
+        Path::MqttToStream | Path::NoDelayMqttToStream | Path::KafkaToStream => {
             at_nats("subject: S.out, stream: S, deduplicate: true")
         }
         Path::MqttToKafka => format!(

@@ -87,6 +87,12 @@ pub(crate) const CASES: &[Case<Workload>] = &[
         Workload::BrokerToBroker(Path::MqttToStream),
     ),
     case(
+        "Mosquitto with set_tcp_nodelay to JetStream stream, QoS 1",
+        "mq-bridge",
+        None,
+        Workload::BrokerToBroker(Path::NoDelayMqttToStream),
+    ),
+    case(
         "Mosquitto to Kafka, QoS 1",
         "mq-bridge",
         Some(0.7),
