@@ -20,7 +20,7 @@ use super::idle::source_address;
 
 const CLIENTS: usize = 19_000;
 /// How long the load lasts, whatever `--seconds` says.
-const DURATION: Duration = Duration::from_secs(600);
+const DURATION: Duration = Duration::from_secs(120);
 /// The time between two messages, for 1,000 messages a second.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest that a client waits before it connects again. The clients spread over this time.

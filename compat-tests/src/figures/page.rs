@@ -46,7 +46,7 @@ Mosquitto delivers to an MQTT subscriber instead. The gateway writes persistent 
 whereas Mosquitto keeps them in memory. The no-op server sends CONNACK without parsing its input.
 
 The cases with 19 000 connections run once. Each client has one subscription, and they receive
-1 000 messages a second in total, at QoS 1, for ten minutes. The broker then restarts, and each
+1 000 messages a second in total, at QoS 1, for two minutes. The broker then restarts, and each
 client reconnects within a second. The gateway has its default limits, except `max_sessions`.
 ";
 

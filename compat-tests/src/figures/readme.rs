@@ -19,6 +19,11 @@ pub(super) const HEADLINES: [Headline; 9] = [
     },
     Headline {
         benchmark: "gateway",
+        case: "devices, bridge, 8 000/s: p50",
+        label: "Bridge 500 devices at 8 000 messages/s, median latency",
+    },
+    Headline {
+        benchmark: "gateway",
         case: "spooling to disk, QoS 1",
         label: "Spool to disk during an outage, QoS 1",
     },
@@ -36,11 +41,6 @@ pub(super) const HEADLINES: [Headline; 9] = [
         benchmark: "routes",
         case: "Mosquitto to Kafka, QoS 1",
         label: "Mosquitto to Kafka, CPU time per message",
-    },
-    Headline {
-        benchmark: "mqtt",
-        case: "19 000 connections: p99 latency",
-        label: "19 000 MQTT clients, p99 latency",
     },
     Headline {
         benchmark: "mqtt",
