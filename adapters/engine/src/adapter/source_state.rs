@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::context::ComponentContext;
 use crate::engine::route::Route;
@@ -308,6 +309,54 @@ impl StateRecorder {
                 entry.is_replaced = true;
                 self.states.changed.notify_one();
             }
+        }
+    }
+}
+
+/// The row in which a source keeps what it last saw at its broker, so that it can notice a loss
+/// after a restart.
+///
+/// No delivery depends on the row. It is therefore not listed as state, and a failure of the store
+/// only leaves it missing or out of date.
+#[derive(Debug)]
+pub struct LastSeenRow {
+    store: Option<Arc<dyn Store>>,
+    key: Bytes,
+    /// The record that the store is known to have.
+    stored: Option<Bytes>,
+}
+
+impl LastSeenRow {
+    /// Creates the handle of a route's row. Each `protocol` has its own row, with one type of value.
+    #[must_use]
+    pub fn new(cx: &ComponentContext, route: &RouteId, protocol: &str) -> Self {
+        Self {
+            store: cx.process.store.clone(),
+            key: row_key(route, &["last seen", protocol]).into(),
+            stored: None,
+        }
+    }
+
+    /// Returns the value, or `None` if it is missing or cannot be read. Cancel safe.
+    pub async fn load<T: DeserializeOwned>(&mut self) -> Option<T> {
+        self.stored = self.store.as_ref()?.get(self.key.clone()).await.ok()?;
+        record::decode(&self.key, VERSION, self.stored.as_ref()?).ok()
+    }
+
+    /// Writes `value` if it has changed, without waiting for a sync. Cancel safe.
+    pub async fn save<T: Serialize + Sync>(&mut self, value: &T) {
+        let Some(store) = &self.store else {
+            return;
+        };
+        let row = record::encode(&self.key, VERSION, value);
+        if self.stored.as_ref() == Some(&row) {
+            return;
+        }
+        self.stored = None;
+        let batch = Batch::new().put(self.key.clone(), row.clone());
+        match store.batch(batch.with_deferred_sync()).await {
+            Ok(_unsynced) => self.stored = Some(row),
+            Err(error) => debug!(%error, "failed to store what the source last saw"),
         }
     }
 }
