@@ -44,6 +44,12 @@ impl Pools {
         let messages = |count: usize| count.saturating_mul(message).max(oversized);
         let (window, largest_read) = match route.source.read_ahead {
             ReadAhead::Bytes => (route.source.buffer.1, 0),
+            ReadAhead::BytesWithinShare => {
+                // One dead letter must not evict all others.
+                let letter = usize::try_from(route.dead_letter_bounds.max_bytes / 2);
+                let letter = letter.unwrap_or(usize::MAX);
+                (route.source.buffer.1, oversized.min(letter))
+            }
             ReadAhead::BytesOfAnySize => (route.source.buffer.1, oversized),
             ReadAhead::Messages(count) => (messages(count), oversized),
             ReadAhead::MaxInFlight => (messages(route.max_in_flight), oversized),
@@ -108,9 +114,16 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
         Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer;
         route.window_bytes = pools.window;
         route.max_read_bytes = pools.largest_read;
+        if route.source.read_ahead == ReadAhead::BytesWithinShare {
+            // A second such message can arrive while the first is copied to the store.
+            let largest = pools.largest_read.min(slot / 2);
+            route.max_read_bytes = largest.max(route.route.max_message_bytes);
+        }
         route.max_oversize_bytes = match route.source.read_ahead {
             ReadAhead::BytesOfAnySize | ReadAhead::Messages(_) => slot.max(pools.largest_read),
-            ReadAhead::Bytes | ReadAhead::MaxInFlight => pools.largest_read,
+            ReadAhead::Bytes | ReadAhead::BytesWithinShare | ReadAhead::MaxInFlight => {
+                route.max_read_bytes
+            }
         };
     }
 }

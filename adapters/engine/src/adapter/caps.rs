@@ -503,6 +503,10 @@ pub enum ReadAhead {
     /// As much as the route's buffer. The source does not read messages above the size limit.
     Bytes,
     /// Like `Bytes`, but the source reads messages up to
+    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes). It cannot wait for the
+    /// [`OversizeSlot`](crate::engine::OversizeSlot), because routes share its connection.
+    BytesWithinShare,
+    /// Like `Bytes`, but the source reads messages up to
     /// [`max_oversize_bytes`](crate::engine::RouteSettings::max_oversize_bytes).
     BytesOfAnySize,
     /// Like `BytesOfAnySize`, but the source asks its broker for this many messages.

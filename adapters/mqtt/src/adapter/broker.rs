@@ -6,8 +6,8 @@ use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Incident, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan,
-    RouteSpec, SinkCaps, SourceCaps, Support, Task,
+    GraphNode, Incident, Instance, InstanceCaps, PreparedReload, ProbeResult, ReadAhead, Reload,
+    ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::Overflow;
@@ -120,6 +120,7 @@ impl Adapter for MqttBroker {
             dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
             node: GraphNode::Broker(cx.instance().name.to_string()),
             initial_status: Some(NOT_CONNECTED),
+            read_ahead: ReadAhead::BytesWithinShare,
             reads_whole: Some("MQTT message"),
             ..super::source_caps(filters, source.qos.as_u8())
         };

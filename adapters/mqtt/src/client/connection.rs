@@ -368,6 +368,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             }
             self.on_event(event)?;
         }
+        self.read.shrink();
         if self.received_at + SLOW_PACKET <= self.now {
             // The broker's answers wait behind a large message.
             self.received_at = self.now;

@@ -26,9 +26,9 @@ use weida_net::DisconnectKind;
 /// previous connection, and the topic of such a message is unknown.
 const TOPIC_ALIAS_MAXIMUM: u16 = 16;
 
-/// Payloads up to this size are read even if they exceed `max_message_bytes`, so that their dead
-/// letters are complete. Larger ones are skipped as they arrive.
-const DEAD_LETTER_BYTES: usize = 8 << 20;
+/// Payloads up to this size are read even if they exceed their route's share of the memory, so that
+/// their dead letters are complete.
+const MIN_READ_BYTES: usize = 8 << 20;
 /// Allowance for the topic and the properties of a PUBLISH.
 const HEADER_BYTES: usize = 512 << 10;
 
@@ -36,8 +36,8 @@ const HEADER_BYTES: usize = 512 << 10;
 ///
 /// CONNECT does not announce it, because a broker silently discards what exceeds a client's
 /// Maximum Packet Size [MQTT-3.1.2-25].
-fn max_packet(max_message_bytes: usize) -> NonZeroU32 {
-    let bytes = max_message_bytes.max(DEAD_LETTER_BYTES) + HEADER_BYTES;
+fn max_packet(max_read_bytes: usize) -> NonZeroU32 {
+    let bytes = max_read_bytes.max(MIN_READ_BYTES) + HEADER_BYTES;
     let bytes = u32::try_from(bytes).ok().and_then(NonZeroU32::new);
     bytes.unwrap_or(NonZeroU32::MAX)
 }
@@ -86,13 +86,13 @@ pub(super) async fn handshake<S>(
     mut stream: S,
     broker: &Broker,
     (connect, dialect): (Connect, Dialect),
-    max_message_bytes: usize,
+    max_read_bytes: usize,
 ) -> Result<AcceptedConnection<S>, CloseReason>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
     let limits = ClientLimits {
-        max_packet_bytes: max_packet(max_message_bytes),
+        max_packet_bytes: max_packet(max_read_bytes),
         max_inflight: broker.max_inflight,
         topic_aliases: TOPIC_ALIAS_MAXIMUM,
     };

@@ -58,8 +58,6 @@ pub(super) struct BrokerConnection<D> {
     pub(super) stored: Option<StoredSession>,
     /// Whether the session was neither stored nor has been served, so that it has no backlog.
     is_new: bool,
-    /// The largest payload that a route accepts from the broker.
-    pub(super) max_message_bytes: usize,
     pub(super) drain: Duration,
     pub(super) history: ConnectionHistory,
     pub(super) updates: Arc<Updates>,
@@ -118,7 +116,6 @@ impl<D: Dial> BrokerConnection<D> {
             rows: setup.rows,
             is_new: stored.is_none(),
             stored,
-            max_message_bytes: update.max_message_bytes,
             drain: setup.drain,
             history: ConnectionHistory::default(),
             updates: setup.updates,
@@ -337,11 +334,11 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         // A clean start in a trial could delete the first session.
         let is_persistent = self.is_persistent() || first.is_some();
         let request = connect_packet(broker, &self.client_id, dialect, is_persistent);
-        let max_message_bytes = self.max_message_bytes;
+        let max_read_bytes = self.session.endpoints.sources.max_read_bytes();
         let attempt = async move {
             let trial = OptionFuture::from(first.map(Trial::start)).await;
             let stream = dial.dial(broker, url).await?;
-            let accepted = handshake(stream, broker, (request, dialect), max_message_bytes).await;
+            let accepted = handshake(stream, broker, (request, dialect), max_read_bytes).await;
             Ok((accepted, trial))
         };
         let result: Result<_, Disconnect> = tokio::select! {
@@ -462,7 +459,6 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
                 self.pool.reconfigure(broker.urls.clone(), broker.reconnect);
             }
-            self.max_message_bytes = update.max_message_bytes;
             self.session.broker = broker;
             self.session.subscriptions = Arc::new(update.subscriptions);
             self.session.endpoints.reload(update.endpoints);

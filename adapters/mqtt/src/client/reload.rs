@@ -27,7 +27,6 @@ pub(super) struct Update {
     pub(super) broker: Arc<Broker>,
     pub(super) subscriptions: Subscriptions,
     pub(super) endpoints: BrokerEndpoints,
-    pub(super) max_message_bytes: usize,
     /// Whether a route needs a persistent session.
     pub(super) has_persistent_routes: bool,
     /// Whether a session that is in the store may hold a backlog, for a route that was removed or
@@ -83,7 +82,6 @@ impl Update {
                 broker: Arc::new(broker),
                 subscriptions: Subscriptions::new(subscriptions),
                 endpoints,
-                max_message_bytes: config.max_message_bytes(),
                 has_persistent_routes,
                 may_have_backlog,
                 handover,

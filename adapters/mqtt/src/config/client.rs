@@ -36,15 +36,6 @@ pub struct ClientConfig {
     pub drain_timeout: Duration,
 }
 
-impl ClientConfig {
-    /// Returns the largest payload that a route accepts from the broker.
-    pub(crate) fn max_message_bytes(&self) -> usize {
-        let sources = self.sources.iter();
-        let limits = sources.map(|source| source.route.max_message_bytes);
-        limits.max().unwrap_or(0)
-    }
-}
-
 /// One `[[broker]]` table with its parsed addresses.
 #[derive(Debug, Clone)]
 pub struct Broker {

@@ -174,6 +174,19 @@ fn buffer_and_window_follow_the_memory_limit() {
 }
 
 #[test]
+fn largest_dead_letter_from_an_mqtt_broker_follows_the_memory_and_the_queue() {
+    for (memory, keys, mebibytes) in [
+        ("96MiB", "", 8),
+        ("1GiB", "", 32),
+        ("1GiB", "dead_letter.max_bytes = '1GiB'", 64),
+    ] {
+        let keys = format!("{keys}\n[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'");
+        let settings = route(MQTT, TO_CLIENTS, &keys).settings();
+        assert_eq!(settings.max_read_bytes, mebibytes << 20, "{keys}");
+    }
+}
+
+#[test]
 fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
     let limits = "overflow = 'spill'\n[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'";
     let settings = route(QUEUE, TO_CLIENTS, limits).settings();

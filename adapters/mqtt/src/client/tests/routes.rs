@@ -74,17 +74,19 @@ async fn qos_2_redelivery_waits_for_the_result_of_the_first_copy() {
     fixture.stop().await;
 }
 
-/// CONNECT announces no limit, because the broker would discard larger messages silently. A very
-/// large message is dead-lettered without its payload.
+/// CONNECT announces no limit, because the broker would discard larger messages silently. A message
+/// that exceeds its route's memory is dead-lettered without its payload.
 #[tokio::test(start_paused = true)]
 async fn oversized_message_is_dead_lettered_and_the_next_is_delivered() {
-    for (version, qos, bytes, kept_bytes) in [
-        (VersionChoice::V311, QoS::AtLeastOnce, 9 << 20, 0),
-        (VersionChoice::V311, QoS::ExactlyOnce, 2 << 20, 2 << 20),
-        (VersionChoice::V5, QoS::AtLeastOnce, 2 << 20, 2 << 20),
-        (VersionChoice::V5, QoS::ExactlyOnce, 9 << 20, 0),
+    for (version, qos, share_mib, mebibytes, kept_mib) in [
+        (VersionChoice::V311, QoS::AtLeastOnce, 1, 9, 0),
+        (VersionChoice::V311, QoS::ExactlyOnce, 1, 2, 2),
+        (VersionChoice::V5, QoS::AtLeastOnce, 1, 2, 2),
+        (VersionChoice::V5, QoS::AtLeastOnce, 16, 9, 9),
+        (VersionChoice::V5, QoS::ExactlyOnce, 1, 9, 0),
     ] {
         let route_table = MemoryRouteTable::new();
+        route_table.set_max_read_bytes(share_mib << 20);
         route_table.store_dead_letters();
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         let mut broker = broker();
@@ -94,7 +96,8 @@ async fn oversized_message_is_dead_lettered_and_the_next_is_delivered() {
         let mut peer = fixture.accept_connection(false).await;
         let announced = &peer.connect.as_ref().unwrap().properties;
         assert_eq!(announced.maximum_packet_bytes, None);
-        peer.publish("a", &"x".repeat(bytes), qos, 1).await;
+        peer.publish("a", &"x".repeat(mebibytes << 20), qos, 1)
+            .await;
         peer.publish("a", "y", QoS::AtLeastOnce, 2).await;
         let ack = Ack::new(id(1), ReasonCode::Success);
         let ack = match qos {
@@ -108,7 +111,7 @@ async fn oversized_message_is_dead_lettered_and_the_next_is_delivered() {
         let (dead_letter, cause) = fixture.route_table.dead_letters().remove(0);
         assert_eq!(
             (dead_letter.payload.len(), cause),
-            (kept_bytes, DropCause::TooLarge)
+            (kept_mib << 20, DropCause::TooLarge)
         );
         assert_eq!(fixture.metrics.status.snapshot().connects, 1);
         fixture.stop().await;

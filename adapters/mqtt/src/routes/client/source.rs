@@ -641,6 +641,13 @@ impl BrokerSources {
         others.flat_map(|source| &source.config.filters)
     }
 
+    /// Returns the largest payload that a route has memory for.
+    pub(crate) fn max_read_bytes(&self) -> usize {
+        let sources = self.sources.iter();
+        let limits = sources.map(|source| source.handle.settings().max_read_bytes);
+        limits.max().unwrap_or(0)
+    }
+
     /// Returns whether a route that withholds acknowledgements stops other routes or replies.
     pub(crate) const fn has_several_subscribers(&self) -> bool {
         self.has_several_subscribers
