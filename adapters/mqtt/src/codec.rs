@@ -64,7 +64,7 @@ pub use self::error::{Violation, ViolationScope};
 pub use self::ids::{ClientId, PacketId, Password, SubscriptionId, UserName};
 pub use self::limits::Limits;
 pub(crate) use self::malformed::unknown_topic;
-pub(crate) use self::oversized::{PayloadSkipper, SizeCheck, pending_topic};
+pub(crate) use self::oversized::{PayloadSkipper, SizeCheck, pending_packet_bytes, pending_topic};
 pub use self::packet::Packet;
 pub use self::packet_type::PacketType;
 pub use self::properties::{MessageProperties, UserProperties, UserPropertiesIter};

@@ -106,6 +106,12 @@ impl PayloadSkipper {
     }
 }
 
+/// Returns the size of the incomplete packet at the front of `src`, without its fixed header.
+pub(crate) fn pending_packet_bytes(src: &[u8]) -> Option<usize> {
+    let (body_bytes, _) = varint::decode(src.get(1..)?).ok()??;
+    usize::try_from(body_bytes).ok()
+}
+
 /// Returns the topic of the incomplete PUBLISH at the front of `src`, unless it is an alias.
 pub(crate) fn pending_topic(src: &[u8]) -> Option<TopicName> {
     let (first, rest) = src.split_first()?;

@@ -146,7 +146,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     share: Reservation,
     unfinished: Option<UnfinishedPacket>,
     /// Whether reading is paused because the memory budget is exceeded and this connection
-    /// contributes to it.
+    /// contributes to it, or because it has no room for the rest of a large packet.
     is_over_budget: bool,
     /// Whether shared subscriptions or retained replays have messages that did not fit into the
     /// session's queue yet.

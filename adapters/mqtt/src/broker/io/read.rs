@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
@@ -57,8 +57,9 @@ impl ReadBuffer {
         if self.bytes.capacity() - self.bytes.len() < self.next_bytes / 2 {
             self.bytes.reserve(self.next_bytes);
         }
-        let capacity = self.bytes.capacity() - self.bytes.len();
-        let read = std::task::ready!(poll_read_buf(Pin::new(stream), cx, &mut self.bytes));
+        let capacity = (self.bytes.capacity() - self.bytes.len()).min(MAX_READ_BYTES);
+        let mut spare = (&mut self.bytes).limit(capacity);
+        let read = std::task::ready!(poll_read_buf(Pin::new(stream), cx, &mut spare));
         if let Ok(count) = read {
             self.adjust_size(count, capacity);
             self.peak_bytes = self.peak_bytes.max(self.bytes.len());

@@ -11,6 +11,10 @@
 //! queue accepts a copy only while it references at most an eighth of the free space. A single slow
 //! client can therefore fill its own queue, whereas many slow clients each get less. A client that
 //! keeps up needs only its free allowance, or space for one large message.
+//!
+//! Large packets that all grow at once would fill the budget before any is complete. Such a packet
+//! is therefore read only while the others leave room for its whole size. The packet that grew last
+//! still has that room, so they do not wait for each other in a circle.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -40,6 +44,11 @@ pub(crate) struct MemoryBudget {
     pub(super) quota: Arc<Quota>,
     /// The part of the usage that large packets occupy while they are being received.
     unfinished: AtomicUsize,
+    /// The received part of the unfinished packets above [`LARGE_BYTES`], as far as
+    /// [`Reservation::admit_packet`] has admitted it.
+    admitted: AtomicUsize,
+    /// The number of such packets that wait for room.
+    waiting: AtomicUsize,
     pressure: Pressure,
 }
 
@@ -54,6 +63,8 @@ impl MemoryBudget {
         Arc::new(Self {
             quota,
             unfinished: AtomicUsize::new(0),
+            admitted: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
             pressure,
         })
     }
@@ -69,6 +80,8 @@ impl MemoryBudget {
             budget: Arc::clone(self),
             bytes: 0,
             unfinished: 0,
+            admitted: 0,
+            is_waiting: false,
         }
     }
 
@@ -80,6 +93,18 @@ impl MemoryBudget {
     /// Returns whether usage is above the limit.
     fn is_exceeded(&self) -> bool {
         self.quota.used() > self.quota.limit()
+    }
+
+    /// Returns whether a packet of `total` bytes can be completed while other large packets occupy
+    /// `others` bytes.
+    fn has_room_for_packet(&self, total: usize, others: usize) -> bool {
+        let limit = self.quota.limit();
+        let unfinished = self.unfinished.load(Ordering::Relaxed);
+        let held = self.quota.used().saturating_sub(unfinished);
+        // The other half is for the previous message, which may still wait for a route or a
+        // subscriber. A few bytes of a slow client must not hold back the largest packets.
+        let max_others = (limit / 2).saturating_sub(total).max(limit / 16);
+        others <= max_others && held + others + total <= limit
     }
 
     /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
@@ -107,6 +132,9 @@ pub(crate) struct Reservation {
     pub(super) bytes: usize,
     /// The part of `bytes` that belongs to a large packet that is being received.
     unfinished: usize,
+    /// This owner's part of the budget's `admitted`.
+    admitted: usize,
+    is_waiting: bool,
 }
 
 impl Reservation {
@@ -122,11 +150,52 @@ impl Reservation {
         }
     }
 
+    /// Decides whether the rest of a packet of `total` bytes, of which `received` are buffered, has
+    /// to [wait](Self::is_waiting). Call it after every read, and with zeros if there is no packet.
+    pub(crate) fn admit_packet(&mut self, received: usize, total: usize) {
+        let budget = &self.budget;
+        // A packet above the limit would wait forever.
+        let takes_turns = total > LARGE_BYTES && total <= budget.quota.limit();
+        let wanted = if takes_turns { received } else { 0 };
+        if wanted < self.admitted {
+            // The packet has ended. The start of the next one needs room of its own.
+            budget.admitted.fetch_sub(self.admitted, Ordering::Relaxed);
+            self.admitted = 0;
+        }
+        let mut is_waiting = false;
+        // A client that has stopped sending does not wait, so no other client is closed for it.
+        if wanted > self.admitted {
+            // The check and the growth are one step, or two packets could take each other's room.
+            let grow = |all: usize| {
+                let others = all.saturating_sub(self.admitted);
+                let has_room = budget.has_room_for_packet(total, others);
+                has_room.then_some(others + wanted)
+            };
+            let admitted = &budget.admitted;
+            match admitted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow) {
+                Ok(_) => self.admitted = wanted,
+                Err(_) => is_waiting = true,
+            }
+        }
+        if is_waiting && !self.is_waiting {
+            budget.waiting.fetch_add(1, Ordering::Relaxed);
+        } else if !is_waiting && self.is_waiting {
+            budget.waiting.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.is_waiting = is_waiting;
+    }
+
+    /// Returns whether this owner's unfinished packet must not be read until there is room for it.
+    pub(crate) const fn is_waiting(&self) -> bool {
+        self.is_waiting
+    }
+
     /// Returns whether this owner's unfinished packet occupies memory that other clients need.
     pub(crate) fn crowds_out_others(&self) -> bool {
         let budget = &self.budget;
         let total = budget.unfinished.load(Ordering::Relaxed);
         budget.is_exceeded()
+            || (self.admitted > 0 && budget.waiting.load(Ordering::Relaxed) > 0)
             || total.saturating_sub(self.unfinished) > budget.quota.limit() / 4
             || (budget.pressure.refuses_sessions() && self.unfinished > LARGE_BYTES)
     }
@@ -161,6 +230,7 @@ pub(super) const fn charge(bytes: usize) -> usize {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        self.admit_packet(0, 0);
         self.set_unfinished(0);
         self.set(0);
     }
@@ -238,6 +308,31 @@ mod tests {
             ..Publish::default()
         };
         Arc::new(Message::new(publish, Instant::now()))
+    }
+
+    #[test]
+    fn only_a_packet_that_grows_waits_for_its_turn() {
+        let budget = MemoryBudget::new(4096 * KIB);
+        let mut silent = budget.reservation();
+        let mut slow = budget.reservation();
+        silent.admit_packet(20 * KIB, 2000 * KIB);
+        slow.admit_packet(1000 * KIB, 2000 * KIB);
+        silent.admit_packet(20 * KIB, 2000 * KIB);
+        assert!(!silent.is_waiting() && !slow.crowds_out_others());
+        silent.admit_packet(21 * KIB, 2000 * KIB);
+        assert!(silent.is_waiting() && slow.crowds_out_others());
+    }
+
+    #[test]
+    fn start_of_the_next_packet_does_not_take_the_room_of_one_that_waits() {
+        let budget = MemoryBudget::new(4096 * KIB);
+        let [mut small, mut first, mut second] = [(); 3].map(|()| budget.reservation());
+        small.admit_packet(250 * KIB, 1100 * KIB);
+        first.admit_packet(300 * KIB, 1795 * KIB);
+        second.admit_packet(1024 * KIB, 1025 * KIB);
+        second.admit_packet(60 * KIB, 2000 * KIB);
+        first.admit_packet(301 * KIB, 1795 * KIB);
+        assert!(second.is_waiting() && !first.is_waiting());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
@@ -10,8 +11,10 @@ use weida_testkit::wait_for;
 
 use crate::listener::common::{
     Client, ConnectOptions, Disk, TestServer, advance_clock, allow, config, listener,
-    password_config, persistent_options,
+    password_config, persistent_config, persistent_options,
 };
+
+const LARGEST_BYTES: usize = 1920 << 10;
 
 /// Returns a configuration in which `ann` and anonymous clients may do everything, and `bob`
 /// nothing.
@@ -146,6 +149,76 @@ async fn stalled_packets_do_not_displace_the_messages_of_others() {
     let closed = || server.metrics.closed(CloseCause::Limit).get();
     wait_for("about a quarter of the budget is left", || closed() == 6).await;
     writer.ping().await;
+}
+
+/// Returns a server whose budget holds two messages of [`LARGEST_BYTES`].
+async fn server_for_two_large_messages() -> TestServer {
+    let mut config = config();
+    config.limits.max_held_bytes = Size::new(4 << 20);
+    config.listeners[0].common.max_message_bytes = Some(Size::new(2 << 20));
+    TestServer::with_config(config).await
+}
+
+/// Sends all but the last `missing` bytes of a PUBLISH with a payload of [`LARGEST_BYTES`].
+async fn send_largest(client: &mut Client, missing: usize) {
+    client.send_hex("32 86 80 78 0001 74 0001 00").await;
+    client.send_raw(&vec![0; LARGEST_BYTES - missing]).await;
+}
+
+#[tokio::test]
+async fn large_packets_that_exceed_the_budget_together_are_read_in_turn() {
+    let server = server_for_two_large_messages().await;
+    let mut publishers = JoinSet::new();
+    for number in 0..10 {
+        let mut client = server.client(&format!("camera-{number}")).await;
+        publishers.spawn(async move {
+            send_largest(&mut client, LARGEST_BYTES).await;
+            // The clients take turns, as if they shared a line.
+            for _ in 0..LARGEST_BYTES >> 14 {
+                client.send_raw(&[0; 1 << 14]).await;
+                tokio::task::yield_now().await;
+            }
+            client.puback().await.1
+        });
+    }
+    let codes = publishers.join_all().await;
+    assert_eq!(codes, [ReasonCode::NoMatchingSubscribers; 10]);
+}
+
+#[tokio::test]
+async fn stalled_large_packet_is_closed_for_one_that_waits() {
+    let server = server_for_two_large_messages().await;
+    let mut stalled = server.client("stalled").await;
+    send_largest(&mut stalled, 1).await;
+    stalled.assert_silent_for(Duration::from_millis(200)).await;
+    let mut waiting = server.client("waiting").await;
+    let publish = async {
+        send_largest(&mut waiting, 0).await;
+        waiting.puback().await.1
+    };
+    let (code, closed) = tokio::join!(publish, stalled.wait_closed());
+    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
+    assert_eq!(closed, Some(ReasonCode::QuotaExceeded));
+}
+
+#[tokio::test]
+async fn large_packet_does_not_wait_forever_for_the_memory_of_an_offline_session() {
+    let mut config = persistent_config();
+    config.limits.max_held_bytes = Size::new(3 << 20);
+    config.listeners[0].common.max_message_bytes = Some(Size::new(2 << 20));
+    let server = TestServer::with_config(config).await;
+    let mut offline = Client::connect(server.addr, persistent_options("offline")).await;
+    offline.subscribe("t", QoS::AtLeastOnce).await;
+    offline.disconnect(ReasonCode::Success).await;
+    server.wait_offline(1).await;
+    let mut camera = server.client("camera").await;
+    send_largest(&mut camera, 0).await;
+    assert_eq!(camera.puback().await.1, ReasonCode::Success);
+
+    send_largest(&mut camera, LARGEST_BYTES - (17 << 10)).await;
+    camera.assert_silent_for(Duration::from_millis(200)).await;
+    advance_clock(Duration::from_secs(601)).await;
+    assert_eq!(camera.wait_closed().await, Some(ReasonCode::QuotaExceeded));
 }
 
 #[tokio::test]

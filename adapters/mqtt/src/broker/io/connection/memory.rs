@@ -9,7 +9,7 @@ use tracing::info;
 use super::super::handler::{PublishHandler, PublishHandlerFactory};
 use super::{BATCH_BYTES, BUDGET_POLL_INTERVAL, CloseReason, ConnectionDriver};
 use crate::broker::session::FREE_BYTES;
-use crate::codec::{ReasonCode, pending_topic};
+use crate::codec::{ReasonCode, pending_packet_bytes, pending_topic};
 use crate::metrics::CloseCause;
 
 /// Memory charged for each unacknowledged publish of the client.
@@ -21,6 +21,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The required rate is proportional to the memory that the packet occupies, so a trickle of bytes
 /// does not keep a large one alive.
 const MIN_GROWTH: usize = 64;
+/// The longest time that a large packet waits for room. Offline sessions can occupy it forever, and
+/// a connection that is not read does not notice that its client is gone.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The progress of a packet of which more than [`FREE_BYTES`] have been read.
 #[derive(Debug)]
@@ -28,6 +31,8 @@ pub(super) struct UnfinishedPacket {
     /// The buffered bytes when the packet last made progress.
     bytes: usize,
     since: Instant,
+    /// When the packet began to wait for room.
+    waiting_since: Option<Instant>,
 }
 
 impl UnfinishedPacket {
@@ -39,7 +44,8 @@ impl UnfinishedPacket {
 
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Charges this connection's buffers to the memory budget, and pauses reading while it is
-    /// exhausted. Connections with small buffers are never affected.
+    /// exhausted or has no room for the rest of a large packet. Connections with small buffers are
+    /// never affected.
     pub(super) fn charge_budget(&mut self) -> Result<(), CloseReason> {
         self.read.shrink();
         let read = self.read.bytes.len();
@@ -53,14 +59,27 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .set(buffered.next_multiple_of(ACCOUNTING_STEP_BYTES));
         self.share
             .set_unfinished(if is_unfinished { read } else { 0 });
-        // A pause that the client did not cause must not count as a stall.
+        let total = if is_unfinished {
+            pending_packet_bytes(&self.read.bytes).unwrap_or(0)
+        } else {
+            0
+        };
+        self.share.admit_packet(read, total);
+        // A pause that the client did not cause must not count as a stall. But if the budget stays
+        // exhausted, the unfinished packets themselves may occupy it.
         let was_over_budget = std::mem::take(&mut self.is_over_budget);
-        let is_held_back = self.is_paused() || (!was_over_budget && self.share.is_starved());
-        self.is_over_budget = self.share.is_starved();
+        let is_starved = self.share.is_starved();
+        let is_held_back = if is_starved {
+            self.is_paused() || !was_over_budget
+        } else {
+            self.is_paused() || self.share.is_waiting()
+        };
+        self.is_over_budget = is_starved || self.share.is_waiting();
         if !is_unfinished {
             self.unfinished = None;
             return Ok(());
         }
+        let waiting_since = self.check_wait_for_room()?;
         let previous = self
             .unfinished
             .as_ref()
@@ -78,11 +97,33 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         self.unfinished = Some(UnfinishedPacket {
             bytes: read,
             since: self.now,
+            waiting_since,
         });
         if previous.is_some_and(|(bytes, _)| bytes > BATCH_BYTES) {
             return Ok(());
         }
         self.authorize_unfinished()
+    }
+
+    /// Returns when the unfinished packet began to wait for room, or fails after [`ROOM_TIMEOUT`].
+    fn check_wait_for_room(&self) -> Result<Option<Instant>, CloseReason> {
+        if !self.share.is_waiting() {
+            return Ok(None);
+        }
+        let packet = self.unfinished.as_ref();
+        let since = packet.and_then(|packet| packet.waiting_since);
+        let since = since.unwrap_or(self.now);
+        if self.now < since + ROOM_TIMEOUT {
+            return Ok(Some(since));
+        }
+        info!(
+            parent: &self.client_handle.span(),
+            "closing connection: no memory has become free for a large packet"
+        );
+        Err(CloseReason::with_code(
+            CloseCause::Limit,
+            ReasonCode::QuotaExceeded,
+        ))
     }
 
     /// Avoids buffering a large packet that would be refused anyway.
@@ -120,6 +161,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             "closing connection: an unfinished packet has stalled and memory is scarce"
         );
         // Release it now, so that the next stalled connection is closed only if that is necessary.
+        self.share.admit_packet(0, 0);
         self.share.set_unfinished(0);
         self.share.set(0);
         Err(CloseReason::with_code(

@@ -54,9 +54,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         // Possible deadlock: reading is paused because a route is full, while that route waits for
         // acknowledgements that are unread in the socket. Only closing the connection resolves
-        // that.
+        // that. Likewise, a large packet may wait for the memory of the client's own queue.
+        let is_waiting = self.share.is_waiting();
         let mut in_flight = self.outgoing.in_flight.iter();
-        let unread = self.is_paused() && in_flight.any(|entry| entry.copy.ticket.is_some());
+        let unread =
+            self.is_paused() && in_flight.any(|entry| is_waiting || entry.copy.ticket.is_some());
         if !unread {
             return None;
         }
@@ -95,7 +97,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 if self.progress_deadline().is_some_and(|at| at <= now) {
                     info!(
                         parent: &self.client_handle.span(),
-                        "closing connection: acknowledgements are blocked by a full route"
+                        "closing connection: acknowledgements are blocked by backpressure"
                     );
                     return Err(CloseReason::with_code(
                         CloseCause::Unanswered,
