@@ -228,9 +228,8 @@ impl Connection {
     /// Limits the later windows of the open sessions to `bytes` in frames of the largest size. A
     /// window is sized by recent frames, but large messages can follow small ones.
     pub(crate) fn limit_windows(&mut self, bytes: usize) {
-        const MIN_FRAMES: u32 = 16;
         let frames = bytes / self.limits.max_frame_bytes as usize;
-        let frames = u32::try_from(frames).unwrap_or(u32::MAX).max(MIN_FRAMES);
+        let frames = u32::try_from(frames).unwrap_or(u32::MAX);
         for session in self.sessions.values_mut() {
             session.max_window = self.limits.session_window.min(frames);
         }

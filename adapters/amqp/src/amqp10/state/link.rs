@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::amqp10::codec::{
     Condition, DeliveryState, Flow, Role, SenderSettleMode, Source, Target, Transfer,
@@ -10,6 +10,8 @@ use crate::amqp10::codec::{
 
 /// The message size from which the read buffer is shared instead of copied.
 const ZERO_COPY_THRESHOLD: usize = 4 << 10;
+/// The size up to which the frames of an incomplete message are joined.
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// A received message. It must be settled, even if it is pre-settled, to replenish credit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,9 +105,36 @@ struct PartialMessage {
     id: u32,
     settled: bool,
     format: u32,
-    bytes: BytesMut,
+    /// The content so far. A single growing buffer would take up to twice its size, and leave as
+    /// much again to the allocator.
+    blocks: Vec<Vec<u8>>,
+    /// The total size of `blocks`.
+    bytes: usize,
     /// The number of bytes received, if the message is being discarded.
     discarded_bytes: Option<usize>,
+}
+
+impl PartialMessage {
+    fn append(&mut self, part: &[u8]) {
+        self.bytes += part.len();
+        match self.blocks.last_mut() {
+            Some(last) if last.len() + part.len() <= last.capacity().max(BLOCK_BYTES) => {
+                last.extend_from_slice(part);
+            }
+            Some(_) | None => self.blocks.push(part.to_vec()),
+        }
+    }
+
+    /// Removes the blocks, and returns their content in a buffer of at least `capacity`.
+    fn join(&mut self, capacity: usize) -> Vec<u8> {
+        let mut blocks = self.blocks.drain(..);
+        let mut joined = blocks.next().unwrap_or_default();
+        joined.reserve_exact(capacity.saturating_sub(joined.len()));
+        for block in blocks {
+            joined.extend_from_slice(&block);
+        }
+        joined
+    }
 }
 
 /// An error that closes a link: its condition and description.
@@ -137,9 +166,15 @@ impl ReceiverLink {
 
     /// Returns the buffered size of the incomplete message.
     pub(super) fn partial_bytes(&self) -> usize {
-        self.partial
-            .as_ref()
-            .map_or(0, |partial| partial.bytes.len())
+        self.partial.as_ref().map_or(0, |partial| partial.bytes)
+    }
+
+    /// Gives the incomplete message one buffer for the largest size that is not discarded.
+    pub(super) fn reserve_partial(&mut self) {
+        if let Some(partial) = &mut self.partial {
+            let joined = partial.join(self.discard_threshold);
+            partial.blocks.push(joined);
+        }
     }
 
     /// Processes one transfer frame. Returns the message if the frame completes it.
@@ -157,7 +192,7 @@ impl ReceiverLink {
         }
         // Any frame of a delivery may settle it. [AMQP10 2.7.5]
         partial.settled |= transfer.settled == Some(true);
-        let before = partial.discarded_bytes.unwrap_or(partial.bytes.len());
+        let before = partial.discarded_bytes.unwrap_or(partial.bytes);
         let size = before.saturating_add(part.len());
         if size > self.max_message_bytes {
             let description = "message exceeds the link's max-message-size";
@@ -165,17 +200,18 @@ impl ReceiverLink {
         }
         if size > self.discard_threshold {
             partial.discarded_bytes = Some(size);
-            partial.bytes = BytesMut::new();
+            partial.blocks.clear();
+            partial.bytes = 0;
             part = Bytes::new();
         }
         if transfer.more {
-            partial.bytes.extend_from_slice(&part);
+            partial.append(&part);
             self.partial = Some(partial);
             return Ok(None);
         }
-        let message = if !partial.bytes.is_empty() {
-            partial.bytes.extend_from_slice(&part);
-            partial.bytes.freeze()
+        let message = if partial.bytes > 0 {
+            partial.append(&part);
+            Bytes::from(partial.join(partial.bytes))
         } else if part.len() < ZERO_COPY_THRESHOLD {
             // Without a copy, a short message would pin the whole read buffer.
             Bytes::copy_from_slice(&part)
@@ -214,7 +250,8 @@ impl ReceiverLink {
             id,
             settled: false,
             format: transfer.message_format.unwrap_or(0),
-            bytes: BytesMut::new(),
+            blocks: Vec::new(),
+            bytes: 0,
             discarded_bytes: None,
         })
     }

@@ -1,5 +1,9 @@
 //! A scripted broker on top of the connection state machine.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -51,6 +55,7 @@ impl Broker {
             stream: self.accept_tcp().await,
             input: BytesMut::new(),
             machine: Connection::new(limits, Instant::now()),
+            sent_bytes: Arc::default(),
         };
         let login = peer.event().await;
         assert!(matches!(login, Event::Login { .. }), "{login:?}");
@@ -69,6 +74,8 @@ pub(crate) struct Peer {
     stream: TcpStream,
     input: BytesMut,
     pub(crate) machine: Connection,
+    /// The number of bytes that have been passed to the socket.
+    pub(crate) sent_bytes: Arc<AtomicUsize>,
 }
 
 impl Peer {
@@ -86,6 +93,7 @@ impl Peer {
             }
             // The client may have disconnected already.
             let out = self.machine.output().split();
+            self.sent_bytes.fetch_add(out.len(), Relaxed);
             self.stream.write_all(&out).await.ok()?;
             let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await;
             read.expect("timed out waiting for an event")
@@ -96,6 +104,7 @@ impl Peer {
 
     pub(crate) async fn flush(&mut self) {
         let out = self.machine.output().split();
+        self.sent_bytes.fetch_add(out.len(), Relaxed);
         self.stream.write_all(&out).await.unwrap();
     }
 

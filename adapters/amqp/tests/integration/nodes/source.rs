@@ -1,5 +1,7 @@
 //! Tests of the source: messages from a node, and the outcomes that the broker gets.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -285,6 +287,7 @@ async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload
     let (harness, mut peer, link) =
         Harness::attach_source(route_table, source(Pattern::Push)).await;
     let slot = OversizeSlot::acquire().await;
+    let sent_bytes = Arc::clone(&peer.sent_bytes);
     let send = async {
         let id = peer.send(link, &message("a", &"x".repeat(BYTES))).await;
         peer.outcome(id).await
@@ -294,6 +297,9 @@ async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload
         let is_waiting = || harness.route_table.state_of("in").as_ref() == Some(&waiting);
         assert!(eventually(is_waiting, TIMEOUT).await);
         assert!(harness.route_table.dead_letters().is_empty());
+        // The link holds its share and a few frames, but no further session window.
+        let held_bytes = sent_bytes.load(Relaxed);
+        assert!(held_bytes < 1500 << 10, "{held_bytes}");
         drop(slot);
     };
     let (outcome, ()) = tokio::join!(send, free_slot);

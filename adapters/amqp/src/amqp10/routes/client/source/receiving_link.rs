@@ -43,6 +43,8 @@ use crate::unread;
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The timeout for delivering a reply if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The session window of a route with a smaller share of the memory. It holds 16 frames.
+const MIN_WINDOW_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReceiveState {
@@ -138,7 +140,7 @@ impl<'a> ReceivingLink<'a> {
         let mut drain_deadline = None;
         let mut acks = Vec::new();
         let mut partial_bytes = 0;
-        let window_bytes = self.source.settings().window_bytes;
+        let window_bytes = self.session_window_bytes(0);
         connection.machine().limit_windows(window_bytes);
         self.apply_window(connection);
         loop {
@@ -174,6 +176,11 @@ impl<'a> ReceivingLink<'a> {
                 self.source.report_progress();
             }
             self.update_slot(partial_bytes);
+            if self.slot.is_some() {
+                connection.machine().reserve_partial(self.link);
+            }
+            let window_bytes = self.session_window_bytes(partial_bytes);
+            connection.machine().limit_windows(window_bytes);
             self.send_replies(connection, now);
             connection.machine().set_full(self.is_full());
             let is_idle = self.state == ReceiveState::Suspended
@@ -220,6 +227,19 @@ impl<'a> ReceivingLink<'a> {
     /// other half of the route's window.
     fn is_full(&self) -> bool {
         self.awaits_slot || self.unsettled_bytes >= self.source.settings().window_bytes / 2
+    }
+
+    /// Returns how much the broker may send ahead if the incomplete message has `partial_bytes`.
+    fn session_window_bytes(&self, partial_bytes: usize) -> usize {
+        let settings = self.source.settings();
+        let window_bytes = settings.window_bytes.max(MIN_WINDOW_BYTES);
+        if partial_bytes == 0 || self.slot.is_some() {
+            return window_bytes;
+        }
+        // A granted window cannot be taken back. It ends where the message would need the slot, so
+        // that a link that waits there holds no more than for the largest message of its share.
+        let share = settings.max_read_bytes + SECTION_OVERHEAD_BYTES;
+        window_bytes.min(share.saturating_sub(partial_bytes))
     }
 
     /// Returns whether a message of this size needs the [`OversizeSlot`].
