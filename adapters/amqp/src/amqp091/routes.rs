@@ -30,7 +30,7 @@ use crate::amqp091::{ClientError, Connection, ConnectionSnapshot};
 /// Longest delay before a failed channel is opened again.
 const MAX_REOPEN_DELAY: Duration = Duration::from_secs(5);
 
-/// A route's handle to a connection that several routes share.
+/// A route's handle to a connection, which other routes may share.
 struct SharedConnection {
     snapshot: watch::Receiver<ConnectionSnapshot>,
     /// The generation of the connection that `next` returned last.

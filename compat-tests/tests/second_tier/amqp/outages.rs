@@ -2,6 +2,7 @@
 //! recover.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use weida_engine::adapter::status::BrokerState;
 use weida_engine::config::Time;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
-use weida_testkit::eventually;
+use weida_testkit::{TcpRelay, eventually};
 
 use crate::amqp::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, sink, source};
 use crate::amqp::relay::Relay;
@@ -22,6 +23,7 @@ async fn outages() {
     let mut rabbit = Rabbit::start().await;
     let client = rabbit.client().await;
     silent_broker_is_detected_and_reconnected(&rabbit, &client).await;
+    long_download_disturbs_no_other_route(&rabbit, &client).await;
     memory_alarm_pauses_only_sinks(&rabbit, &client).await;
     drop(client);
     broker_crash_loses_nothing(&mut rabbit).await;
@@ -72,6 +74,35 @@ async fn silent_broker_is_detected_and_reconnected(rabbit: &Rabbit, client: &Cli
         let is_flagged = probe.next().await.headers.get("amqp.redelivered").is_some();
         assert_eq!(is_flagged, nth >= 100, "a redelivery is flagged");
     }
+}
+
+/// The source gives up a download that the broker would cut off, by ending its connection.
+async fn long_download_disturbs_no_other_route(rabbit: &Rabbit, client: &Client) {
+    client.queue("pictures").await;
+    client.queue("readings").await;
+    let upstream = SocketAddr::from(([127, 0, 0, 1], rabbit.port));
+    let relay = TcpRelay::start(upstream, 0).await.unwrap();
+    relay.faults(|faults| faults.line_rate = Some(16_000));
+    let route_table = MemoryRouteTable::new();
+    let pictures = route_table.add_ingress("pictures", Outcome::Receipt);
+    let readings = route_table.add_ingress("readings", Outcome::Receipt);
+    readings.hold();
+    let config = broker(&format!("amqp://{}", relay.addr()));
+    let sources = vec![source("pictures"), source("readings")];
+    let harness = Harness::start(config, route_table, sources, Vec::new()).await;
+    client.put("readings", "first").await;
+    assert_eq!(readings.next().await.payload, "first");
+
+    let connections = relay.accepted();
+    client.put("pictures", &" ".repeat(990_000)).await;
+    assert!(eventually(|| relay.accepted() > connections, TIMEOUT).await);
+    relay.restore();
+    client.put("readings", "second").await;
+    let next = timeout(TIMEOUT, readings.next()).await.unwrap();
+    assert_eq!(next.payload, "second");
+    assert!(eventually(|| pictures.seen() == 1, TIMEOUT).await);
+    readings.release_all();
+    harness.stop().await;
 }
 
 async fn memory_alarm_pauses_only_sinks(rabbit: &Rabbit, client: &Client) {

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -16,7 +15,6 @@ use weida_testkit::{Signal, eventually, is_long};
 use crate::faults::TestResult;
 use crate::faults::deployment::{Deployment, Link};
 use crate::faults::driver::{self, Driver, Fault};
-use crate::faults::flow::MessageSeries;
 use crate::faults::pairs::{AT_MOST_ONCE, Pairs, Selection, deploy};
 use crate::faults::producer::BURST;
 
@@ -98,40 +96,19 @@ async fn run_backlogs(driver: &mut Driver) -> TestResult {
 /// Makes each flow send messages of these sizes at once.
 pub(super) fn add_backlogs(driver: &Driver, sizes: &[usize]) {
     for flow in driver.deployment.flows.all() {
-        add_backlog(&flow, sizes);
+        let mut record = flow.record();
+        // The current burst may already be on its way.
+        let first = record.acknowledged + BURST;
+        record.fillers.extend((first..).zip(sizes.iter().copied()));
     }
-}
-
-fn add_backlog(flow: &MessageSeries, sizes: &[usize]) {
-    let mut record = flow.record();
-    // The current burst may already be on its way.
-    let first = record.acknowledged + BURST;
-    record.fillers.extend((first..).zip(sizes.iter().copied()));
 }
 
 /// Sends backlogs, waits for them, and returns the bytes that each TCP link has carried meanwhile.
 async fn drain(driver: &Driver, sizes: &[usize]) -> TestResult<BTreeMap<String, u64>> {
     let before = carried(driver);
-    // Two routes read from RabbitMQ over one connection. If a long download of one ends that
-    // connection, the other sends its unacknowledged message again, which exceeds `MAX_OVERHEAD`.
-    // That depends on timing, so they take turns unless `WEIDA_LONG` is set.
-    let flows = driver.deployment.flows.all().into_iter();
-    let (first, second) = flows.partition(|flow| is_long() || flow.name != "rabbit-clean-block");
-    drain_together(first, sizes).await?;
-    drain_together(second, sizes).await?;
-    let mut bytes = carried(driver);
-    for (link, bytes) in &mut bytes {
-        *bytes -= before[link];
-    }
-    driver.verify().await?;
-    Ok(bytes)
-}
-
-async fn drain_together(mut waiting: Vec<Arc<MessageSeries>>, sizes: &[usize]) -> TestResult {
     let started = Instant::now();
-    for flow in &waiting {
-        add_backlog(flow, sizes);
-    }
+    add_backlogs(driver, sizes);
+    let mut waiting = driver.deployment.flows.all();
     let is_drained = || {
         waiting.retain(|flow| {
             let record = flow.record();
@@ -148,7 +125,12 @@ async fn drain_together(mut waiting: Vec<Arc<MessageSeries>>, sizes: &[usize]) -
         let names = Vec::from_iter(waiting.iter().map(|flow| &flow.name));
         return Err(format!("backlogs did not drain: {names:?}").into());
     }
-    Ok(())
+    let mut bytes = carried(driver);
+    for (link, bytes) in &mut bytes {
+        *bytes -= before[link];
+    }
+    driver.verify().await?;
+    Ok(bytes)
 }
 
 fn carried(driver: &Driver) -> BTreeMap<String, u64> {

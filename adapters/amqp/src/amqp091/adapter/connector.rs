@@ -34,15 +34,11 @@ pub struct ConnectorConfig {
 }
 
 impl ConnectorConfig {
-    /// Returns the number of routes that publish, including those that only publish replies.
-    fn publisher_count(&self) -> usize {
+    /// Returns the number of routes that publish, including those that only publish replies. Each
+    /// keeps a channel open on their shared connection.
+    pub(crate) fn publisher_count(&self) -> usize {
         let repliers = self.sources.iter().filter(|source| source.route.is_request);
         self.sinks.len() + repliers.count()
-    }
-
-    /// Returns the number of channels that the routes keep open on the busier connection.
-    pub(crate) fn channel_count(&self) -> usize {
-        self.sources.len().max(self.publisher_count())
     }
 }
 
@@ -50,6 +46,9 @@ impl ConnectorConfig {
 ///
 /// Consumers and publishers use separate connections. A broker that is short of memory or disk
 /// stops reading from a connection that publishes, which would also hold up acknowledgements.
+///
+/// Each source has its own connection. On a slow line, a large message holds up all deliveries
+/// behind it, and can end the connection.
 pub struct Connector {
     connections: Vec<ManagedConnection>,
     sources: Vec<(QueueConsumer, PositionStore, ManagedConnection)>,
@@ -69,14 +68,14 @@ impl Connector {
         mut config: ConnectorConfig,
         cx: &ComponentContext,
     ) -> Result<Self, RouteTableError> {
+        let publishers = config.publisher_count();
         // A route may have a second channel open while it declares a queue.
-        let channels = (2 * config.channel_count()).clamp(MIN_CHANNELS, u16::MAX.into());
+        let channels = (2 * publishers).clamp(MIN_CHANNELS, u16::MAX.into());
         config
             .broker
             .amqp
             .channel_max
             .get_or_insert_with(|| Count::new(channels as u64));
-        let publishers = config.publisher_count();
         let broker = Arc::new(config.broker);
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let new_connection = |purpose| ManagedConnection {
@@ -86,14 +85,16 @@ impl Connector {
             purpose,
             pace: Pace::Normal,
         };
-        let consuming = new_connection("reads");
         let publishing = new_connection("writes");
+        let mut connections = Vec::new();
         let mut sources = Vec::new();
         let mut sinks = Vec::new();
         let origin = broker.session_ref();
         for source in config.sources {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
+            let consuming = new_connection("reads");
             let state = consuming.subscribe();
+            connections.push(consuming);
             let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
@@ -116,10 +117,11 @@ impl Connector {
             )?);
         }
         // A broker without routes still gets a connection, so that its status is known.
-        let consuming = (!sources.is_empty() || publishers == 0).then_some(consuming);
-        let publishing = (publishers > 0).then_some(publishing);
+        if publishers > 0 || connections.is_empty() {
+            connections.push(publishing);
+        }
         Ok(Self {
-            connections: consuming.into_iter().chain(publishing).collect(),
+            connections,
             sources,
             sinks,
             metrics,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::download::{Download, Pace, PartialBody};
+use super::download::{Download, Pace};
 
 /// A message that has been arriving for this long counts as a long download.
 const LONG_DOWNLOAD: Duration = Duration::from_secs(10);
@@ -32,8 +32,8 @@ pub(super) struct HeartbeatMonitor {
 struct State {
     last_read: Instant,
     download: Option<Download>,
-    /// Whether a download that is too slow ends the connection. `None` until it has a consumer.
-    may_give_up: Option<bool>,
+    /// Whether a download that is too slow ends the connection.
+    may_give_up: bool,
     has_expired: bool,
     read_waker: Waker,
 }
@@ -43,7 +43,7 @@ impl HeartbeatMonitor {
         let state = State {
             last_read: Instant::now(),
             download: None,
-            may_give_up: None,
+            may_give_up: false,
             has_expired: false,
             read_waker: Waker::noop().clone(),
         };
@@ -54,11 +54,9 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records a consumer, and whether its queue outlasts the connection.
-    pub(super) fn add_consumer(&self, is_queue_kept: bool) {
-        let mut state = self.state.lock();
-        let may_give_up = is_queue_kept && self.pace == Pace::Normal;
-        state.may_give_up = Some(may_give_up && state.may_give_up != Some(false));
+    /// Lets a download that is too slow end a connection at [`Pace::Normal`].
+    pub(super) fn give_up_slow_downloads(&self) {
+        self.state.lock().may_give_up = self.pace == Pace::Normal;
     }
 
     /// Records and returns the result of a read, or returns an error once the connection has to
@@ -74,9 +72,9 @@ impl HeartbeatMonitor {
                 state.last_read = Instant::now();
                 if let Some(download) = &mut state.download {
                     download.on_read(*bytes as u64, state.last_read);
-                    state.has_expired |= download.is_too_slow() && state.may_give_up == Some(true);
+                    state.has_expired |= download.is_too_slow() && state.may_give_up;
                 }
-                (state.download).take_if(|download| download.body.remaining_bytes == 0);
+                (state.download).take_if(|download| download.remaining_bytes == 0);
             }
             Poll::Ready(Err(_)) => {}
             Poll::Pending => state.read_waker.clone_from(cx.waker()),
@@ -88,24 +86,23 @@ impl HeartbeatMonitor {
     }
 
     /// Records that the last read has begun a message body.
-    pub(super) fn record_body(&self, body: PartialBody) {
+    pub(super) fn record_body(&self, remaining_bytes: u64) {
         let mut state = self.state.lock();
-        state.download = Some(Download::new(body, state.last_read));
+        state.download = Some(Download::new(remaining_bytes, state.last_read));
     }
 
-    /// Returns whether a body is arriving on `channel`, and has moved within `time`.
-    pub(super) fn is_downloading(&self, channel: u16, time: Duration) -> bool {
+    /// Returns whether a body is arriving, and has moved within `time`.
+    pub(super) fn is_downloading(&self, time: Duration) -> bool {
         let state = self.state.lock();
-        let is_on_channel = |download: Download| download.body.channel == channel;
-        state.download.is_some_and(is_on_channel) && state.last_read.elapsed() < time
+        state.download.is_some() && state.last_read.elapsed() < time
     }
 
-    /// Returns whether a body on `channel` is incomplete, and needs [`Pace::Slow`].
-    pub(super) fn needs_slow_pace(&self, channel: u16) -> bool {
+    /// Returns whether a body is incomplete, and needs [`Pace::Slow`].
+    pub(super) fn needs_slow_pace(&self) -> bool {
         let state = self.state.lock();
         state.download.is_some_and(|download| {
             let is_long = state.last_read >= download.started_at + LONG_DOWNLOAD;
-            download.body.channel == channel && (is_long || download.is_too_slow())
+            is_long || download.is_too_slow()
         })
     }
 
@@ -165,14 +162,9 @@ mod tests {
 
     use super::*;
 
-    const BODY: PartialBody = PartialBody {
-        channel: 7,
-        remaining_bytes: 800_000,
-    };
-
-    /// Reads the body at 8 kB/s.
+    /// Reads a body at 8 kB/s.
     async fn download(monitor: &HeartbeatMonitor) -> io::Result<()> {
-        monitor.record_body(BODY);
+        monitor.record_body(800_000);
         for _ in 0..100 {
             sleep(Duration::from_secs(1)).await;
             poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(8000)), cx)).await?;
@@ -182,18 +174,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_download_ends_a_connection_unless_a_queue_would_end_with_it() {
-        for (queues_kept, is_given_up) in [
-            (&[true, true][..], true),
-            (&[false, true], false),
-            (&[], false),
-        ] {
+        for is_queue_kept in [true, false] {
             let monitor = HeartbeatMonitor::new(Duration::from_secs(10));
-            for is_kept in queues_kept {
-                monitor.add_consumer(*is_kept);
+            if is_queue_kept {
+                monitor.give_up_slow_downloads();
             }
-            assert_eq!(download(&monitor).await.is_err(), is_given_up);
-            assert_eq!(monitor.needs_slow_pace(BODY.channel), is_given_up);
-            assert!(!monitor.needs_slow_pace(BODY.channel + 1));
+            assert_eq!(download(&monitor).await.is_err(), is_queue_kept);
+            assert_eq!(monitor.needs_slow_pace(), is_queue_kept);
         }
     }
 
@@ -201,7 +188,7 @@ mod tests {
     async fn slow_pace_lasts_until_shortly_after_a_long_download() {
         let mut monitor = HeartbeatMonitor::new(Duration::from_secs(1));
         monitor.pace = Pace::Slow;
-        monitor.add_consumer(true);
+        monitor.give_up_slow_downloads();
         let started = Instant::now();
         tokio::select! {
             (read, ()) = async { tokio::join!(download(&monitor), monitor.downloads_ended()) } => {

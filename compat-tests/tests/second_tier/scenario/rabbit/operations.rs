@@ -122,7 +122,7 @@ to = { broker = "rabbit", exchange = "", topic = "passed" }"#;
     assert_eq!(client.take("passed").await.data, b"1");
 }
 
-/// The gateway replaces both of its connections to the broker, and messages flow in both directions
+/// The gateway replaces its connections to the broker, and messages flow in both directions
 /// afterwards.
 pub(super) async fn operator_can_force_a_reconnect(
     harness: &Harness,
