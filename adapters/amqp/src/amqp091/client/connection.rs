@@ -74,7 +74,8 @@ impl Connection {
 
     /// Waits until [`Pace::Slow`] is no longer needed.
     pub(crate) async fn downloads_ended(&self) {
-        self.heartbeat.downloads_ended().await;
+        let held = || self.windows.last_held();
+        self.heartbeat.downloads_ended(held).await;
     }
 
     /// Keeps a route from showing as idle while a large message arrives.

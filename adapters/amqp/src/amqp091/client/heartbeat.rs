@@ -14,8 +14,10 @@ use super::download::{Download, Pace};
 
 /// A message that has been arriving for this long counts as a long download.
 const LONG_DOWNLOAD: Duration = Duration::from_secs(10);
-/// How long a connection at [`Pace::Slow`] lasts without a long download.
+/// How long a connection at [`Pace::Slow`] lasts after the message of a long download.
 const SLOW_PACE_LASTS: Duration = Duration::from_secs(10);
+/// How long it lasts if another message waits at the destination, and so holds up the queue.
+const SLOW_PACE_LASTS_AT_MOST: Duration = Duration::from_secs(60);
 /// How often the end of [`Pace::Slow`] is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -106,19 +108,33 @@ impl HeartbeatMonitor {
         })
     }
 
-    /// Waits until [`Pace::Slow`] is no longer needed. It does not end within a message.
-    pub(super) async fn downloads_ended(&self) {
+    /// Waits until [`Pace::Slow`] is no longer needed. `held` returns the tag of the delivery that
+    /// is arriving or at the destination, which the end of the connection would repeat.
+    pub(super) async fn downloads_ended(&self, held: impl Fn() -> Option<u64>) {
         let mut needed_at = Instant::now();
+        let mut long_tag = None;
         loop {
+            let previous_tag = held();
             sleep(CHECK_INTERVAL).await;
-            match self.state.lock().download {
-                Some(download) if download.started_at.elapsed() >= LONG_DOWNLOAD => {
-                    needed_at = Instant::now();
-                }
-                // A small message is soon complete, and cheap to repeat.
-                Some(download) if download.started_at.elapsed() >= CHECK_INTERVAL => {}
-                Some(_) | None if needed_at.elapsed() >= SLOW_PACE_LASTS => return,
-                Some(_) | None => {}
+            let tag = held();
+            let is_long = |download: Download| download.started_at.elapsed() >= LONG_DOWNLOAD;
+            if self.state.lock().download.is_some_and(is_long) {
+                long_tag = tag;
+                needed_at = Instant::now();
+            } else if tag.is_some() && tag == long_tag {
+                // The next message may be as large, and is sent only after this one's
+                // acknowledgement.
+                needed_at = Instant::now();
+            }
+            // A message that has only just begun is cheap to repeat.
+            let is_cheap = tag.is_none() || tag != previous_tag;
+            let limit = if is_cheap {
+                SLOW_PACE_LASTS
+            } else {
+                SLOW_PACE_LASTS_AT_MOST
+            };
+            if needed_at.elapsed() >= limit {
+                return;
             }
         }
     }
@@ -185,18 +201,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_pace_lasts_until_shortly_after_a_long_download() {
+    async fn slow_pace_lasts_until_shortly_after_a_long_download_is_acknowledged() {
         let mut monitor = HeartbeatMonitor::new(Duration::from_secs(1));
         monitor.pace = Pace::Slow;
         monitor.give_up_slow_downloads();
         let started = Instant::now();
+        let ended = monitor.downloads_ended(|| (started.elapsed().as_secs() < 200).then_some(1));
         tokio::select! {
-            (read, ()) = async { tokio::join!(download(&monitor), monitor.downloads_ended()) } => {
-                read.unwrap();
-            }
+            (read, ()) = async { tokio::join!(download(&monitor), ended) } => read.unwrap(),
             () = monitor.expired() => panic!("silence between messages is normal"),
         }
-        assert!((109..=110).contains(&started.elapsed().as_secs()));
+        assert!((209..=210).contains(&started.elapsed().as_secs()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_pace_ends_between_the_messages_of_a_slow_destination() {
+        let monitor = HeartbeatMonitor::new(Duration::from_secs(1));
+        for (seconds_per_message, expected) in [(25, 25), (1000, 60)] {
+            let started = Instant::now();
+            let held = || Some(started.elapsed().as_secs() / seconds_per_message);
+            monitor.downloads_ended(held).await;
+            assert_eq!(started.elapsed().as_secs(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

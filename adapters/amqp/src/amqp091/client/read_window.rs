@@ -73,6 +73,14 @@ impl ReadWindows {
         ReadWindow(state)
     }
 
+    /// Returns the highest tag of the deliveries that have not been released.
+    pub(super) fn last_held(&self) -> Option<u64> {
+        let windows = self.0.lock();
+        let states = windows.values().filter_map(Weak::upgrade);
+        let tags = states.filter_map(|state| state.lock().bodies.keys().next_back().copied());
+        tags.max()
+    }
+
     /// Records a content header, and returns whether to read its body of `bytes`.
     pub(super) fn admit(&self, channel: u16, bytes: usize) -> bool {
         let Some(state) = self.0.lock().get(&channel).and_then(Weak::upgrade) else {
@@ -175,7 +183,9 @@ mod tests {
             body
         };
         assert_eq!(admit(1, 150), Body::Read(150), "the window is empty");
+        assert_eq!(windows.last_held(), Some(1));
         window.release(1);
+        assert_eq!(windows.last_held(), None);
         assert_eq!(admit(2, 60), Body::Read(60));
         assert_eq!(admit(3, 201), Body::TooLarge(201));
         assert_eq!(admit(4, 40), Body::Read(40));
