@@ -4,6 +4,9 @@
 //! waits for 30 s. On a slow line, its own heartbeat or the next delivery therefore ends every
 //! download of a large message. Only a connection at [`Pace::Slow`] can carry it. The sooner the
 //! gateway changes to one, the less crosses the line twice.
+//!
+//! The wait includes the time of that next write, so two messages of over 15 s each also end the
+//! connection. That cannot be predicted, because the second one is not visible yet.
 
 use std::time::Duration;
 

@@ -14,6 +14,8 @@ use super::download::{Download, Pace};
 
 /// A message that has been arriving for this long counts as a long download.
 const LONG_DOWNLOAD: Duration = Duration::from_secs(10);
+/// RabbitMQ closes the connection if a write waits for this long.
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a connection at [`Pace::Slow`] lasts after the message of a long download.
 const SLOW_PACE_LASTS: Duration = Duration::from_secs(10);
 /// How long it lasts if another message waits at the destination, and so holds up the queue.
@@ -34,6 +36,8 @@ pub(super) struct HeartbeatMonitor {
 struct State {
     last_read: Instant,
     download: Option<Download>,
+    /// The last read that belonged to a long download.
+    last_long_read: Option<Instant>,
     /// Whether a download that is too slow ends the connection.
     may_give_up: bool,
     has_expired: bool,
@@ -45,6 +49,7 @@ impl HeartbeatMonitor {
         let state = State {
             last_read: Instant::now(),
             download: None,
+            last_long_read: None,
             may_give_up: false,
             has_expired: false,
             read_waker: Waker::noop().clone(),
@@ -75,6 +80,9 @@ impl HeartbeatMonitor {
                 if let Some(download) = &mut state.download {
                     download.on_read(*bytes as u64, state.last_read);
                     state.has_expired |= download.is_too_slow() && state.may_give_up;
+                    if state.last_read >= download.started_at + LONG_DOWNLOAD {
+                        state.last_long_read = Some(state.last_read);
+                    }
                 }
                 (state.download).take_if(|download| download.remaining_bytes == 0);
             }
@@ -102,10 +110,11 @@ impl HeartbeatMonitor {
     /// Returns whether a body is incomplete, and needs [`Pace::Slow`].
     pub(super) fn needs_slow_pace(&self) -> bool {
         let state = self.state.lock();
-        state.download.is_some_and(|download| {
-            let is_long = state.last_read >= download.started_at + LONG_DOWNLOAD;
-            is_long || download.is_too_slow()
-        })
+        // The broker may cut off a message soon after its start, because of the one before it.
+        let is_recent = |at: Instant| state.last_read < at + SEND_TIMEOUT;
+        let was_long = state.last_long_read.is_some_and(is_recent);
+        let needs_slow_pace = |download: Download| was_long || download.is_too_slow();
+        state.download.is_some_and(needs_slow_pace)
     }
 
     /// Waits until [`Pace::Slow`] is no longer needed. `held` returns the tag of the delivery that
@@ -197,6 +206,19 @@ mod tests {
             }
             assert_eq!(download(&monitor).await.is_err(), is_queue_kept);
             assert_eq!(monitor.needs_slow_pace(), is_queue_kept);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn message_that_is_cut_off_behind_a_long_download_needs_the_slow_pace() {
+        for (pause, needs_slow_pace) in [(Duration::ZERO, true), (SEND_TIMEOUT, false)] {
+            let monitor = HeartbeatMonitor::new(Duration::from_secs(10));
+            download(&monitor).await.unwrap();
+            sleep(pause).await;
+            let read = poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(100)), cx));
+            read.await.unwrap();
+            monitor.record_body(800_000);
+            assert_eq!(monitor.needs_slow_pace(), needs_slow_pace);
         }
     }
 
