@@ -36,6 +36,7 @@ async fn queues() {
     declaration_mismatch_fails_the_route_with_both_values(&rabbit, &client).await;
     next_single_active_consumer_continues_in_order(&rabbit, &client).await;
     invalid_utf8_header_fails_only_its_message(&rabbit, &client).await;
+    temporary_queue_outlasts_a_message_that_is_too_large_to_read(&rabbit, &client).await;
     rabbitmq_3_works_with_its_amqp10_plugin(&rabbit, &client).await;
     client.close().await;
 }
@@ -237,6 +238,55 @@ async fn deleted_queue_is_declared_again(rabbit: &Rabbit, client: &Client) {
     }
     harness.stop().await;
     assert_eq!(client.ready("bound").await, 1);
+}
+
+async fn temporary_queue_outlasts_a_message_that_is_too_large_to_read(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
+    for (name, exclusive, auto_delete) in [("exclusive", true, false), ("auto-delete", false, true)]
+    {
+        let route_table = MemoryRouteTable::new();
+        let settings = RouteSettings {
+            max_read_bytes: 1000,
+            max_oversize_bytes: 2000,
+            ..RouteSettings::default()
+        };
+        route_table.add_route(name, settings);
+        route_table.store_dead_letters();
+        let mut sink = route_table.sink(&RouteId::new(name)).unwrap();
+        let mut source = source(name);
+        source.topology = Topology::Declare(Declarations {
+            queues: vec![Queue {
+                exclusive,
+                auto_delete,
+                ..Queue::new(name)
+            }],
+            ..Declarations::default()
+        });
+        let config = broker(&rabbit.url());
+        let harness = Harness::start(config, route_table, vec![source], Vec::new()).await;
+        // Another client cannot inspect an exclusive queue.
+        let exists = || async {
+            let queues = rabbit.ctl(&["list_queues"]).await;
+            queues.contains(name).then_some(())
+        };
+        assert!(eventually_some(exists, TIMEOUT).await.is_some());
+        client.put(name, &" ".repeat(500_000)).await;
+        client.put(name, "next").await;
+
+        let mut deliveries = Vec::new();
+        let received = timeout(TIMEOUT, sink.recv_many(&mut deliveries, 1)).await;
+        assert_eq!(received, Ok(Some(1)));
+        assert_eq!(deliveries[0].envelope.payload, "next");
+        let is_stored = || harness.metrics.dead_lettered.get() == 1;
+        assert!(eventually(is_stored, TIMEOUT).await);
+        let (letter, cause) = harness.route_table.dead_letters().remove(0);
+        assert_eq!((letter.payload.len(), cause), (0, DropCause::TooLarge));
+        assert_eq!(harness.metrics.status.snapshot().connects, 1);
+        sink.complete([(deliveries[0].id, Outcome::Accepted)]);
+        harness.stop().await;
+    }
 }
 
 fn text(text: &str) -> AMQPValue {
