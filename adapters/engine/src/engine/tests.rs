@@ -181,9 +181,10 @@ async fn upload_keeps_only_a_busy_route_flowing() {
     assert_eq!(route.state(), RouteState::Idle);
     route.send("a", [1]);
     assert_eq!(route.complete_next(Outcome::Accepted).await, [1]);
+    sleep(16 * SECOND).await;
     for _ in 0..10 {
         route.sink.report_progress();
-        sleep(5 * SECOND).await;
+        sleep(16 * SECOND).await;
         assert_eq!(route.state(), RouteState::Flowing);
     }
     sleep(10 * SECOND).await;
@@ -198,7 +199,7 @@ async fn slow_message_is_blocked_only_without_progress() {
     route.send("a", [2]);
     for _ in 0..10 {
         route.sink.report_progress();
-        sleep(5 * SECOND).await;
+        sleep(16 * SECOND).await;
         assert_eq!(route.state(), RouteState::Flowing);
     }
     sleep(10 * SECOND).await;

@@ -16,6 +16,10 @@ const RECENT: Duration = Duration::from_secs(10);
 /// How long a route counts as failing if it has delivered nothing since the failure.
 const FAILING: Duration = Duration::from_secs(60);
 
+/// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for which
+/// the slowest supported line needs 16 s.
+const UPLOAD_STEP: Duration = Duration::from_secs(20);
+
 /// How long the lag of a route without input may stand still.
 const LAG_STALL: Duration = Duration::from_secs(10);
 
@@ -73,6 +77,11 @@ impl Activity {
 
     pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) {
         self.last_failure = Some((now, reason));
+    }
+
+    fn is_uploading(&self, now: Instant) -> bool {
+        self.last_sink_progress
+            .is_some_and(|at| now < at + UPLOAD_STEP)
     }
 
     /// Returns the last failure, while the route counts as failing because of it.
@@ -190,8 +199,7 @@ impl RouteCore {
     /// Returns where messages stand still although nothing has failed.
     fn stall(&self, now: Instant) -> Option<Status> {
         let active_at = self.clock.active_at;
-        let progress = self.activity.last_sink_progress;
-        let is_still = progress.is_none_or(|at| at + RECENT <= now);
+        let is_still = !self.activity.is_uploading(now);
         if is_still
             && active_at + self.settings.unresponsive_after <= now
             && !self.window.is_empty()
@@ -223,8 +231,9 @@ impl RouteCore {
 
     fn is_busy(&self, now: Instant) -> bool {
         let last = self.activity.last_input.max(self.activity.last_delivery);
-        let last = last.max(self.activity.last_sink_progress);
-        last.is_some_and(|at| now < at + RECENT) || self.oldest().is_some()
+        last.is_some_and(|at| now < at + RECENT)
+            || self.activity.is_uploading(now)
+            || self.oldest().is_some()
     }
 
     /// Records that a part of a message has arrived.
@@ -234,8 +243,11 @@ impl RouteCore {
 
     /// Records that the destination has received a part of a message.
     pub(crate) fn record_sink_progress(&mut self, now: Instant) {
+        // A sink without acknowledgements completes a message before its upload begins.
+        let last_delivery = self.activity.last_delivery;
+        let has_just_delivered = last_delivery.is_some_and(|at| now < at + UPLOAD_STEP);
         // An idle route may share its connection with the route that is sending.
-        if self.is_busy(now) {
+        if has_just_delivered || self.is_busy(now) {
             self.activity.last_sink_progress = Some(now);
         }
     }
