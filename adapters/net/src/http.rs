@@ -11,7 +11,9 @@ mod connector;
 mod demand;
 mod upload;
 
+use std::convert::Infallible;
 use std::error::Error;
+use std::future::pending;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,15 +39,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::util::BoxCloneSyncService;
 use tower::{Service as _, ServiceBuilder};
 use tracing::debug;
-use weida_engine::BoxFuture;
 use weida_engine::adapter::ComponentError;
 use weida_engine::metrics::Counter;
+use weida_engine::{BoxFuture, Completer};
 
 pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body};
 use self::connector::HttpConnector;
 pub use self::connector::{HttpEndpoint, HttpProxy, HttpTls};
 use self::demand::{CountedStream, Demand};
 use self::upload::{UploadPermit, UploadQueue};
+use crate::socket::MAX_UNSENT;
 use crate::{BrokerUrl, Disconnect, DisconnectKind, Progress, UrlError, UrlSyntax};
 
 /// The syntax of a server's origin: an `http://` or `https://` URL without a path.
@@ -102,6 +105,8 @@ pub struct HttpOptions {
     pub response_timeout: Duration,
     /// Counts the connections that are opened for requests.
     pub connections: Counter,
+    /// The route whose status shows the progress of large requests.
+    pub route: Option<Completer>,
 }
 
 /// The reason why a request has no response.
@@ -246,6 +251,7 @@ impl HttpClient {
             tokio::select! {
                 () = release_when_sent(permit, &connection, started_at) => overdue.await,
                 () = &mut overdue => {}
+                never = self.report_upload(&connection, bytes) => match never {},
             }
         };
         let result = tokio::select! {
@@ -271,6 +277,17 @@ impl HttpClient {
             error
         };
         Ok(response.map(|body| body.map_err(hold_connection).boxed()))
+    }
+
+    /// Reports to the route that a body of `bytes` is leaving over `connection`.
+    async fn report_upload(&self, connection: &CaptureConnection, bytes: usize) -> Infallible {
+        if bytes >= MAX_UNSENT
+            && let Some(route) = &self.options.route
+            && let Some(progress) = progress(connection)
+        {
+            return progress.report_uploads(route.clone()).await;
+        }
+        pending().await
     }
 
     /// Sends a request that the server may receive twice. If a reused connection ends without a

@@ -178,7 +178,7 @@ async fn probe(broker: &Instance<HttpBroker>) -> Result<String, ComponentError> 
     let server = Arc::new(Server::new(&broker.common, &broker.options)?);
     let mut failure = ComponentError::new(NOT_CONNECTED);
     for url in &server.urls {
-        let client = Client::new(Arc::clone(&server), url, Arc::default());
+        let client = Client::new(Arc::clone(&server), url, Arc::default(), None);
         match client.probe().await {
             Ok(status)
                 if client.http.is_forwarded()

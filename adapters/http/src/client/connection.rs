@@ -9,6 +9,7 @@ use http::response::Parts;
 use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::timeout;
+use weida_engine::Completer;
 use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, full_body, read_body,
@@ -89,7 +90,12 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
+    pub(crate) fn new(
+        server: Arc<Server>,
+        url: &BrokerUrl,
+        metrics: Arc<ClientMetrics>,
+        route: Option<Completer>,
+    ) -> Self {
         let options = HttpOptions {
             tls: HttpTls::Broker(server.tls.clone().unwrap_or_default()),
             proxy: server.proxy.clone(),
@@ -98,6 +104,7 @@ impl Client {
             connect_timeout: server.connect_timeout,
             response_timeout: server.request_timeout,
             connections: metrics.connections.clone(),
+            route,
         };
         Self {
             http: HttpClient::new(HttpEndpoint::Url(url.clone()), options),

@@ -63,7 +63,13 @@ impl Connector for RouteConnector {
     type Connection = Client;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
-        let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics));
+        let route = self.sink.as_ref().map(|sink| sink.handle.completer());
+        let client = Client::new(
+            Arc::clone(&self.server),
+            url,
+            Arc::clone(&self.metrics),
+            route,
+        );
         // A connection without a request would occupy a worker of a simple server.
         client.http.check_reachable().await?;
         if let Some(tokens) = &self.server.tokens {

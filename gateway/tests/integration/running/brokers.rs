@@ -1,6 +1,7 @@
 //! Tests with brokers that start late, disconnect, reject messages or do not respond. The test
 //! itself plays the broker.
 
+use std::io::Read as _;
 use std::net::TcpListener;
 
 use weida_testkit::{TcpRelay, free_address};
@@ -447,6 +448,44 @@ fn route_is_flowing_while_the_broker_reads_a_large_message() {
     let is_blocked = |route: String| route.contains("blocked") && route.contains(reason);
     wait_until(|| is_blocked(gateway.get("routes/out").to_string()));
     broker.receive(0x32);
+    wait_until(|| gateway.get("routes/out")["state"] == "flowing");
+    assert_eq!(gateway.get("routes/out")["delivered"], 0);
+}
+
+/// Starts a gateway that forwards client messages to the broker `b`, which has these `keys`.
+fn start_with_destination(keys: &str, to: &str) -> BlockingGateway {
+    BlockingGateway::run(&format!(
+        "drain_timeout = '1s'{MQTT}
+        [[broker]]
+        name = 'b'
+        {keys}
+        [[route]]
+        name = 'out'
+        from = {{ listener = 'mqtt', topic = 't' }}
+        to = {to}"
+    ))
+}
+
+/// Publishes to the topic `t` at QoS 1.
+fn publish(client: &mut MqttStream, packet_id: u8, payload: &[u8]) {
+    client.send(
+        0x32,
+        &[&b"\0\x01t\0"[..], &[packet_id, 0], payload].concat(),
+    );
+}
+
+#[test]
+fn route_is_flowing_while_an_http_server_reads_a_large_request() {
+    let socket = TcpListener::bind(free_address()).unwrap();
+    let url = format!("url = 'http://{}'", socket.local_addr().unwrap());
+    let gateway = start_with_destination(&url, "{ broker = 'b' }");
+    // The first connection only checks that the server can be reached.
+    drop(socket.accept().unwrap());
+    let mut client = gateway.client("device");
+    publish(&mut client, 1, &vec![0; 1_000_000]);
+    let (mut server, _) = socket.accept().unwrap();
+    wait_until(|| gateway.get("routes/out")["state"] == "blocked");
+    server.read_exact(&mut vec![0; 500_000]).unwrap();
     wait_until(|| gateway.get("routes/out")["state"] == "flowing");
     assert_eq!(gateway.get("routes/out")["delivered"], 0);
 }
