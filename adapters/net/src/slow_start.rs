@@ -109,6 +109,13 @@ impl Uploads {
         self.window.window()
     }
 
+    /// Returns whether an upload is larger than the window, and not yet stuck.
+    #[must_use]
+    pub fn has_long_upload(&self, now: Instant) -> bool {
+        let is_long = |upload: &Upload| upload.bytes > self.window() && now < upload.stuck_at;
+        self.open.iter().any(is_long)
+    }
+
     /// Returns whether the window is as small as it gets.
     pub(crate) const fn is_minimal(&self) -> bool {
         self.window() == Self::MIN_WINDOW
@@ -158,6 +165,17 @@ mod tests {
                 start.record(start.window(), now);
             }
         }
+    }
+
+    #[test]
+    fn upload_is_long_only_above_the_window_and_until_it_is_stuck() {
+        let now = Instant::now();
+        let mut uploads = Uploads::new(now);
+        uploads.start(8000, now);
+        assert!(!uploads.has_long_upload(now));
+        uploads.start(40_000, now);
+        assert!(uploads.has_long_upload(now + Duration::from_secs(11)));
+        assert!(!uploads.has_long_upload(now + Duration::from_secs(12)));
     }
 
     #[test]

@@ -249,6 +249,7 @@ impl Sink {
             }));
         }
         if !batches.is_empty() {
+            outbox.report_upload();
             producers.usual.flush();
             if let Some((producer, _)) = &producers.large {
                 producer.flush();
@@ -314,6 +315,9 @@ impl Sink {
                 problem = Some(missing.clone());
             }
             outbox.set_layout(name, layout)?;
+        }
+        if problem.is_none() {
+            outbox.report_upload();
         }
         self.report(problem.as_ref());
         problem.filter(needs_new_client).map_or(Ok(()), Err)

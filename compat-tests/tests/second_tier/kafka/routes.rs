@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use weida_compat_tests::peers::kafka::Kafka;
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
+use weida_testkit::relay::Direction;
 use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, is_long, mosquitto, run_command};
 
 use crate::kafka::{api, copies, expect_reason, expect_values, numbered, produce, receive, until};
@@ -22,6 +23,7 @@ async fn routes_from_and_to_kafka() {
         Box::pin(renamed_route_continues_and_reports_deleted_records(kafka)),
         Box::pin(oversized_record_is_dead_lettered_alone(kafka)),
         Box::pin(large_backlog_waits_in_kafka(kafka)),
+        Box::pin(route_is_flowing_while_a_record_crosses_a_slow_line(kafka)),
         Box::pin(commands_know_kafka(kafka)),
         Box::pin(recipes_work(kafka)),
         Box::pin(record_is_written_to_the_topic_that_was_checked(kafka)),
@@ -221,6 +223,33 @@ async fn oversized_record_is_dead_lettered_alone(kafka: &Kafka) {
     let status = async || api(&gateway, "routes/r").await;
     let has_one = |status: &Value| status["dead_letters"] == 1;
     until("the dead letter", status, has_one).await;
+}
+
+async fn route_is_flowing_while_a_record_crosses_a_slow_line(kafka: &Kafka) {
+    let client = &kafka.client;
+    client.create("slow-in", 1).await;
+    client.create("slow-out", 1).await;
+    produce(
+        client,
+        "slow-in",
+        &[json!({ "value": "x".repeat(900_000) })],
+    )
+    .await;
+    let relay = &kafka.relays[0];
+    relay.faults(|faults| faults.line_rate = Some(16_000));
+    let config =
+        copy(kafka, "r", "slow").replace("to = { broker = 'kafka'", "to = { broker = 'far'");
+    let far = format!(
+        "[[broker]]\nname = 'far'\nurl = 'kafka://{}'\nkafka.compression = 'none'",
+        relay.addr()
+    );
+    let gateway = Gateway::run(&format!("{config}\n{far}")).await;
+    // This takes longer than the report at the start of the upload lasts.
+    let sent = async || relay.forwarded(Direction::Up);
+    until("the upload", sent, |bytes| *bytes > 400_000).await;
+    let status = api(&gateway, "routes/r").await;
+    assert_eq!(status["state"], "flowing", "{status}");
+    assert_eq!(status["delivered"], 0);
 }
 
 /// The destination is missing for long enough that the route leaves its group. The records are

@@ -158,6 +158,16 @@ impl Outbox {
         !self.unknown.is_empty()
     }
 
+    /// Keeps the route from showing as blocked while a large record may still be on the line.
+    ///
+    /// The library does not reveal how much it has sent. So this is called when the record starts,
+    /// and whenever the cluster has answered without a reason for the delay.
+    pub(super) fn report_upload(&self) {
+        if self.uploads.has_long_upload(Instant::now()) {
+            self.completer.report_progress();
+        }
+    }
+
     pub(super) fn push(&mut self, name: &str, delivery: Delivery) {
         let Some(topic) = self.topics.get_mut(name) else {
             return self.unknown.entry(name.into()).or_default().push(delivery);
