@@ -305,6 +305,24 @@ impl PartialEq for dyn PayloadEncoder {
 
 impl Eq for dyn PayloadEncoder {}
 
+/// The query that follows a destination's name, if it depends on the message.
+pub trait QueryTemplate: Send + Sync + fmt::Debug {
+    /// Returns the query for a message, without its `?`, and with `***` for what may be a secret.
+    ///
+    /// # Errors
+    /// Fails if the message has no value for a placeholder.
+    fn display(&self, route: &Route, envelope: &Envelope) -> Result<String, NameRejected>;
+}
+
+/// All queries compare equal, because the sink's configuration determines its query.
+impl PartialEq for dyn QueryTemplate {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn QueryTemplate {}
+
 /// The capabilities and defaults of a route's sink, which is called the destination in diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkCaps {
@@ -323,6 +341,8 @@ pub struct SinkCaps {
     /// The conversion that the sink applies to payloads. `routes test` shows its result. The route
     /// pins each message's arrival time, so that every attempt gives the same result.
     pub payload_encoder: Option<Arc<dyn PayloadEncoder>>,
+    /// The query that the sink appends to the name. `routes test` shows it.
+    pub query: Option<Arc<dyn QueryTemplate>>,
     /// The expression that reads outcomes from a response: the key `outcome` of the `to` table, or
     /// its default.
     pub outcome_expression: Option<String>,
@@ -409,6 +429,7 @@ impl SinkCaps {
             node_template: None,
             text_templates: Vec::new(),
             payload_encoder: None,
+            query: None,
             outcome_expression: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,

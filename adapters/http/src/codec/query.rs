@@ -1,6 +1,8 @@
 //! The query of a route's requests, whose values may have placeholders.
 
 use http::uri::PathAndQuery;
+use weida_engine::adapter::QueryTemplate;
+use weida_engine::config::mask_query;
 use weida_engine::message::names::TEXT;
 use weida_engine::{Envelope, NameRejected, Route, Template};
 
@@ -90,6 +92,34 @@ impl Query {
             percent::encode(&value, is_unreserved, &mut query);
         }
         Ok(query + &self.end)
+    }
+}
+
+/// A query with placeholders, as `routes test` shows it.
+#[derive(Debug)]
+pub(crate) struct MaskedQuery {
+    sent: Query,
+    shown: Query,
+}
+
+impl MaskedQuery {
+    /// Returns `None` if the query is invalid or has no placeholder.
+    pub(crate) fn new(text: &str) -> Option<Self> {
+        let sent = Query::parse(text).ok()?;
+        if sent.as_fixed().is_some() {
+            return None;
+        }
+        let masked = mask_query(&format!("?{text}"));
+        let shown = Query::parse(masked.strip_prefix('?')?).ok()?;
+        Some(Self { sent, shown })
+    }
+}
+
+impl QueryTemplate for MaskedQuery {
+    fn display(&self, route: &Route, envelope: &Envelope) -> Result<String, NameRejected> {
+        // A placeholder in a masked parameter can fail too.
+        self.sent.render(route, envelope)?;
+        self.shown.render(route, envelope)
     }
 }
 

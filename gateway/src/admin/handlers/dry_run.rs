@@ -55,7 +55,7 @@ pub(crate) struct TestResult {
     /// The route's expressions in the order of their evaluation, up to the first that stops the
     /// message.
     steps: Vec<TestStep>,
-    /// Topic at the destination.
+    /// Topic at the destination. For HTTP, the path, and the query if it has placeholders.
     name: Option<String>,
     /// Content type at the destination.
     content_type: Option<String>,
@@ -120,13 +120,25 @@ impl TestResult {
     }
 
     fn sent(config: &RouteConfig, envelope: &Envelope) -> Self {
-        let name = match config
+        let mut name = match config
             .route
             .destination_name(envelope, &config.sink.reserved)
         {
             Ok(name) => name,
             Err(rejected) => return Self::not_sent("refused", rejected.reason),
         };
+        if let Some(query) = &config.sink.query {
+            match query.display(&config.route, envelope) {
+                Ok(query) => name.extend(["?", &query]),
+                Err(rejected) => {
+                    return Self::stopped(
+                        config,
+                        &Outcome::Dropped(rejected.cause),
+                        &rejected.reason,
+                    );
+                }
+            }
+        }
         let headers = envelope.headers.iter();
         let ordering_key = envelope
             .ordering_key

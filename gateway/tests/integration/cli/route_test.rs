@@ -170,3 +170,29 @@ fn sparkplug_recipe_gives_each_named_metric_a_topic() {
     assert_eq!(parts[2]["result"], "refused");
     assert_eq!(parts[3]["result"], "dead-lettered");
 }
+
+#[test]
+fn http_query_is_shown_without_its_fixed_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "
+        [[broker]]
+        name = 'in'
+        url = 'mqtt://localhost'
+        [[broker]]
+        name = 'out'
+        url = 'http://localhost/?token=secret'
+        [[route]]
+        name = 'r'
+        from = { broker = 'in', topic = 'lamps/+' }
+        to = { broker = 'out', path = '/set?key=secret&id={1}&to={json.to}&n=n{meta.n}' }";
+    std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
+    let test = |header: &str| {
+        let command = r#"routes test --offline r -t lamps/7 -m {"to":"a&b"} --header"#;
+        let arguments = Vec::from_iter(command.split(' ').chain([header]));
+        let output = run_gateway(folder.path(), &arguments, "");
+        serde_json::from_slice::<Value>(&output.stdout)
+            .unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
+    };
+    assert_eq!(test("n=1")["name"], "/set?***&id=7&to=a%26b&***");
+    assert_eq!(test("m=1")["result"], "dead-lettered");
+}
