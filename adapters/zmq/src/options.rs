@@ -399,4 +399,6 @@ pub struct SocketOptions {
     /// Close existing connections on `unbind`. Default true.
     #[default(true)]
     pub unbind_closes_peers: bool,
+    /// Whether the kernel takes only a few unsent bytes, so that writes show the line's progress.
+    pub(crate) limits_unsent: bool,
 }

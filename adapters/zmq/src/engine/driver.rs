@@ -2,6 +2,7 @@
 //! heartbeat loops concurrently.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -40,6 +41,9 @@ const DECODE_BATCH: usize = 512;
 /// The reader yields after this many bytes, so that the application receives large messages while
 /// they are in the cache, and the allocator reuses their memory instead of mapping more.
 const READ_BYTES_PER_YIELD: usize = 256 * 1024;
+
+/// The unsent bytes at which a write waits, if the socket limits them.
+const MAX_UNSENT: u32 = 16 << 10;
 
 /// A connection before its handshake.
 #[derive(Debug)]
@@ -216,6 +220,7 @@ impl Connection {
         let stop_reason = tokio::select! {
             biased;
             () = evicted => StopReason::Evicted,
+            never = self.limit_unsent() => match never {},
             () = linger_expired(phase.clone()) => StopReason::LingerExpired,
             reason = write_loop(shared, key, &signals, &mut writer, phase.clone()) => reason,
             reason = &mut reading => reason,
@@ -251,6 +256,17 @@ impl Connection {
                 fatal,
             },
         }
+    }
+
+    /// Limits the kernel's unsent bytes while the socket is open, if its options ask for that.
+    async fn limit_unsent(&self) -> Infallible {
+        if self.shared.options.limits_unsent {
+            self.stream.set_max_unsent(MAX_UNSENT);
+            linger_started(&mut self.phase.clone()).await;
+            // The kernel keeps sending what it has taken, even after the process has exited.
+            self.stream.set_max_unsent(0);
+        }
+        pending().await
     }
 
     async fn finish(

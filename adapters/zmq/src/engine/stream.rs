@@ -177,6 +177,19 @@ impl Stream {
         Ok(())
     }
 
+    /// Sets the unsent bytes at which a write waits. 0 restores the system's default.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn set_max_unsent(&self, bytes: u32) {
+        if let Transport::Tcp(stream) = &self.transport
+            && let Err(error) = SockRef::from(stream).set_tcp_notsent_lowat(bytes)
+        {
+            tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) const fn set_max_unsent(&self, _bytes: u32) {}
+
     /// Shuts down the write half.
     pub(crate) fn shutdown_write(&self) {
         let result = match &self.transport {

@@ -97,7 +97,10 @@ impl SocketSettings {
             // A subscription must pass the ACL before it delivers anything.
             Pub | XPub => options.xpub_manual = true,
             // Messages must not queue for a disconnected peer while other peers are idle.
-            Push | Dealer | Req | Pair => options.immediate = true,
+            Push | Dealer | Req | Pair => {
+                options.immediate = true;
+                options.limits_unsent = true;
+            }
             // Only a peer with the same key or login may take over a routing ID.
             Router | Rep => options.router_duplicate = DuplicatePolicy::HandoverIfSameKey,
             Sub | XSub | Pull => {}
