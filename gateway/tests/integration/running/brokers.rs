@@ -4,6 +4,7 @@
 use std::io::Read as _;
 use std::net::TcpListener;
 
+use weida_testkit::relay::Direction;
 use weida_testkit::{TcpRelay, free_address};
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
@@ -488,4 +489,55 @@ fn route_is_flowing_while_an_http_server_reads_a_large_request() {
     server.read_exact(&mut vec![0; 500_000]).unwrap();
     wait_until(|| gateway.get("routes/out")["state"] == "flowing");
     assert_eq!(gateway.get("routes/out")["delivered"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_is_not_idle_while_a_zeromq_message_leaves_on_a_slow_line() {
+    let worker = PullSocket::new(&Context::new()).unwrap();
+    let address = free_address();
+    worker.bind(format!("tcp://{address}")).unwrap();
+    let relay = TcpRelay::start(address, 0).await.unwrap();
+    relay.faults(|faults| faults.line_rate = Some(16_000));
+    let keys = format!(
+        "protocol = 'zmq'\npattern = 'push'\nurl = 'tcp://{}'",
+        relay.addr()
+    );
+    let gateway = start_with_destination(&keys, "{ socket = 'b' }");
+    let mut client = gateway.client("device");
+    publish(&mut client, 1, &vec![0; 1_000_000]);
+    // The delivery alone keeps the route flowing for 10 s.
+    wait_until(|| relay.forwarded(Direction::Up) > 12 * 16_000);
+    assert_eq!(gateway.get("routes/out")["state"], "flowing");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn push_socket_sends_its_queue_after_a_reload_has_replaced_it() {
+    let worker = PullSocket::new(&Context::new()).unwrap();
+    let address = free_address();
+    worker.bind(format!("tcp://{address}")).unwrap();
+    let relay = TcpRelay::start(address, 0).await.unwrap();
+    relay.faults(|faults| faults.line_rate = Some(100_000_000));
+    let keys = format!(
+        "protocol = 'zmq'
+        pattern = 'push'
+        url = 'tcp://{}'
+        zmq.queue_bytes = '20MiB'",
+        relay.addr()
+    );
+    let gateway = start_with_destination(&keys, "{ socket = 'b' }");
+    wait_until(|| gateway.get("brokers/b")["state"] == "running");
+    relay.freeze();
+    let mut client = gateway.client("device");
+    // This is more than the kernel's buffers hold.
+    for number in 1..=10 {
+        publish(&mut client, number, &vec![number; 1_000_000]);
+    }
+    wait_until(|| gateway.get("routes/out")["delivered"] == 10);
+    gateway.reload_with("20MiB", "21MiB");
+    wait_until(|| relay.accepted() == 2);
+    relay.thaw();
+    for number in 1..=10 {
+        let message = tokio::time::timeout(TIMEOUT, worker.recv()).await.unwrap();
+        assert_eq!(message.unwrap().first()[0], number);
+    }
 }

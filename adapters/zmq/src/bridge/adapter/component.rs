@@ -6,13 +6,15 @@ use std::net::TcpListener;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida_engine::adapter::{ComponentContext, ComponentError, Task};
+use weida_engine::adapter::{ComponentContext, ComponentError, DrainPhases, Task};
 use weida_engine::config::Bind;
 
+use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};
 use crate::bridge::metrics::SocketMetrics;
 use crate::bridge::routes::forwarder::{Forwarder, NextSource};
@@ -24,6 +26,14 @@ use crate::error::Error;
 /// How long a closing socket keeps sending its queues. The gateway reserves the last second of a
 /// drain for this.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// How long a PUSH socket that a reload has closed keeps sending its queues. The slowest supported
+/// line carries a full queue and one more message of the default sizes in this time.
+const PUSH_LINGER: Duration = Duration::from_secs(600);
+
+/// The tasks of the closed PUSH sockets that are still sending. They end with the process.
+#[derive(Default)]
+struct LingeringSockets(Mutex<JoinSet<()>>);
 
 /// The handle to a ZeroMQ listener or broker. It does not keep the socket open.
 #[derive(Debug)]
@@ -46,7 +56,8 @@ impl ZmqSocket {
     /// Creates a socket and reserves a listener's addresses. Peers are served once the task runs.
     ///
     /// On shutdown, the task stops reading from its peers, waits for pending replies until
-    /// `drain_timeout`, and sends its queues for at most 1 s.
+    /// `drain_timeout`, and sends its queues for at most 1 s. Unless the process is shutting down,
+    /// a PUSH socket then continues to send them in the background.
     ///
     /// # Errors
     ///
@@ -187,12 +198,39 @@ impl SocketTask {
         }
         drop(timeout_at(drain_deadline(), forwarding.join_next()).await);
         forwarding.shutdown().await;
-        socket_context.zmq_context.shutdown(LINGER).await;
+        close(&socket_context).await;
         monitoring.shutdown().await;
         socket_context.metrics.close(&socket_context.socket.shared);
         match early_exit {
             Some(_) => Err(ComponentError::new("the socket's task exited unexpectedly")),
             None => Ok(()),
         }
+    }
+}
+
+/// Closes a socket, and waits at most [`LINGER`] while it sends its queues.
+///
+/// The routes have released the queued messages, so a PUSH socket then continues in the background,
+/// where a stalled peer does not delay its successor. Other sockets cannot, because their routing ID
+/// or their place at a PAIR peer passes to the successor.
+async fn close(socket_context: &SocketContext) {
+    let cx = socket_context.component_context.lock().clone();
+    let is_shutdown = cx.shared::<DrainPhases>().sources_token().is_cancelled();
+    let zmq_context = socket_context.zmq_context.clone();
+    if is_shutdown || socket_context.config.pattern != SocketPattern::Push {
+        zmq_context.shutdown(LINGER).await;
+        return;
+    }
+    let metrics = Arc::clone(&socket_context.metrics);
+    let socket = Arc::clone(&socket_context.socket.shared);
+    let mut linger = Box::pin(async move {
+        zmq_context.shutdown(PUSH_LINGER).await;
+        metrics.refresh(&socket);
+    });
+    if timeout(LINGER, &mut linger).await.is_err() {
+        let lingering = cx.shared::<LingeringSockets>();
+        let mut tasks = lingering.0.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(linger);
     }
 }
