@@ -16,7 +16,8 @@ use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
 use regex::{Regex, RegexBuilder};
 
 use crate::error::{CompileProblem, shorten};
-use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, time};
+use crate::library::{double, integer};
+use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, order, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
 pub(crate) const CHARGE: &str = "@charge";
@@ -75,6 +76,7 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(extensions::lists)?;
     env.add_extension(extensions::encoders)?;
     env.add_extension(library::extension)?;
+    env.add_extension(order::extension)?;
     env.add_extension(time::extension)?;
     let inserted: [(&str, Function); 4] = [
         (CHARGE, charge),
@@ -153,22 +155,6 @@ pub(crate) fn comparison(operator: &str) -> Option<&'static str> {
         .iter()
         .find(|(standard, ..)| *standard == operator);
     found.map(|(_, name, _)| *name)
-}
-
-pub(crate) fn integer(value: &dyn Val) -> Option<i128> {
-    let signed = value
-        .downcast_ref::<CelInt>()
-        .map(|n| i128::from(*n.inner()));
-    signed.or_else(|| {
-        value
-            .downcast_ref::<CelUInt>()
-            .map(|n| i128::from(*n.inner()))
-    })
-}
-
-pub(crate) fn double(value: &dyn Val) -> Option<f64> {
-    let double = value.downcast_ref::<CelDouble>().map(|n| *n.inner());
-    double.or_else(|| integer(value).map(|n| n as f64))
 }
 
 /// Applies an operator to any two numbers. The result is an integer if both are integers, except

@@ -31,6 +31,7 @@ mod functions;
 pub mod fuzzing;
 mod library;
 mod lookup;
+mod order;
 mod output;
 mod pipeline;
 mod protobuf;

@@ -74,6 +74,22 @@ pub(crate) fn unsigned(number: u64) -> Box<dyn Val> {
     }
 }
 
+pub(crate) fn integer(value: &dyn Val) -> Option<i128> {
+    let signed = value
+        .downcast_ref::<CelInt>()
+        .map(|n| i128::from(*n.inner()));
+    signed.or_else(|| {
+        value
+            .downcast_ref::<CelUInt>()
+            .map(|n| i128::from(*n.inner()))
+    })
+}
+
+pub(crate) fn double(value: &dyn Val) -> Option<f64> {
+    let double = value.downcast_ref::<CelDouble>().map(|n| *n.inner());
+    double.or_else(|| integer(value).map(|n| n as f64))
+}
+
 fn bytes<'a>(args: &'a [CowVal<'_, '_>]) -> &'a [u8] {
     let bytes = args[0].downcast_ref::<CelBytes<'_>>();
     bytes.map_or(&[][..], |bytes| bytes.inner())

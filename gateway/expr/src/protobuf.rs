@@ -19,8 +19,7 @@ use prost_reflect::{
 
 use crate::document::Document;
 use crate::error::{EvalProblem, shorten};
-use crate::functions::{double, integer};
-use crate::library::{unsigned, widen};
+use crate::library::{double, integer, unsigned, widen};
 use crate::output::unwrap_optional;
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 

@@ -12,7 +12,7 @@ use cel::common::ast::{
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, time};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, order, time};
 
 /// The variable in which the macros of CEL collect their result.
 const ACCUMULATOR: &str = "@result";
@@ -222,6 +222,9 @@ impl<'a> Rewriter<'a> {
         }
         if let Some(payload) = payload_used_as_text(call) {
             return Err(self.error(payload, CompileProblem::PayloadIsBytes));
+        }
+        if let Some(replacement) = order::replacement(&name) {
+            call.func_name = replacement.to_owned();
         }
         let literal = |argument: &IdedExpr| match &argument.expr {
             Expr::Literal(LiteralValue::String(text)) => Ok(text.inner().to_owned()),

@@ -250,6 +250,15 @@ fn nan_costs_no_other_value() {
         ("json", r#"{"a":null,"b":20,"c":null,"s":"nan"}"#),
         ("[json.a * 2, json.b * 2, json.b * 1e308]", "[null,40,null]"),
         ("[json.a, json.b].filter(v, v > 0 || v <= 0)", "[20]"),
+        ("math.greatest([json.a, 1.5, json.b, json.a])", "20"),
+        ("math.least(json.a, json.b, 1.5)", "1.5"),
+        ("[math.least(json.a, 3), math.greatest(3, json.a)]", "[3,3]"),
+        ("math.greatest(json.a, json.a)", "null"),
+        (
+            "[json.a, json.b, 1.5, json.a, 3].sort()",
+            "[1.5,3,20,null,null]",
+        ),
+        ("['a', 'b', 'c'].sortBy(k, json[k])", r#"["b","a","c"]"#),
     ] {
         assert_eq!(eval(text, payload), expected, "{text}");
     }

@@ -16,6 +16,7 @@ use cel::{Context, ExecutionError, IdedExpr, Value};
 
 use crate::error::{CompileProblem, EvalProblem};
 use crate::functions::{CHARGE, ENV, MATCHES, REPEAT, SEARCH};
+use crate::order::{GREATEST, LEAST, SORT_BY};
 use crate::time;
 
 /// Makes a value of one type.
@@ -213,7 +214,7 @@ fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
     let types = operands.iter().map(|operand| check(operand));
     let types = types.collect::<Result<Vec<_>, _>>()?;
     // The functions behind `math.least`, `math.greatest` and `sortBy` depend on their elements.
-    if name.starts_with("math.@") || name.starts_with("@sort") {
+    if matches!(name, GREATEST | LEAST | SORT_BY) {
         return Ok(Types::ANY);
     }
     let result = match try_samples(call, &operands, &types) {
