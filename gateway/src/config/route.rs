@@ -136,6 +136,8 @@ pub struct RouteConfig {
     pub ordering_key: Option<Template>,
     /// The destination's templates that tell which series a message belongs to, such as tags.
     pub series: Vec<Template>,
+    /// The placeholders of the destination's query. Empty if the route has an ordering key.
+    pub query_values: Vec<Template>,
     /// The route's expressions, if it has any.
     pub pipeline: Option<Arc<Pipeline>>,
     /// With `otherwise`, the other routes that read the same source.

@@ -37,6 +37,7 @@ pub struct RouteRules {
     removed_headers: HeaderNames,
     ordering_key: Option<Template>,
     series: Vec<Template>,
+    query_values: Vec<Template>,
     /// Whether the destination's format contains the arrival time.
     pins_arrival: bool,
     /// Whether the route has `report`.
@@ -72,6 +73,7 @@ impl RouteRules {
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
             ordering_key: config.ordering_key.clone(),
             series: config.series.clone(),
+            query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
             reports: config.options.report.is_some(),
             changes_messages: config.options.transform.is_some()
@@ -233,7 +235,7 @@ impl RouteRules {
     }
 
     fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
-        let topic = self.digest_names(envelope);
+        let topic = self.digest_names(envelope, &self.query_values);
         // A message that may be lost does not stand in for one that may not.
         let class = [u8::from(envelope.at_most_once)];
         Sample {
@@ -247,7 +249,7 @@ impl RouteRules {
     }
 
     /// Hashes the names by which `report` tells messages apart.
-    fn digest_names(&self, envelope: &Envelope) -> u128 {
+    fn digest_names(&self, envelope: &Envelope, query_values: &[Template]) -> u128 {
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
         let topic = envelope.topic.as_str();
         let name = name.unwrap_or_default();
@@ -257,21 +259,25 @@ impl RouteRules {
                 .render_text(template, envelope)
                 .unwrap_or_default()
         };
-        let series = Vec::from_iter(self.series.iter().map(render));
+        let series = Vec::from_iter(self.series.iter().chain(query_values).map(render));
         let mut names = vec![topic.as_bytes(), name.as_bytes(), key];
         names.extend(series.iter().map(String::as_bytes));
         digest(&names)
     }
 
-    /// Hashes those names without the reported value. Returns `None` if none shows it.
+    /// Hashes those names without the reported value, and without the query, whose values may be
+    /// readings that change with it. Returns `None` if the names have neither.
     fn digest_subject(&self, envelope: &Envelope) -> Option<u128> {
         let pipeline = self.pipeline.as_deref()?;
-        let name_values = pipeline.hide_reported_value(&envelope.name_values)?;
+        let Some(name_values) = pipeline.hide_reported_value(&envelope.name_values) else {
+            let has_query = !self.query_values.is_empty();
+            return has_query.then(|| self.digest_names(envelope, &[]));
+        };
         let mut hidden = envelope.clone();
         hidden.name_values = name_values;
         // If the route has removed a header that the key reads, the key stays as it was built.
         let _: Result<(), _> = self.set_ordering_key(&mut hidden);
-        Some(self.digest_names(&hidden))
+        Some(self.digest_names(&hidden, &[]))
     }
 
     /// Removes the loop mark of `route` from a message that it has stored.

@@ -253,16 +253,22 @@ impl<'a> RouteLoader<'a> {
         let topic = topic.keep_trailing_slash(source.topics_are_paths);
         let mut destination = vec![(topic.clone(), location)];
         let mut series = Vec::new();
+        let mut query_values = Vec::new();
         for text in &sink.text_templates {
             let location = to.section.value(text.key);
             let parsed = template(&text.text, &TEXT, location.clone())?;
             if text.names_series {
                 series.push(parsed.clone());
+            } else if text.key == sink.template_key && ordering_key.is_none() {
+                // A query may also carry readings, so an explicit key overrides it.
+                query_values.push(parsed.clone());
             }
             destination.push((parsed, location));
         }
-        let names = series.iter().chain([&topic]).chain(&ordering_key);
+        let names = series.iter().chain(&query_values);
+        let names = names.chain([&topic]).chain(&ordering_key);
         expressions::check_report_of_parts(&draft, names, out);
+        expressions::check_interval_of_query(&draft, &query_values, out);
         let max_message_bytes = options
             .max_message_bytes
             .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);
@@ -362,6 +368,7 @@ impl<'a> RouteLoader<'a> {
             dead_letter_to,
             ordering_key,
             series,
+            query_values,
             pipeline,
             alternatives: Vec::new(),
         })

@@ -132,6 +132,24 @@ pub(super) fn check_report_of_parts<'a>(
     }
 }
 
+/// Reports a route whose `report.min_interval` would hold the readings of one device separately, so
+/// that an older one could arrive last.
+pub(super) fn check_interval_of_query(
+    draft: &RouteDraft,
+    query_values: &[Template],
+    out: &mut Diagnostics,
+) {
+    let report = draft.options.report.as_ref();
+    let has_interval = report.is_some_and(|report| report.min_interval.is_some());
+    let mut expressions = query_values.iter().flat_map(Template::expressions);
+    if has_interval && expressions.next().is_some() {
+        report!(out, error "E058" at draft.section.key("report"),
+            "`report.min_interval` cannot tell whether the query names a device or has readings";
+            help: "name the device in the ordering key, as in `ordering_key = \"{{topic}}\"` or \
+                   `ordering_key = \"{{json.id}}\"`");
+    }
+}
+
 /// Returns where the data folder keeps the content with which the descriptor file `path` last ran.
 pub(in crate::config) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

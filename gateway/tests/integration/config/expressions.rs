@@ -243,6 +243,31 @@ fn route_cannot_read_a_credential_that_its_listener_drops() {
 }
 
 #[test]
+fn interval_needs_an_ordering_key_if_an_http_query_may_have_readings() {
+    for (value, key, is_valid) in [
+        ("{json.on}", "", false),
+        ("{json.on}", "ordering_key = '{topic}'", true),
+        ("{topic}", "", true),
+    ] {
+        let text = format!(
+            "[[broker]]
+            name = 'in'
+            url = 'mqtt://localhost'
+            [[broker]]
+            name = 'out'
+            url = 'http://localhost'
+            [[route]]
+            name = 'r'
+            from = {{ broker = 'in', topic = 'lamps/+' }}
+            to = {{ broker = 'out', path = '/set?v={value}' }}
+            report.min_interval = '1s'
+            {key}"
+        );
+        assert_eq!(load_with(&text, &[]).is_ok(), is_valid, "{value} {key}");
+    }
+}
+
+#[test]
 fn diagnostics_point_into_the_expression() {
     for (keys, marked) in [
         ("to.broker = 'b'\nwhen = 'json.a > tmep'", "tmep'"),

@@ -541,3 +541,39 @@ async fn push_socket_sends_its_queue_after_a_reload_has_replaced_it() {
         assert_eq!(message.unwrap().first()[0], number);
     }
 }
+
+#[test]
+fn report_tells_devices_apart_by_an_http_query_unless_the_route_has_a_key() {
+    for (key, filtered) in [("", 1), ("ordering_key = '{topic}'", 2)] {
+        let socket = TcpListener::bind(free_address()).unwrap();
+        let url = format!("url = 'http://{}'", socket.local_addr().unwrap());
+        let to = "{ broker = 'b', path = '/set?id={json.id}&on={json.on}' }";
+        let keys = format!("{to}\nreport.on_change = 'json.on'\n{key}");
+        let gateway = start_with_destination(&url, &keys);
+        let mut client = gateway.client("device");
+        for (packet_id, id) in (1..).zip([7, 8, 8]) {
+            let payload = format!(r#"{{"id":{id},"on":true}}"#);
+            publish(&mut client, packet_id, payload.as_bytes());
+        }
+        wait_until(|| gateway.get("routes/out")["received"] == 3);
+        assert_eq!(gateway.get("routes/out")["filtered"], filtered, "{key}");
+    }
+}
+
+#[test]
+fn reading_in_an_http_query_does_not_hide_a_change() {
+    for on_change in ["payload", "json.on"] {
+        let socket = TcpListener::bind(free_address()).unwrap();
+        let url = format!("url = 'http://{}'", socket.local_addr().unwrap());
+        let to = "{ broker = 'b', path = '/set?on={json.on}&level={json.level}' }";
+        let keys = format!("{to}\nreport.on_change = '{on_change}'");
+        let gateway = start_with_destination(&url, &keys);
+        let mut client = gateway.client("device");
+        for (packet_id, level) in (1..).zip([80, 0, 80, 80]) {
+            let payload = format!(r#"{{"on":{},"level":{level}}}"#, level > 0);
+            publish(&mut client, packet_id, payload.as_bytes());
+        }
+        wait_until(|| gateway.get("routes/out")["received"] == 4);
+        assert_eq!(gateway.get("routes/out")["filtered"], 1, "{on_change}");
+    }
+}
