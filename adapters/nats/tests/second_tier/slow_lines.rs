@@ -15,6 +15,7 @@ use crate::with_both;
 
 with_both! {
     message_that_the_server_cuts_off_holds_back_only_its_subject;
+    messages_behind_one_that_the_server_cuts_off_do_not_fill_the_window;
     value_that_the_server_cuts_off_does_not_stop_a_watch;
     download_may_outlast_the_pings;
 }
@@ -81,6 +82,27 @@ async fn message_that_the_server_cuts_off_holds_back_only_its_subject(version: V
     for bytes in [HUGE_BYTES, 5] {
         assert_eq!(next(&probe).await.payload.len(), bytes);
     }
+    fixture.stop().await;
+}
+
+async fn messages_behind_one_that_the_server_cuts_off_do_not_fill_the_window(version: Version) {
+    // More than the route's window, and than the consumer's `max_ack_pending`.
+    const LATER: usize = 1100;
+    let mut messages = vec![("s.in.huge", HUGE_BYTES)];
+    messages.extend((1..=LATER).map(|bytes| ("s.in.huge", bytes)));
+    messages.push(("s.in.a", LATER + 1));
+    let (server, _client, relay) = behind_slow_line(version, "2s", "S", &messages).await;
+    let broker = broker_config_via_relay(&server, &relay);
+    let (fixture, probe) = Fixture::with_source(&broker, source());
+    wait_for_messages(&probe, 1).await;
+    for (_, bytes) in &messages[1..] {
+        assert_eq!(next(&probe).await.payload.len(), *bytes);
+    }
+    fixture.wait_reconnecting("in", "have overtaken it").await;
+    fixture.stop().await;
+
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), source());
+    assert_eq!(next(&probe).await.payload.len(), HUGE_BYTES);
     fixture.stop().await;
 }
 

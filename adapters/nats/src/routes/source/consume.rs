@@ -14,6 +14,7 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use tracing::warn;
 use weida_engine::adapter::source_state::StateRecorder;
 use weida_engine::engine::Ordering;
 use weida_engine::{
@@ -119,14 +120,44 @@ impl StreamSource {
         }
     }
 
+    /// Lets messages overtake a postponed one of their subject before they keep the source from
+    /// pulling. `has_room` returns whether it can pull while it holds that many bytes.
+    fn limit_held_back(&mut self, bound: &BoundConsumer, has_room: impl Fn(usize) -> bool) {
+        if self.received.is_empty() || self.source.settings().ordering == Ordering::Total {
+            return;
+        }
+        // The other half of the window keeps the other subjects flowing.
+        let max_held = self.spec.in_flight.min(bound.max_ack_pending) as usize / 2;
+        let postponed = self.pending.postponed().count();
+        while let Some((_, newest)) = self.received.last()
+            && (self.received.len() + postponed > max_held || !has_room(self.received_bytes()))
+            && let Some(seq) = self
+                .large
+                .let_overtake(newest.envelope.topic.as_str(), &self.pending)
+        {
+            warn!(
+                stream = %bound.stream,
+                seq,
+                "later messages overtake a postponed one of their subject, because too many wait"
+            );
+            self.offer_received();
+            self.set_connected();
+        }
+    }
+
     /// Reports that the source is connected, or that it has postponed messages.
     fn set_connected(&self) {
         let state = match self.pending.postponed().next() {
             None => ConnectionState::Connected,
             Some(first) => {
+                let effect = if self.large.is_overtaken(first.stream_seq) {
+                    "have overtaken it"
+                } else {
+                    "wait for it"
+                };
                 let reason = format!(
                     "message {} of stream {} is too large to cross the line before the server \
-                     closes the connection, and later ones of its subject wait for it \
+                     closes the connection, and later ones of its subject {effect} \
                      ({} postponed); {ADVICE}",
                     first.stream_seq,
                     first.stream(),

@@ -10,10 +10,11 @@
 //! ```
 //!
 //! A postponed message stays in the stream without an acknowledgement. It cannot be dead-lettered,
-//! because its payload never arrives. Later messages of its subject wait for it, and others pass it.
-//! One delay applies to all postponed messages, so that their retries cannot occupy the line.
+//! because its payload never arrives. Messages of other subjects pass it. Later ones of its subject
+//! wait for it, until they would keep the source from pulling. One delay applies to all postponed
+//! messages, so that their retries cannot occupy the line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -45,6 +46,8 @@ pub(super) struct LargeMessages {
     last_retried: u64,
     /// The subjects of the postponed messages, by stream sequence.
     subjects: BTreeMap<u64, String>,
+    /// The postponed messages for which their subject no longer waits.
+    overtaken: BTreeSet<u64>,
 }
 
 impl LargeMessages {
@@ -101,12 +104,28 @@ impl LargeMessages {
         max_deliver: Option<u64>,
         pending: &PendingAcks,
     ) {
-        if max_deliver.is_none_or(|max| message.delivered < max) {
+        let may_retry = max_deliver.is_none_or(|max| message.delivered < max);
+        if may_retry && !self.is_overtaken(message.stream_seq) {
             self.subjects.insert(message.stream_seq, subject);
         } else {
             self.subjects.remove(&message.stream_seq);
         }
         self.subjects.retain(|seq, _| pending.is_postponed(*seq));
+        self.overtaken.retain(|seq| pending.is_postponed(*seq));
+    }
+
+    /// Ends the wait for the first postponed message of `subject`, and returns its sequence.
+    pub(super) fn let_overtake(&mut self, subject: &str, pending: &PendingAcks) -> Option<u64> {
+        let mut postponed = self.subjects.iter();
+        let (&seq, _) = postponed
+            .find(|(seq, other)| other.as_str() == subject && pending.is_postponed(**seq))?;
+        self.subjects.remove(&seq);
+        self.overtaken.insert(seq);
+        Some(seq)
+    }
+
+    pub(super) fn is_overtaken(&self, seq: u64) -> bool {
+        self.overtaken.contains(&seq)
     }
 
     /// Returns whether a message has to wait for an earlier one that is postponed. Without a
@@ -152,6 +171,19 @@ mod tests {
             assert!(!large.holds_back(6, Some("b"), &pending));
             assert!(!large.holds_back(4, Some("a"), &pending));
         }
+    }
+
+    #[test]
+    fn subject_does_not_wait_again_after_a_failed_retry() {
+        let message = AckSubject::parse("$JS.ACK.S.C.2.5.9.1.0").unwrap();
+        let mut pending = PendingAcks::default();
+        let mut large = LargeMessages::default();
+        pending.postpone(message.clone());
+        large.set_subject(&message, "a".to_owned(), None, &pending);
+        assert_eq!(large.let_overtake("b", &pending), None);
+        assert_eq!(large.let_overtake("a", &pending), Some(5));
+        large.set_subject(&message, "a".to_owned(), None, &pending);
+        assert!(!large.holds_back(6, Some("a"), &pending));
     }
 
     #[tokio::test(start_paused = true)]

@@ -29,7 +29,7 @@ use crate::client::{
 use crate::codec::Subject;
 use crate::routes::source::download::{self, ADVICE, Download, Downloaded};
 use crate::routes::source::fetcher::{Fetcher, on_status, room};
-use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery};
+use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery, Room};
 
 /// Maximum number of messages or confirmations read in one iteration.
 const BATCH_SIZE: usize = 256;
@@ -586,6 +586,10 @@ impl<'a> ConsumerSession<'a> {
             Some(_) => 0,
             None => {
                 self.consumer.offer_received();
+                let server = &self.connection.server_info;
+                let room = room(&self.consumer.source, &self.bound, server);
+                let has_room = |held_bytes| pulling.pull.fits(Room { held_bytes, ..room });
+                self.consumer.limit_held_back(&self.bound, has_room);
                 let limit = if is_downloading { 0 } else { limit };
                 self.consumer.pending.capacity(limit)
             }
