@@ -20,7 +20,7 @@ mod subscribe;
 mod watch;
 
 use weida_engine::RouteTableError;
-use weida_engine::adapter::source_state::{SourceState, StateRecorder, row_key};
+use weida_engine::adapter::source_state::{LastSeenRow, SourceState, StateRecorder, row_key};
 use weida_engine::adapter::{ComponentContext, Retirement, RouteEndSpec};
 
 use self::consume::StreamSource;
@@ -58,8 +58,9 @@ pub(crate) fn source(
             bucket, keys, api, is_two_way, forwarded, converter, source,
         ))
     } else if let Some(spec) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
+        let last_seen = LastSeenRow::new(cx, &route.id, "jetstream");
         Box::new(StreamSource::new(
-            &route, spec, api, converter, source, recorder,
+            &route, spec, api, converter, source, recorder, last_seen,
         ))
     } else {
         let retiring = cx.shared::<Retirement>().token();

@@ -134,7 +134,10 @@ pub(crate) struct RunningAdapter {
 impl RunningAdapter {
     /// Builds and runs the component. `route_table` must already have its routes.
     pub(crate) fn start(spec: &ComponentSpec<NatsAdapter>, route_table: &MemoryRouteTable) -> Self {
-        let mut cx = route_table.context();
+        Self::start_in(spec, route_table.context())
+    }
+
+    pub(crate) fn start_in(spec: &ComponentSpec<NatsAdapter>, mut cx: ComponentContext) -> Self {
         cx.status = weida_engine::adapter::status::BrokerStatus::new(&cx.metrics);
         let built = futures_util::FutureExt::now_or_never(NatsAdapter::build(spec, cx.clone()));
         let stop = CancellationToken::new();

@@ -2,6 +2,7 @@
 //! table.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use weida_engine::adapter::Process;
 use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
 use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Pattern, Route,
@@ -199,6 +201,27 @@ impl Fixture {
         let probe = route_table.add_ingress(source.spec.route.id.as_str(), Outcome::Receipt);
         (
             Self::start(broker, route_table, vec![source], Vec::new()),
+            probe,
+        )
+    }
+
+    /// Like [`with_source`](Self::with_source), but with the store of `process`.
+    pub(crate) fn with_source_in(
+        process: &Arc<Process>,
+        broker: &Table,
+        source: TestEndpoint,
+    ) -> (Self, IngressProbe) {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress(source.spec.route.id.as_str(), Outcome::Receipt);
+        let mut cx = route_table.context();
+        cx.process = Arc::clone(process);
+        let spec = spec(broker, vec![source], Vec::new(), TIMEOUT * 2);
+        let running = RunningAdapter::start_in(&spec, cx);
+        (
+            Self {
+                route_table,
+                running,
+            },
             probe,
         )
     }

@@ -16,13 +16,14 @@ use tracing::{info, warn};
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::adapter::source_state::{SourceState, default_name};
 use weida_engine::engine::Ordering;
+use weida_engine::store::key_hash;
 use weida_engine::{GatewayId, SourceHandle};
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
 use super::stored::parse_time;
-use crate::client::reason;
 use crate::client::server_details::ServerDetails;
+use crate::client::{RequestError, reason};
 use crate::codec::{Subject, covers, is_literal, overlap};
 use crate::config::{SourceConfig, Start};
 use crate::state::ConsumerState;
@@ -83,6 +84,15 @@ impl ConsumerSpec {
         }
         let consumer = format!("consumer {:?} of stream {:?}", self.name, self.stream);
         Some(SourceState::AtBroker(consumer))
+    }
+
+    /// Returns a hash of the stream, the consumer's name and its filters.
+    pub(crate) fn fingerprint(&self) -> [u8; 16] {
+        let mut fields =
+            Vec::from_iter(self.filters.iter().map(|filter| filter.as_str().as_bytes()));
+        fields.sort_unstable();
+        fields.extend([self.stream.as_bytes(), self.name.as_bytes()]);
+        key_hash(&fields)
     }
 
     /// Returns whether `config` is that of the route's default consumer from a time when the route
@@ -185,10 +195,14 @@ fn parse_state(info: &Value) -> ConsumerState {
 
 /// Reports the consumer's lag to `route`. Returns when another client has changed the filter of a
 /// named consumer. Cancel safe.
+///
+/// If messages wait for a consumer with a filter, calls `on_backlog` with its state and then the
+/// stream's last sequence. The next call follows when it has delivered as many messages.
 pub(crate) async fn watch_consumer(
     api: JetStreamApi,
     spec: ConsumerSpec,
     route: SourceHandle,
+    mut on_backlog: impl FnMut(&ConsumerState, u64),
 ) -> Disconnect {
     let is_named = spec.config.consumer.is_some();
     let interval = if is_named {
@@ -197,6 +211,8 @@ pub(crate) async fn watch_consumer(
         LAG_INTERVAL
     };
     let endpoint = format!("CONSUMER.INFO.{}.{}", spec.stream, spec.name);
+    let stream_endpoint = format!("STREAM.INFO.{}", spec.stream);
+    let mut next_backlog_at = 0;
     loop {
         sleep(interval).await;
         // The pull requests detect a consumer that is missing or does not respond.
@@ -207,6 +223,22 @@ pub(crate) async fn watch_consumer(
         route.set_lag(state.undelivered.saturating_add(state.ack_pending));
         if is_named && let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
             return disconnect;
+        }
+        if spec.filters.is_empty()
+            || state.undelivered == 0
+            || state.last_consumer_seq < next_backlog_at
+        {
+            continue;
+        }
+        match api.request(&stream_endpoint, &json!({})).await {
+            Ok(stream) => {
+                if let Some(last_seq) = stream["state"]["last_seq"].as_u64() {
+                    on_backlog(&state, last_seq);
+                }
+                next_backlog_at = state.last_consumer_seq.saturating_add(state.undelivered);
+            }
+            Err(ApiError::Request(RequestError::Denied)) => next_backlog_at = u64::MAX,
+            Err(_) => {}
         }
     }
 }

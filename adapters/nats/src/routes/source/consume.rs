@@ -8,6 +8,7 @@ mod gap;
 mod large;
 mod max_deliver;
 mod poison;
+mod position;
 mod session;
 
 use std::convert::Infallible;
@@ -15,14 +16,14 @@ use std::convert::Infallible;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tracing::warn;
-use weida_engine::adapter::source_state::StateRecorder;
+use weida_engine::adapter::source_state::{LastSeenRow, StateRecorder};
 use weida_engine::engine::Ordering;
 use weida_engine::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
-use self::gap::Position;
+use self::gap::GapDetector;
 use self::large::LargeMessages;
 use self::max_deliver::ExhaustedMessages;
 pub(super) use self::poison::PoisonDetector;
@@ -66,8 +67,9 @@ pub(crate) struct StreamSource {
     large: LargeMessages,
     /// The highest stream sequence that has arrived.
     newest_seq: u64,
-    /// Where the consumer was when this source last read it.
-    position: Position,
+    gaps: GapDetector,
+    /// Keeps the position of `gaps` across restarts.
+    last_seen: LastSeenRow,
 }
 
 impl StreamSource {
@@ -78,8 +80,10 @@ impl StreamSource {
         converter: Converter,
         source: SourceHandle,
         recorder: StateRecorder,
+        last_seen: LastSeenRow,
     ) -> Self {
         Self {
+            gaps: GapDetector::new(spec.fingerprint()),
             spec,
             api_prefix,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
@@ -98,7 +102,21 @@ impl StreamSource {
             poison: PoisonDetector::default(),
             large: LargeMessages::default(),
             newest_seq: 0,
-            position: Position::default(),
+            last_seen,
+        }
+    }
+
+    async fn restore_position(&mut self) {
+        if self.gaps.position().is_none()
+            && let Some(position) = self.last_seen.load().await
+        {
+            self.gaps.restore(position);
+        }
+    }
+
+    async fn save_position(&mut self) {
+        if let Some(position) = self.gaps.position() {
+            self.last_seen.save(position).await;
         }
     }
 
@@ -291,6 +309,7 @@ impl ConnectionHandler for StreamSource {
         mut connection: LibraryConnection,
         context: &ConnectionContext,
     ) -> Disconnect {
+        self.restore_position().await;
         let disconnect = match ConsumerSession::open(self, &mut connection, context).await {
             Ok(session) => crate::routes::into_disconnect(session.run().await),
             Err(disconnect) => disconnect,
@@ -304,6 +323,7 @@ impl ConnectionHandler for StreamSource {
             }
         }
         connection.client.flush().await;
+        self.save_position().await;
         disconnect
     }
 

@@ -13,13 +13,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tracing::{debug, info, warn};
 use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
-use super::gap::{GapDetector, Jump};
+use super::gap::Jump;
 use super::large::Attempt;
+use super::position::Backlog;
 use super::{StreamSource, max_deliver, poison};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
@@ -66,19 +68,17 @@ struct Pulling {
     /// The consumer sequence of the last delivery. A gap shows that another client also reads the
     /// consumer.
     last_consumer_seq: Option<u64>,
-    gaps: GapDetector,
     /// The last message whose [redelivery was delayed](delay_redelivery) since the last pull.
     late: Option<Subject>,
 }
 
 impl Pulling {
-    /// Records a delivery, and returns the jump before it if that may be a loss.
     fn on_delivery(
         &mut self,
         ack_subject: &AckSubject,
         is_new: bool,
         is_shared: &mut Option<bool>,
-    ) -> Option<Jump> {
+    ) {
         let last = self.last_consumer_seq.replace(ack_subject.consumer_seq);
         if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
             *is_shared = Some(true);
@@ -86,7 +86,6 @@ impl Pulling {
         if let Some(recovery) = &mut self.recovery {
             recovery.on_message(ack_subject.stream_seq, is_new);
         }
-        self.gaps.on_delivery(ack_subject)
     }
 }
 
@@ -228,10 +227,14 @@ impl<'a> ConsumerSession<'a> {
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(self.context.stop.cancelled());
+        let (on_backlog, mut backlogs) = watch::channel(None);
         let filter_change = watch_consumer(
             self.api.clone(),
             self.consumer.spec.clone(),
             self.consumer.source.fork(),
+            move |state, last_seq| {
+                on_backlog.send_replace(Some(Backlog::new(state, last_seq)));
+            },
         );
         let mut filter_change = pin!(filter_change);
         loop {
@@ -265,6 +268,13 @@ impl<'a> ConsumerSession<'a> {
                 // During a drain, the change can come from this route's next configuration.
                 disconnect = &mut filter_change, if self.drain_until.is_none() => {
                     return Err(disconnect);
+                }
+                Ok(()) = backlogs.changed() => {
+                    let backlog = *backlogs.borrow_and_update();
+                    if let Some(backlog) = backlog {
+                        consumer.gaps.on_backlog(backlog);
+                        consumer.save_position().await;
+                    }
                 }
                 first = self.confirmations.next() => {
                     self.on_confirmations(first.ok_or(reason::LOST)?);
@@ -453,7 +463,7 @@ impl<'a> ConsumerSession<'a> {
             .inbox
             .get_or_insert_with(|| self.client.new_inbox());
         let reader = self.fetcher.subscribe(&self.client, inbox.clone()).await?;
-        let (state, gaps) = self.find_position().await?;
+        let state = self.find_position().await?;
         let ack_wait = match state.redelivered {
             0 => self.bound.ack_wait,
             _ => self.bound.longest_wait,
@@ -476,27 +486,20 @@ impl<'a> ConsumerSession<'a> {
             ),
             recovery,
             last_consumer_seq: None,
-            gaps,
             late: None,
         }))
     }
 
     /// Fetches the consumer's state, and reports what the stream has discarded since the consumer's
     /// last delivery.
-    async fn find_position(&mut self) -> Result<(ConsumerState, GapDetector), Disconnect> {
-        let known = self.consumer.position;
-        let mut state = self.state().await?;
-        let mut info = Value::Null;
-        if known.may_hide_gap(&state) {
-            info = self.stream_info().await?;
-            state = self.state().await?;
+    async fn find_position(&mut self) -> Result<ConsumerState, Disconnect> {
+        let info = self.stream_info().await?;
+        let state = self.state().await?;
+        if let Some(jump) = self.consumer.gaps.on_start(&state, &info) {
+            self.report_gap(&jump, &info);
         }
-        let mut gaps = GapDetector::new(&state, known);
-        if let Some(jump) = gaps.on_start(&state, known, &info) {
-            self.report_gap(&mut gaps, &jump, &info);
-        }
-        self.consumer.position = gaps.position();
-        Ok((state, gaps))
+        self.consumer.save_position().await;
+        Ok(state)
     }
 
     /// Makes the server redeliver the missing messages now. It ignores sequences that are not
@@ -705,9 +708,10 @@ impl<'a> ConsumerSession<'a> {
         }
         self.consumer.set_connected();
         let jump = delivery.and_then(|(ack_subject, is_new)| {
-            pulling.on_delivery(&ack_subject, is_new, &mut self.consumer.is_shared)
+            pulling.on_delivery(&ack_subject, is_new, &mut self.consumer.is_shared);
+            self.consumer.gaps.on_delivery(&ack_subject)
         });
-        self.report_gaps(&mut pulling.gaps, jump.as_slice()).await
+        self.report_gaps(jump.as_slice()).await
     }
 
     /// Reads messages that have reached `max_deliver` directly from the stream.
@@ -770,10 +774,15 @@ impl<'a> ConsumerSession<'a> {
                 Some(message) if message.status.is_some() => {}
                 Some(message) => {
                     // It was sent before the server saw the unsubscribe.
-                    if let Some((ack_subject, true)) = self.consumer.receive(message, now, metrics)
+                    if let Some((ack_subject, is_new)) =
+                        self.consumer.receive(message, now, metrics)
                     {
-                        self.consumer.received.pop();
-                        self.consumer.pending.mark_returned(ack_subject.stream_seq);
+                        if is_new {
+                            self.consumer.received.pop();
+                            self.consumer.pending.mark_returned(ack_subject.stream_seq);
+                        }
+                        let jump = self.consumer.gaps.on_delivery(&ack_subject);
+                        self.report_gaps(jump.as_slice()).await?;
                     }
                 }
                 None => {
@@ -801,7 +810,8 @@ impl<'a> ConsumerSession<'a> {
                 self.fetcher.on_message(&mut pulling.pull, now);
                 if let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) {
                     let is_shared = &mut self.consumer.is_shared;
-                    jumps.extend(pulling.on_delivery(&ack_subject, is_new, is_shared));
+                    pulling.on_delivery(&ack_subject, is_new, is_shared);
+                    jumps.extend(self.consumer.gaps.on_delivery(&ack_subject));
                     if is_late {
                         // Its `ack_wait` may have ended in transit.
                         delay_redelivery(&self.client, &ack_subject.subject, self.bound.ack_wait)
@@ -812,27 +822,25 @@ impl<'a> ConsumerSession<'a> {
             }
             next = (more > 0).then(|| pulling.reader.try_next()).flatten();
         }
-        self.report_gaps(&mut pulling.gaps, &jumps).await
+        self.report_gaps(&jumps).await
     }
 
-    async fn report_gaps(
-        &mut self,
-        gaps: &mut GapDetector,
-        jumps: &[Jump],
-    ) -> Result<(), Disconnect> {
-        self.consumer.position = gaps.position();
+    async fn report_gaps(&mut self, jumps: &[Jump]) -> Result<(), Disconnect> {
         if jumps.is_empty() {
             return Ok(());
         }
         let info = self.stream_info().await?;
         for jump in jumps {
-            self.report_gap(gaps, jump, &info);
+            self.report_gap(jump, &info);
         }
+        // From an older position, the next start would find these jumps again.
+        self.consumer.save_position().await;
         Ok(())
     }
 
-    fn report_gap(&self, gaps: &mut GapDetector, jump: &Jump, info: &Value) {
-        if let Some(gap) = gaps.confirm(jump, info, &self.consumer.spec.filters) {
+    fn report_gap(&mut self, jump: &Jump, info: &Value) {
+        let StreamSource { gaps, spec, .. } = &mut *self.consumer;
+        if let Some(gap) = gaps.confirm(jump, info, &spec.filters) {
             let stream = &self.bound.stream;
             let reason = format!(
                 "stream {stream} discarded messages before the route had read them; raise its \
@@ -923,7 +931,9 @@ impl<'a> ConsumerSession<'a> {
             }
             send(&self.client, &message.subject, AckKind::Nak, None).await?;
             self.context.metrics.nacked.inc();
+            self.consumer.gaps.on_returned(message.stream_seq);
         }
+        self.consumer.save_position().await;
         Ok(())
     }
 }
