@@ -23,9 +23,9 @@ use futures_util::FutureExt;
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
 pub(crate) use krafka::{
-    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult,
+    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TopicInfo,
 };
-use krafka::{Kafka, KrafkaError, TopicInfo};
+use krafka::{Kafka, KrafkaError};
 use tokio::time::timeout;
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 

@@ -1,9 +1,9 @@
 //! Starts a new consumer group at the end of its topics.
 
-use krafka::KrafkaError;
 use krafka::admin::{AlterConsumerGroupOffsetsOptions, ListConsumerGroupOffsetsOptions};
 use krafka::consumer::{IsolationLevel, TopicPartition};
 use krafka::error::ErrorCode;
+use krafka::{KrafkaError, TopicInfo};
 use tracing::info;
 use weida_net::Disconnect;
 
@@ -12,7 +12,8 @@ use super::topics::Topics;
 use super::{Client, explain};
 use crate::topic::is_pattern;
 
-/// Commits the end of every partition, unless the group has members or an offset in the topics.
+/// Commits the end of every partition, unless the group has members or an offset in the topics, or
+/// has lost its offsets with a topic that `is_recreated`.
 ///
 /// This does not join the group, so it waits neither for a rebalance nor for the route. Returns
 /// whether the group had no offset in any topic.
@@ -20,6 +21,7 @@ pub(crate) async fn skip_old_records(
     client: &Client,
     group: &str,
     entries: &[String],
+    is_recreated: impl Fn(&TopicInfo) -> bool,
 ) -> Result<bool, Disconnect> {
     client.find_topics(entries).await?;
     for name in entries.iter().filter(|entry| !is_pattern(entry)) {
@@ -29,7 +31,7 @@ pub(crate) async fn skip_old_records(
         }
     }
     let topics = Topics::select(client, entries);
-    if topics.is_empty() {
+    if topics.is_empty() || topics.iter().any(is_recreated) {
         return Ok(false);
     }
     match commit_ends(client, group, &topics).await {

@@ -11,8 +11,8 @@
 
 mod assignment;
 mod partitions;
+mod topic_ids;
 
-use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -22,17 +22,20 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::SourceHandle;
-use weida_engine::adapter::source_state::{SourceState, StateRecorder, default_name};
+use weida_engine::adapter::source_state::{LastSeenRow, SourceState, StateRecorder, default_name};
 use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
 use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;
+use self::topic_ids::TopicIds;
 use super::ReportedState;
 use crate::client::fetcher::FetchClients;
 use crate::client::member::{Member, Rebalance};
 use crate::client::topics::Topics;
-use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, group, interrupted, start};
+use crate::client::{
+    Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
+};
 use crate::config::{SourceConfig, Start};
 use crate::metrics::ASSIGNMENTS;
 
@@ -56,8 +59,7 @@ pub(crate) struct Source {
     group: String,
     max_batch_bytes: usize,
     recorder: StateRecorder,
-    /// The IDs of the topics that the route has read, by name.
-    topic_ids: HashMap<String, [u8; 16]>,
+    topic_ids: TopicIds,
     state: ReportedState,
     assignments: Counter,
     /// Owns the route's series, so that they end with it.
@@ -96,6 +98,8 @@ impl Source {
             broker.name,
             endpoint.config.topic.join(", ")
         );
+        let last_seen = LastSeenRow::new(cx, &route.id, "kafka");
+        let topic_ids = TopicIds::new(last_seen, &broker.urls, &group);
         Ok(Self {
             handle: cx.source(&route.id)?,
             broker: Arc::clone(broker),
@@ -103,7 +107,7 @@ impl Source {
             group,
             max_batch_bytes: route.max_message_bytes.max(DEFAULT_BATCH_LIMIT),
             recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
-            topic_ids: HashMap::new(),
+            topic_ids,
             state: ReportedState::new(target),
             assignments: metrics.counter(&ASSIGNMENTS),
             _metrics: metrics,
@@ -172,9 +176,17 @@ impl Source {
 
     async fn consume(&mut self, session: &mut Session<'_>) -> Disconnect {
         let state = SourceState::AtBroker(format!("consumer group {:?}", session.group));
+        self.topic_ids.restore().await;
         if self.config.start == Start::New {
             self.report(Some(&JOINING));
-            let skipping = start::skip_old_records(session.client, session.group, session.entries);
+            let topic_ids = &self.topic_ids;
+            let is_recreated = |topic: &TopicInfo| topic_ids.is_recreated(topic);
+            let skipping = start::skip_old_records(
+                session.client,
+                session.group,
+                session.entries,
+                is_recreated,
+            );
             match session.stop.run_until_cancelled(Box::pin(skipping)).await {
                 Some(Ok(was_empty)) => {
                     if was_empty && self.recorder.contains(&state) {
@@ -194,7 +206,7 @@ impl Source {
             self.recorder.record_no_object();
         }
         while let Some(topics) = self.wait_until_ready(session).await {
-            self.report_recreated(&topics, session.entries);
+            self.report_recreated(&topics, session.entries).await;
             if let Err(disconnect) = Box::pin(self.be_member(session, &topics)).await {
                 return disconnect;
             }
@@ -203,22 +215,18 @@ impl Source {
     }
 
     /// Reports the topics that have another ID than when the route last read them.
-    fn report_recreated(&mut self, topics: &Topics, entries: &[String]) {
-        // A pattern can match ever new names, so only a named topic is kept while it is missing.
-        self.topic_ids
-            .retain(|name, _| entries.contains(name) || topics.number(name, 0).is_some());
-        // A broker without topic IDs reports zeros.
-        for topic in topics.iter().filter(|topic| topic.topic_id != [0; 16]) {
-            let name = &topic.name;
-            let before = self.topic_ids.insert(name.clone(), topic.topic_id);
-            if before.is_some_and(|before| before != topic.topic_id) {
+    async fn report_recreated(&mut self, topics: &Topics, entries: &[String]) {
+        for topic in topics.iter() {
+            if self.topic_ids.is_recreated(topic) {
                 let reason = format!(
-                    "topic {name} was deleted and created again; any records that the route had \
-                     not read are lost"
+                    "topic {} was deleted and created again; any records that the route had not \
+                     read are lost",
+                    topic.name
                 );
                 self.handle.report_gap(None, reason);
             }
         }
+        self.topic_ids.update(topics, entries).await;
     }
 
     /// Returns the topics once one exists and the route takes messages, or `None` to stop.

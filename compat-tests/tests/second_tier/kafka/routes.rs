@@ -22,6 +22,7 @@ async fn routes_from_and_to_kafka() {
         Box::pin(topics_may_come_late_grow_and_be_created_again(kafka, true)),
         Box::pin(renamed_route_continues_and_reports_deleted_records(kafka)),
         Box::pin(oversized_record_is_dead_lettered_alone(kafka)),
+        Box::pin(topic_that_is_created_again_while_the_gateway_is_off_is_reported(kafka)),
         Box::pin(large_backlog_waits_in_kafka(kafka)),
         Box::pin(route_is_flowing_while_a_record_crosses_a_slow_line(kafka)),
         Box::pin(commands_know_kafka(kafka)),
@@ -202,6 +203,33 @@ async fn renamed_route_continues_and_reports_deleted_records(kafka: &Kafka) {
     assert_eq!(gateway.sum("route_missed_total").await, 15.0);
     let status = async || api(&gateway, "status").await["alarms"].to_string();
     until("the alarm", status, |alarms| alarms.contains("source_gap")).await;
+}
+
+async fn topic_that_is_created_again_while_the_gateway_is_off_is_reported(kafka: &Kafka) {
+    let client = &kafka.client;
+    let folder = tempfile::tempdir().unwrap();
+    let config = copy(kafka, "r", "again");
+    let only_new = config.replace("topic = 'again-in'", "topic = 'again-in', start = 'new'");
+    assert_ne!(only_new, config);
+    create_both(kafka, "again", 1).await;
+    for (round, config, is_recreated) in [
+        (0, &config, false),
+        (1, &config, true),
+        (2, &config, false),
+        (3, &only_new, true),
+    ] {
+        if is_recreated {
+            client.call(json!(["delete", "again-in"])).await;
+            client.create("again-in", 1).await;
+        }
+        let records = numbered(round * 10..round * 10 + 10);
+        produce(client, "again-in", &records).await;
+        let mut gateway = Gateway::run_in(folder.path().into(), config).await;
+        expect_values(client, "again-out", &records).await;
+        let missed = gateway.sum("route_missed_total").await;
+        assert_eq!(missed, f64::from(is_recreated), "round {round}");
+        assert!(gateway.process.stop(TIMEOUT).await.unwrap().success());
+    }
 }
 
 async fn oversized_record_is_dead_lettered_alone(kafka: &Kafka) {
