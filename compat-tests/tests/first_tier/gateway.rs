@@ -5,6 +5,7 @@ mod admin_access;
 mod attacks;
 mod clients;
 mod connection_resets;
+mod data_folders;
 mod end_to_end_acks;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../examples/rumqttd.rs"]
