@@ -10,6 +10,8 @@
 //! The next route removes that mark, which is not a hop, and compares it with where it has read the
 //! message.
 
+use std::sync::OnceLock;
+
 use weida_engine::adapter::{GraphNode, Place};
 use weida_engine::{Envelope, GatewayId, ReservedNames, Route, Via};
 
@@ -72,6 +74,8 @@ impl PlaceMark {
 pub(super) struct BrokerEnd {
     protocol: &'static str,
     place: Place,
+    /// The name that a sink writes to, if every message gets the same.
+    static_name: OnceLock<String>,
 }
 
 impl BrokerEnd {
@@ -89,6 +93,7 @@ impl BrokerEnd {
         matches!(node, GraphNode::Broker(_)).then(|| Self {
             protocol,
             place: place.clone(),
+            static_name: OnceLock::new(),
         })
     }
 
@@ -112,8 +117,16 @@ impl BrokerEnd {
         match &self.place {
             Place::Unknown => None,
             Place::Topic | Place::TopicHeader(_) => {
+                if let Some(name) = self.static_name.get() {
+                    return self.topic(exchange, name);
+                }
                 let name = route.destination_name(envelope, &ReservedNames::NONE);
-                self.topic(exchange, &name.ok()?)
+                let name = name.ok()?;
+                let mark = self.topic(exchange, &name);
+                if route.topic.is_static() {
+                    self.static_name.get_or_init(|| name);
+                }
+                mark
             }
             Place::Node(name) => Some(self.mark("node", "", name)),
         }
