@@ -108,6 +108,14 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     // The slot is rarely in use, so it borrows from the other half. Its message is copied twice on
     // the way to the store. In 128 MiB, it holds 16 MiB, a common limit of brokers.
     let slot = usize::try_from(budget / 5 * 2).unwrap_or(usize::MAX);
+    // A source that waits for the slot may already hold `max_message_bytes`, even if its pool is
+    // smaller. With many routes, that leaves less for the slot's message and its two copies.
+    let excess = routes
+        .iter()
+        .filter(|route| route.source.read_ahead == ReadAhead::BytesOfAnySize)
+        .map(|route| route.route.max_message_bytes.saturating_sub(limit))
+        .fold(0, usize::saturating_add);
+    let slot = slot.saturating_sub(excess / 3);
     let slot = slot.min(RouteSettings::MAX_READ_BYTES);
     for route in routes {
         let pools = Pools::new(route, limit);

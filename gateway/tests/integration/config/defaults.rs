@@ -187,6 +187,27 @@ fn largest_dead_letter_from_an_mqtt_broker_follows_the_memory_and_the_queue() {
 }
 
 #[test]
+fn slot_leaves_room_for_the_sources_that_wait_for_it() {
+    for (routes, mebibytes) in [(15, 16), (40, 6), (100, 1)] {
+        let mut text = "[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'\n[[broker]]\n\
+                        name = 'b'\nurl = 'amqp://127.0.0.1'\nprotocol = 'amqp10'\n"
+            .to_owned();
+        text.extend((0..routes).map(|number| {
+            format!(
+                "[[route]]\nname = 'r{number}'\nfrom = {{ broker = 'b', queue = 'q{number}' }}\n\
+                 to = {{ broker = 'b', queue = 'out' }}\n"
+            )
+        }));
+        let config = match load_with(&text, &[]) {
+            Ok((config, _)) => config,
+            Err(report) => panic!("{}", report.to_text(false)),
+        };
+        let slot = config.routes[0].settings().max_oversize_bytes;
+        assert_eq!(slot, mebibytes << 20, "{routes} routes");
+    }
+}
+
+#[test]
 fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
     let limits = "overflow = 'spill'\n[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'";
     let settings = route(QUEUE, TO_CLIENTS, limits).settings();
