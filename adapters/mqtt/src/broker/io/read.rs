@@ -9,6 +9,8 @@ use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
+use crate::codec::pending_packet_bytes;
+
 const MIN_READ_BYTES: usize = 2 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
 /// An allocation that has held more than this is freed once its packets are decoded.
@@ -55,7 +57,8 @@ impl ReadBuffer {
             self.bytes = BytesMut::new();
         }
         if self.bytes.capacity() - self.bytes.len() < self.next_bytes / 2 {
-            self.bytes.reserve(self.next_bytes);
+            self.bytes
+                .reserve(self.next_bytes + self.rest_of_large_packet());
         }
         let capacity = (self.bytes.capacity() - self.bytes.len()).min(MAX_READ_BYTES);
         let mut spare = (&mut self.bytes).limit(capacity);
@@ -65,6 +68,20 @@ impl ReadBuffer {
             self.peak_bytes = self.peak_bytes.max(self.bytes.len());
         }
         Poll::Ready(read)
+    }
+
+    /// Returns the missing bytes of a large packet once an eighth of it has arrived, and 0 before.
+    ///
+    /// A buffer that only doubles leaves the packet's size to the allocator again. But a header
+    /// alone must not cause a large allocation.
+    fn rest_of_large_packet(&self) -> usize {
+        let buffered = self.bytes.len();
+        let total = pending_packet_bytes(&self.bytes).unwrap_or(0);
+        if total > MAX_KEPT_BYTES && buffered >= total / 8 {
+            total.saturating_sub(buffered)
+        } else {
+            0
+        }
     }
 
     /// Reads into a stack buffer, so that an idle connection holds no heap memory.
@@ -117,6 +134,19 @@ mod tests {
         buffer.shrink();
         assert!(packet.is_unique());
         assert_eq!(buffer.bytes[..], [7]);
+    }
+
+    #[tokio::test]
+    async fn buffer_of_a_large_packet_has_about_its_size() {
+        let mut input = vec![0x30, 0x80, 0x80, 0xc0, 0x02];
+        input.resize(input.len() + (5 << 20), 7);
+        let mut stream = &input[..];
+        let mut buffer = ReadBuffer::new();
+        while buffer.bytes.len() < input.len() {
+            let read = poll_fn(|cx| buffer.poll_fill(&mut stream, cx)).await;
+            assert!(read.unwrap() <= MAX_READ_BYTES);
+        }
+        assert!(buffer.bytes.capacity() <= input.len() + MAX_READ_BYTES);
     }
 
     #[tokio::test]
