@@ -4,7 +4,7 @@ use weida_engine::{DropCause, Outcome, Refusal};
 
 use super::peer::id;
 use super::*;
-use crate::codec::{Ack, Packet, QoS, ReasonCode};
+use crate::codec::{Ack, Packet, PacketType, QoS, ReasonCode};
 
 /// [MQTT5 4.6]
 #[tokio::test(start_paused = true)]
@@ -116,6 +116,23 @@ async fn oversized_message_is_dead_lettered_and_the_next_is_delivered() {
         assert_eq!(fixture.metrics.status.snapshot().connects, 1);
         fixture.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_read_behind_a_large_message_that_is_not_dead_lettered_yet() {
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
+    let mut peer = fixture.accept_connection(false).await;
+    probe.pause(true);
+    let large = "x".repeat(5 << 20);
+    peer.publish("a", &large, QoS::AtLeastOnce, 1).await;
+    peer.publish("a", "small", QoS::AtLeastOnce, 2).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(fixture.metrics.packets_in(PacketType::Publish).get(), 1);
+    probe.pause(false);
+    for _ in 0..2 {
+        assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
+    }
+    fixture.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

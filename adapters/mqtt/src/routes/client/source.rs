@@ -197,6 +197,9 @@ pub(crate) struct BrokerRouteSource {
     /// message failed. All later messages are then left too, so that the broker redelivers them in
     /// order.
     overflowed: bool,
+    /// A large message that the route has yet to dead-letter. Reading pauses meanwhile, because the
+    /// way to the store takes several times its size.
+    oversized: Option<AckTag>,
     recall: Recall,
     is_active: bool,
     state: Option<ConnectionState>,
@@ -218,6 +221,7 @@ impl BrokerRouteSource {
             headers: HeaderCache::default(),
             flow: Qos0Flow::Flowing,
             overflowed: false,
+            oversized: None,
             recall: Recall::No,
             is_active: false,
             state: None,
@@ -245,6 +249,10 @@ impl BrokerRouteSource {
     fn backlog_reaches(&self, (messages, divisor): (usize, usize)) -> bool {
         let bytes = self.handle.settings().window_bytes / divisor;
         self.handle.backlog() >= messages || self.handle.backlog_bytes() >= bytes
+    }
+
+    fn is_full(&self) -> bool {
+        self.defers_acks && (self.oversized.is_some() || self.handle.is_window_full())
     }
 
     fn is_idle(&self) -> bool {
@@ -381,6 +389,9 @@ impl BrokerRouteSource {
             let (cause, reason) = defect.describe(limit);
             self.handle.reject(tag, envelope, cause, reason);
         } else if bytes > limit {
+            if tag.is_some() && bytes >= self.handle.settings().window_bytes / BLOCK_THRESHOLD.1 {
+                self.oversized = tag;
+            }
             let reason = too_large(bytes, limit);
             self.handle
                 .reject(tag, envelope, DropCause::TooLarge, reason);
@@ -409,6 +420,7 @@ impl BrokerRouteSource {
     ) -> bool {
         let changed = self.handle.poll_acks(cx, acks).is_ready();
         for ack in acks.drain(..) {
+            self.oversized.take_if(|tag| *tag == ack.tag);
             if self.config.route.is_request {
                 if let Some(requester) = self.requesters.remove(&ack.tag) {
                     requests.reply(requester, &ack.outcome);
@@ -778,7 +790,7 @@ impl BrokerSources {
             if let Qos0Flow::Blocking { until } = source.flow {
                 self.blocked_until.get_or_insert(until);
             }
-            self.is_full |= source.defers_acks && source.handle.is_window_full();
+            self.is_full |= source.is_full();
         }
         routed
     }
@@ -828,7 +840,7 @@ impl BrokerSources {
                 Qos0Flow::Blocking { until } => self.blocked_until = Some(until),
                 Qos0Flow::Flowing | Qos0Flow::Lagging => {}
             }
-            self.is_full |= source.defers_acks && source.handle.is_window_full();
+            self.is_full |= source.is_full();
             source.is_active = !source.is_idle();
             source.is_active
         });
