@@ -284,7 +284,7 @@ fn connector_config(
 
 fn check_channels(spec: &ComponentSpec<Amqp091Broker>, out: &mut Diagnostics) {
     let instance = spec.instance();
-    let needed = connector_config(spec, None).publisher_count();
+    let needed = connector_config(spec, None).channel_count();
     let limit = instance.options.amqp.channel_max.map(Count::get);
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         report!(out, error "E007" at instance.section.value("amqp.channel_max"),

@@ -19,6 +19,9 @@ use crate::stream::PositionStore;
 
 /// The smallest derived `channel_max`.
 const MIN_CHANNELS: usize = 64;
+/// The most connections for the sources of a broker. `lapin` runs a thread for each, for which the
+/// allocator keeps up to 2 MiB after large messages.
+const MAX_CONSUMING_CONNECTIONS: usize = 8;
 
 /// A broker and its routes.
 #[derive(Debug, Clone)]
@@ -34,11 +37,16 @@ pub struct ConnectorConfig {
 }
 
 impl ConnectorConfig {
-    /// Returns the number of routes that publish, including those that only publish replies. Each
-    /// keeps a channel open on their shared connection.
-    pub(crate) fn publisher_count(&self) -> usize {
+    /// Returns the number of routes that publish, including those that only publish replies.
+    fn publisher_count(&self) -> usize {
         let repliers = self.sources.iter().filter(|source| source.route.is_request);
         self.sinks.len() + repliers.count()
+    }
+
+    /// Returns the number of channels that the routes keep open on the busiest connection.
+    pub(crate) fn channel_count(&self) -> usize {
+        let consumers = self.sources.len().div_ceil(MAX_CONSUMING_CONNECTIONS);
+        consumers.max(self.publisher_count())
     }
 }
 
@@ -47,8 +55,8 @@ impl ConnectorConfig {
 /// Consumers and publishers use separate connections. A broker that is short of memory or disk
 /// stops reading from a connection that publishes, which would also hold up acknowledgements.
 ///
-/// Each source has its own connection. On a slow line, a large message holds up all deliveries
-/// behind it, and can end the connection.
+/// Sources share connections only if there are many. On a slow line, a large message holds up all
+/// deliveries behind it, and can end the connection.
 pub struct Connector {
     connections: Vec<ManagedConnection>,
     sources: Vec<(QueueConsumer, PositionStore, ManagedConnection)>,
@@ -70,7 +78,7 @@ impl Connector {
     ) -> Result<Self, RouteTableError> {
         let publishers = config.publisher_count();
         // A route may have a second channel open while it declares a queue.
-        let channels = (2 * publishers).clamp(MIN_CHANNELS, u16::MAX.into());
+        let channels = (2 * config.channel_count()).clamp(MIN_CHANNELS, u16::MAX.into());
         config
             .broker
             .amqp
@@ -86,15 +94,14 @@ impl Connector {
             pace: Pace::Normal,
         };
         let publishing = new_connection("writes");
-        let mut connections = Vec::new();
+        let consuming = config.sources.len().min(MAX_CONSUMING_CONNECTIONS);
+        let mut connections: Vec<_> = (0..consuming).map(|_| new_connection("reads")).collect();
         let mut sources = Vec::new();
         let mut sinks = Vec::new();
         let origin = broker.session_ref();
-        for source in config.sources {
+        for (source, consuming) in config.sources.into_iter().zip(connections.iter().cycle()) {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
-            let consuming = new_connection("reads");
             let state = consuming.subscribe();
-            connections.push(consuming);
             let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
@@ -191,5 +198,36 @@ impl std::fmt::Debug for Connector {
         f.debug_struct("Connector")
             .field("connections", &self.connections.len())
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::{MemoryRouteTable, Outcome, Route, RouteId, Template};
+
+    use super::*;
+    use crate::{AMQP, URLS};
+
+    #[tokio::test]
+    async fn many_sources_share_a_bounded_number_of_connections() {
+        for (count, receivers) in [(2, vec![1; 2]), (80, vec![10; 8])] {
+            let route_table = MemoryRouteTable::new();
+            let sources = (0..count).map(|number| {
+                let name = format!("queue-{number}");
+                route_table.add_ingress(&name, Outcome::Receipt);
+                let route = Route::new(RouteId::new(&name), Template::identity(&AMQP));
+                QueueSource::new(route, &name)
+            });
+            let config = ConnectorConfig {
+                broker: Broker::new("rabbit", URLS.parse("amqp://localhost").unwrap()),
+                sources: sources.collect(),
+                sinks: Vec::new(),
+                drain_timeout: Duration::ZERO,
+            };
+            let connector = Connector::new(config, &route_table.context()).unwrap();
+            let connections = connector.connections.iter();
+            let counts = connections.map(|connection| connection.state.receiver_count());
+            assert_eq!(counts.collect::<Vec<_>>(), receivers);
+        }
     }
 }

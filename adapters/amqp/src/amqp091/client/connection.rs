@@ -61,15 +61,16 @@ impl Connection {
         self.heartbeat.pace
     }
 
-    /// Makes the connection end as soon as a download needs [`Pace::Slow`]. Call this only if the
-    /// queue outlasts the connection.
-    pub(crate) fn give_up_slow_downloads(&self) {
-        self.heartbeat.give_up_slow_downloads();
+    /// Records a consumer. If all queues outlast the connection, it ends as soon as a download needs
+    /// [`Pace::Slow`].
+    pub(crate) fn add_consumer(&self, is_queue_kept: bool) {
+        self.heartbeat.add_consumer(is_queue_kept);
     }
 
-    /// Returns whether the connection has ended in a download that needs [`Pace::Slow`].
-    pub(crate) fn needs_slow_pace(&self) -> bool {
-        self.heartbeat.needs_slow_pace()
+    /// Returns whether the connection has ended in a download on `channel` that needs
+    /// [`Pace::Slow`].
+    pub(crate) fn needs_slow_pace(&self, channel: &Channel) -> bool {
+        self.heartbeat.needs_slow_pace(channel.inner.id())
     }
 
     /// Waits until [`Pace::Slow`] is no longer needed.
@@ -78,12 +79,16 @@ impl Connection {
         self.heartbeat.downloads_ended(held).await;
     }
 
-    /// Keeps a route from showing as idle while a large message arrives.
-    pub(crate) async fn report_downloads(&self, route: SourceHandle) -> Infallible {
+    /// Keeps a route from showing as idle while a large message arrives on its channel.
+    pub(crate) async fn report_downloads(
+        &self,
+        channel: &Channel,
+        route: SourceHandle,
+    ) -> Infallible {
         const INTERVAL: Duration = Duration::from_secs(3);
         loop {
             sleep(INTERVAL).await;
-            if self.heartbeat.is_downloading(INTERVAL) {
+            if self.heartbeat.is_downloading(channel.inner.id(), INTERVAL) {
                 route.report_progress();
             }
         }

@@ -28,10 +28,17 @@ pub(crate) enum Pace {
     Slow,
 }
 
+/// The part of a message body that has yet to arrive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PartialBody {
+    pub(super) channel: u16,
+    pub(super) remaining_bytes: u64,
+}
+
 /// A message body that is arriving.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Download {
-    pub(super) remaining_bytes: u64,
+    pub(super) body: PartialBody,
     pub(super) started_at: Instant,
     sample_started_at: Instant,
     sample_bytes: u64,
@@ -40,9 +47,9 @@ pub(super) struct Download {
 }
 
 impl Download {
-    pub(super) const fn new(remaining_bytes: u64, now: Instant) -> Self {
+    pub(super) const fn new(body: PartialBody, now: Instant) -> Self {
         Self {
-            remaining_bytes,
+            body,
             started_at: now,
             sample_started_at: now,
             sample_bytes: 0,
@@ -51,14 +58,14 @@ impl Download {
     }
 
     pub(super) fn on_read(&mut self, bytes: u64, now: Instant) {
-        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+        self.body.remaining_bytes = self.body.remaining_bytes.saturating_sub(bytes);
         self.sample_bytes += bytes;
         let elapsed = now - self.sample_started_at;
         if elapsed < SAMPLE_TIME {
             return;
         }
         let rate = self.sample_bytes as f64 / elapsed.as_secs_f64();
-        if self.remaining_bytes as f64 > rate * TOO_LONG.as_secs_f64() {
+        if self.body.remaining_bytes as f64 > rate * TOO_LONG.as_secs_f64() {
             self.slow_samples += 1;
         } else {
             self.slow_samples = 0;
@@ -80,13 +87,17 @@ mod tests {
     /// Returns the share of a body that has arrived when it is found to be too slow.
     fn wasted_share(bytes: u64, rate: u64, blackout: Duration) -> Option<f64> {
         let mut now = Instant::now();
-        let mut download = Download::new(bytes, now);
+        let body = PartialBody {
+            channel: 1,
+            remaining_bytes: bytes,
+        };
+        let mut download = Download::new(body, now);
         now += blackout;
-        while download.remaining_bytes > 0 {
+        while download.body.remaining_bytes > 0 {
             now += Duration::from_millis(100);
             download.on_read(rate / 10, now);
             if download.is_too_slow() {
-                return Some(1.0 - download.remaining_bytes as f64 / bytes as f64);
+                return Some(1.0 - download.body.remaining_bytes as f64 / bytes as f64);
             }
         }
         None

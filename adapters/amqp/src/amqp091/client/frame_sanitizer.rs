@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 use weida_engine::message::header_value;
 
-use super::download::Pace;
+use super::download::{Pace, PartialBody};
 use super::heartbeat::HeartbeatMonitor;
 use super::read_window::ReadWindows;
 use super::returns::ReturnTracker;
@@ -136,8 +136,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for SanitizedStream<S> {
                 is_amqp10.store(true, Ordering::Relaxed);
                 return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
             }
-            if let Some(remaining_bytes) = sanitizer.scan(heartbeat.pace) {
-                heartbeat.record_body(remaining_bytes);
+            if let Some(body) = sanitizer.scan(heartbeat.pace) {
+                heartbeat.record_body(body);
             }
         }
     }
@@ -192,8 +192,8 @@ struct FrameSanitizer {
 
 impl FrameSanitizer {
     /// Advances `ready` over complete frames and over bytes that need no inspection. Returns the
-    /// size of the rest of a message body that these bytes have begun.
-    fn scan(&mut self, pace: Pace) -> Option<u64> {
+    /// rest of a message body that these bytes have begun.
+    fn scan(&mut self, pace: Pace) -> Option<PartialBody> {
         let mut body = None;
         loop {
             let rest = self.buffer.len() - self.ready;
@@ -247,7 +247,10 @@ impl FrameSanitizer {
                 if frame[0] == HEADER_FRAME {
                     let size = body_size(&frame[FRAME_HEADER_SIZE..frame_len]);
                     let remaining_bytes = size.saturating_sub((rest - frame_len) as u64);
-                    body = (remaining_bytes > 0).then_some(remaining_bytes);
+                    body = (remaining_bytes > 0).then_some(PartialBody {
+                        channel,
+                        remaining_bytes,
+                    });
                     self.skipping_channels.retain(|other| *other != channel);
                     let header = &mut frame[FRAME_HEADER_SIZE..frame_len - 1];
                     if !admit_body(header, channel, &self.windows) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::download::{Download, Pace};
+use super::download::{Download, Pace, PartialBody};
 
 /// A message that has been arriving for this long counts as a long download.
 const LONG_DOWNLOAD: Duration = Duration::from_secs(10);
@@ -38,8 +38,8 @@ struct State {
     download: Option<Download>,
     /// The last read that belonged to a long download.
     last_long_read: Option<Instant>,
-    /// Whether a download that is too slow ends the connection.
-    may_give_up: bool,
+    /// Whether a download that is too slow ends the connection. `None` until it has a consumer.
+    may_give_up: Option<bool>,
     has_expired: bool,
     read_waker: Waker,
 }
@@ -50,7 +50,7 @@ impl HeartbeatMonitor {
             last_read: Instant::now(),
             download: None,
             last_long_read: None,
-            may_give_up: false,
+            may_give_up: None,
             has_expired: false,
             read_waker: Waker::noop().clone(),
         };
@@ -61,9 +61,11 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Lets a download that is too slow end a connection at [`Pace::Normal`].
-    pub(super) fn give_up_slow_downloads(&self) {
-        self.state.lock().may_give_up = self.pace == Pace::Normal;
+    /// Records a consumer, and whether its queue outlasts the connection.
+    pub(super) fn add_consumer(&self, is_queue_kept: bool) {
+        let mut state = self.state.lock();
+        let may_give_up = is_queue_kept && self.pace == Pace::Normal;
+        state.may_give_up = Some(may_give_up && state.may_give_up != Some(false));
     }
 
     /// Records and returns the result of a read, or returns an error once the connection has to
@@ -79,12 +81,12 @@ impl HeartbeatMonitor {
                 state.last_read = Instant::now();
                 if let Some(download) = &mut state.download {
                     download.on_read(*bytes as u64, state.last_read);
-                    state.has_expired |= download.is_too_slow() && state.may_give_up;
+                    state.has_expired |= download.is_too_slow() && state.may_give_up == Some(true);
                     if state.last_read >= download.started_at + LONG_DOWNLOAD {
                         state.last_long_read = Some(state.last_read);
                     }
                 }
-                (state.download).take_if(|download| download.remaining_bytes == 0);
+                (state.download).take_if(|download| download.body.remaining_bytes == 0);
             }
             Poll::Ready(Err(_)) => {}
             Poll::Pending => state.read_waker.clone_from(cx.waker()),
@@ -96,25 +98,27 @@ impl HeartbeatMonitor {
     }
 
     /// Records that the last read has begun a message body.
-    pub(super) fn record_body(&self, remaining_bytes: u64) {
+    pub(super) fn record_body(&self, body: PartialBody) {
         let mut state = self.state.lock();
-        state.download = Some(Download::new(remaining_bytes, state.last_read));
+        state.download = Some(Download::new(body, state.last_read));
     }
 
-    /// Returns whether a body is arriving, and has moved within `time`.
-    pub(super) fn is_downloading(&self, time: Duration) -> bool {
+    /// Returns whether a body is arriving on `channel`, and has moved within `time`.
+    pub(super) fn is_downloading(&self, channel: u16, time: Duration) -> bool {
         let state = self.state.lock();
-        state.download.is_some() && state.last_read.elapsed() < time
+        let is_on_channel = |download: Download| download.body.channel == channel;
+        state.download.is_some_and(is_on_channel) && state.last_read.elapsed() < time
     }
 
-    /// Returns whether a body is incomplete, and needs [`Pace::Slow`].
-    pub(super) fn needs_slow_pace(&self) -> bool {
+    /// Returns whether a body on `channel` is incomplete, and needs [`Pace::Slow`].
+    pub(super) fn needs_slow_pace(&self, channel: u16) -> bool {
         let state = self.state.lock();
         // The broker may cut off a message soon after its start, because of the one before it.
         let is_recent = |at: Instant| state.last_read < at + SEND_TIMEOUT;
         let was_long = state.last_long_read.is_some_and(is_recent);
-        let needs_slow_pace = |download: Download| was_long || download.is_too_slow();
-        state.download.is_some_and(needs_slow_pace)
+        state.download.is_some_and(|download| {
+            download.body.channel == channel && (was_long || download.is_too_slow())
+        })
     }
 
     /// Waits until [`Pace::Slow`] is no longer needed. `held` returns the tag of the delivery that
@@ -187,9 +191,14 @@ mod tests {
 
     use super::*;
 
-    /// Reads a body at 8 kB/s.
+    const BODY: PartialBody = PartialBody {
+        channel: 7,
+        remaining_bytes: 800_000,
+    };
+
+    /// Reads the body at 8 kB/s.
     async fn download(monitor: &HeartbeatMonitor) -> io::Result<()> {
-        monitor.record_body(800_000);
+        monitor.record_body(BODY);
         for _ in 0..100 {
             sleep(Duration::from_secs(1)).await;
             poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(8000)), cx)).await?;
@@ -199,13 +208,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_download_ends_a_connection_unless_a_queue_would_end_with_it() {
-        for is_queue_kept in [true, false] {
+        for (queues_kept, is_given_up) in [
+            (&[true, true][..], true),
+            (&[false, true], false),
+            (&[], false),
+        ] {
             let monitor = HeartbeatMonitor::new(Duration::from_secs(10));
-            if is_queue_kept {
-                monitor.give_up_slow_downloads();
+            for is_kept in queues_kept {
+                monitor.add_consumer(*is_kept);
             }
-            assert_eq!(download(&monitor).await.is_err(), is_queue_kept);
-            assert_eq!(monitor.needs_slow_pace(), is_queue_kept);
+            assert_eq!(download(&monitor).await.is_err(), is_given_up);
+            assert_eq!(monitor.needs_slow_pace(BODY.channel), is_given_up);
+            assert!(!monitor.needs_slow_pace(BODY.channel + 1));
         }
     }
 
@@ -217,8 +231,8 @@ mod tests {
             sleep(pause).await;
             let read = poll_fn(|cx| monitor.record_read(Poll::Ready(Ok(100)), cx));
             read.await.unwrap();
-            monitor.record_body(800_000);
-            assert_eq!(monitor.needs_slow_pace(), needs_slow_pace);
+            monitor.record_body(BODY);
+            assert_eq!(monitor.needs_slow_pace(BODY.channel), needs_slow_pace);
         }
     }
 
@@ -226,7 +240,7 @@ mod tests {
     async fn slow_pace_lasts_until_shortly_after_a_long_download_is_acknowledged() {
         let mut monitor = HeartbeatMonitor::new(Duration::from_secs(1));
         monitor.pace = Pace::Slow;
-        monitor.give_up_slow_downloads();
+        monitor.add_consumer(true);
         let started = Instant::now();
         let ended = monitor.downloads_ended(|| (started.elapsed().as_secs() < 200).then_some(1));
         tokio::select! {

@@ -4,7 +4,7 @@
 //! broker puts the unacknowledged ones back in their original order. A quorum queue counts each
 //! return against the message's delivery limit, so the source returns messages as rarely as it can.
 //!
-//! A source whose message is too large for the line moves to a second connection at
+//! A source whose message is too large for the line moves to a dedicated connection at
 //! [`Pace::Slow`], until such messages have stopped.
 
 mod acks;
@@ -174,7 +174,7 @@ impl QueueConsumer {
         self.connection.next(stop, report).await
     }
 
-    /// Consumes on one channel of the connection at [`Pace::Slow`], unless that does not open in time.
+    /// Consumes on one channel of a dedicated connection, unless that does not open in time.
     async fn serve_slowly(
         &mut self,
         managed: &ManagedConnection,
@@ -182,8 +182,8 @@ impl QueueConsumer {
         drain: Duration,
     ) -> ControlFlow<()> {
         info!(route = %self.config.route.name, "opening a connection for a long download");
-        let slow = SharedConnection::new(managed.subscribe());
-        let normal = std::mem::replace(&mut self.connection, slow);
+        let dedicated = SharedConnection::new(managed.subscribe());
+        let shared = std::mem::replace(&mut self.connection, dedicated);
         // Each of the two connections counts its own generations.
         self.found_in_generation = 0;
         let consume = async {
@@ -195,7 +195,7 @@ impl QueueConsumer {
             }
         };
         let flow = Box::pin(managed.run_during(consume)).await;
-        self.connection = normal;
+        self.connection = shared;
         self.found_in_generation = 0;
         flow
     }
@@ -285,7 +285,7 @@ impl QueueConsumer {
         let route = self.config.route.name.clone();
         // The broker's response to a declaration would end a long download.
         let is_watched = topology.needs_watching() && connection.pace() == Pace::Normal;
-        let downloads = connection.report_downloads(self.handle.fork());
+        let downloads = connection.report_downloads(&channel, self.handle.fork());
         let window = connection.read_window(&channel, self.window_limits());
         let mut session = ConsumeSession::new(self, connection, &channel, &window, &queue);
         let end = tokio::select! {
@@ -301,7 +301,7 @@ impl QueueConsumer {
         drop(session);
         self.lower_prefetch(&window);
         self.needs_slot = window.needs_slot();
-        self.needs_slow_pace = end.is_err() && connection.needs_slow_pace();
+        self.needs_slow_pace = end.is_err() && connection.needs_slow_pace(&channel);
         end
     }
 
@@ -393,9 +393,7 @@ impl QueueConsumer {
             .await?;
         let is_temporary = |queue: &Queue| queue.auto_delete || queue.exclusive;
         let declared = config.topology.queue(&config.queue);
-        if !config.queue.is_empty() && !declared.is_some_and(is_temporary) {
-            connection.give_up_slow_downloads();
-        }
+        connection.add_consumer(!config.queue.is_empty() && !declared.is_some_and(is_temporary));
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
     }
