@@ -35,6 +35,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
 const BAD_LOGIN: &str = "the broker rejected the credentials";
 const BAD_VHOST: &str = "the broker denied access to the virtual host";
+const CONNECTION_LIMIT: &str =
+    "the broker's connection limit is reached; raise `max-connections` of the user or virtual host";
 pub(crate) const ONLY_AMQP10: &str =
     "the broker speaks AMQP 1.0, not 0-9-1; set `protocol = \"amqp10\"` in its `[[broker]]` table";
 const CONSUMERS_UNKNOWN: &str = "a broker does not report what its consumers do";
@@ -99,6 +101,10 @@ impl<O: Default> Broker<O> {
 
     pub(crate) fn bad_vhost(&self) -> Disconnect {
         self.rejected(BAD_VHOST)
+    }
+
+    pub(crate) fn connection_limit(&self) -> Disconnect {
+        self.rejected(CONNECTION_LIMIT)
     }
 
     fn rejected(&self, reason: &'static str) -> Disconnect {

@@ -137,6 +137,10 @@ async fn handshake(
 fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
     match error.code() {
         Some(403) => broker.bad_login().with_detail(error),
+        // RabbitMQ uses the same code for a denied virtual host.
+        Some(530) if error.to_string().contains("connection limit") => {
+            broker.connection_limit().with_detail(error)
+        }
         Some(530 | 402) => broker.bad_vhost().with_detail(error),
         _ => error.to_disconnect(),
     }
@@ -243,6 +247,14 @@ mod tests {
                 "{code}"
             );
         }
+    }
+
+    #[test]
+    fn connection_limit_is_not_reported_as_a_denied_virtual_host() {
+        let broker = Broker::new("rabbit", crate::URLS.parse("amqp://localhost").unwrap());
+        let text = "connection refused for user 'gw': user connection limit (4) is reached".into();
+        let disconnect = handshake_failure(&broker, &ClientError::Exception { code: 530, text });
+        assert!(disconnect.reason.contains("connection limit"));
     }
 
     #[test]
