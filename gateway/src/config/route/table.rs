@@ -75,7 +75,8 @@ pub struct RouteOptions {
     /// Skips messages whose ID was delivered recently. IDs are tracked per sender and topic.
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
-    /// `delivery = "at-most-once"`. Other messages do not expire.
+    /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may
+    /// state other defaults.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
