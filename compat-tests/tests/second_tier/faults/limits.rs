@@ -109,6 +109,10 @@ async fn drain(driver: &Driver, sizes: &[usize]) -> TestResult<BTreeMap<String, 
     let started = Instant::now();
     add_backlogs(driver, sizes);
     let mut waiting = driver.deployment.flows.all();
+    // A restart also edits the routes.
+    if let Some(routes) = &driver.routes {
+        waiting.retain(|flow| !routes.is_removed(&flow.name));
+    }
     let is_drained = || {
         waiting.retain(|flow| {
             let record = flow.record();
