@@ -267,7 +267,12 @@ impl Connection {
 
     fn decode(&mut self, src: &mut BytesMut, now: Instant) -> Result<Option<Event>, Violation> {
         match self.decoder.decode(src)? {
-            Decoded::NeedMore(_) => Ok(None),
+            Decoded::NeedMore(_) => {
+                if let Phase::Connected(established) = &mut self.phase {
+                    established.keep_alive.on_incomplete_packet(src.len(), now);
+                }
+                Ok(None)
+            }
             Decoded::Packet(packet) => self.on_packet(packet, now).map(Some),
         }
     }

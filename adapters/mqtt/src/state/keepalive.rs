@@ -4,13 +4,19 @@ use std::time::{Duration, Instant};
 
 use crate::codec::Version;
 
+/// The bytes of an incomplete packet that restart the timer.
+const PROGRESS_BYTES: usize = 1024;
+
 /// The Keep Alive timer of one connection.
 ///
-/// Only complete incoming packets restart it, so a client cannot stay connected by trickling bytes.
+/// Each incoming packet restarts it. So does each KiB of a large packet, because a client cannot
+/// send a ping in the middle of one. A trickle of single bytes does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepAlive {
     timeout: Option<Duration>,
-    last_packet: Instant,
+    restarted_at: Instant,
+    /// The size that the incomplete packet had when it last restarted the timer.
+    counted_bytes: usize,
 }
 
 /// How the server treats a Keep Alive of 0.
@@ -31,7 +37,8 @@ impl KeepAlive {
             (secs > 0).then(|| Duration::from_millis(u64::from(secs).saturating_mul(1500)));
         Self {
             timeout,
-            last_packet: now,
+            restarted_at: now,
+            counted_bytes: 0,
         }
     }
 
@@ -45,13 +52,22 @@ impl KeepAlive {
 
     /// Restarts the timer after a complete packet.
     pub const fn on_packet(&mut self, now: Instant) {
-        self.last_packet = now;
+        self.restarted_at = now;
+        self.counted_bytes = 0;
+    }
+
+    /// Restarts the timer if an incomplete packet, which now has `bytes`, has grown enough.
+    pub const fn on_incomplete_packet(&mut self, bytes: usize, now: Instant) {
+        if bytes.saturating_sub(self.counted_bytes) >= PROGRESS_BYTES {
+            self.restarted_at = now;
+            self.counted_bytes = bytes;
+        }
     }
 
     /// Returns when the timer expires, or `None` if it is disabled.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
-        self.last_packet.checked_add(self.timeout?)
+        self.restarted_at.checked_add(self.timeout?)
     }
 
     /// Returns whether the timer has expired.

@@ -30,7 +30,25 @@ fn keep_alive_expires_after_one_and_a_half_intervals() {
 }
 
 #[test]
-fn only_complete_packets_reset_keep_alive() {
+fn slow_upload_outlasts_keep_alive_but_a_trickle_does_not() {
+    for (bytes_per_second, expected) in [(1000, None), (10, Some(Violation::KeepAliveTimeout))] {
+        let mut now = start_time();
+        let connect = connect_with_keep_alive(Version::V311, 10);
+        let mut connection = connected_with(ServerLimits::default(), connect, now);
+        // The start of a PUBLISH of 512 KiB.
+        let mut input = BytesMut::from(&[0x30, 0x80, 0x80, 0x20, 0, 1, b't'][..]);
+        let timeout = (0..100).find_map(|_| {
+            now += Duration::from_secs(1);
+            input.resize(input.len() + bytes_per_second, 0);
+            assert_eq!(connection.receive(&mut input, now), Ok(None));
+            connection.on_timeout(now)
+        });
+        assert_eq!(timeout, expected);
+    }
+}
+
+#[test]
+fn small_packet_resets_keep_alive_only_when_complete() {
     let now = start_time();
     let mut connection = connected_with(
         ServerLimits::default(),
