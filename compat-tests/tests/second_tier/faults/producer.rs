@@ -175,7 +175,11 @@ async fn mqtt_qos_0(broker: SocketAddr, topic: &str, flow: &MessageSeries) -> Te
 }
 
 async fn mqtt(broker: SocketAddr, topic: &str, flow: &MessageSeries) -> TestResult {
-    let options = mqtt_options(&flow.name, broker);
+    let mut options = mqtt_options(&flow.name, broker);
+    // The client gives up on a ping that waits behind its own upload for a whole interval.
+    if !flow.record().fillers.is_empty() {
+        options.set_keep_alive(Duration::from_secs(600));
+    }
     let (client, mut events) = AsyncClient::new(options, BURST as usize);
     loop {
         let burst = next_burst(flow).await;
