@@ -26,15 +26,18 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The throughput of a 10 Gbit/s network.
 const BYTES_PER_MILLI: u64 = 1_250_000;
-/// A size for which mimalloc uses a page of its own.
-const LARGE_BLOCK_BYTES: usize = 1 << 20;
+/// A size that no address space has room for.
+const IMPOSSIBLE_BYTES: usize = usize::MAX / 4;
 
-/// Makes the allocator return to the kernel what has been free for a second.
+/// Makes the allocator return its free pages to the kernel.
 ///
-/// mimalloc does that only when it frees a page. A gateway that is idle, or that has stopped
-/// reading because of the pressure, frees none, so its resident memory would never fall.
+/// mimalloc keeps them for a second, or indefinitely if the gateway is idle. With large messages,
+/// a second of free pages can fill a small container. `mi_collect` needs `unsafe`, but mimalloc
+/// does the same before it lets an allocation fail.
 fn release_free_memory() {
-    drop(black_box(Vec::<u8>::with_capacity(LARGE_BLOCK_BYTES)));
+    let mut block = Vec::<u8>::new();
+    let _: Result<(), _> = block.try_reserve_exact(IMPOSSIBLE_BYTES);
+    black_box(block);
 }
 
 /// Returns the time in which a fast network can fill half of the remaining memory.
@@ -123,6 +126,23 @@ fn log_level(level: PressureLevel, used: u64, limits: MemoryLimits) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[global_allocator]
+    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn free_memory_is_released_at_once() {
+        if !weida_testkit::in_own_process() {
+            return;
+        }
+        let messages = black_box(vec![vec![1_u8; 1 << 20]; 64]);
+        let full = anonymous_bytes().unwrap();
+        drop(messages);
+        release_free_memory();
+        let released = full.saturating_sub(anonymous_bytes().unwrap());
+        assert!(released > 60 << 20, "{released}");
+    }
 
     #[test]
     fn level_rises_at_each_limit_and_falls_below_the_lower_one() {
