@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
@@ -34,7 +34,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct RouteWaker {
     /// Whether there has been no wakeup since the last poll.
     is_idle: AtomicBool,
-    task: AtomicWaker,
+    /// A wakeup leaves this in place. It may arrive after the task has already seen its flag, and
+    /// the task then does not register again.
+    task: Mutex<Option<Waker>>,
 }
 
 impl RouteWaker {
@@ -44,7 +46,10 @@ impl RouteWaker {
         if self.is_idle.load(Ordering::SeqCst) {
             return false;
         }
-        self.task.register(cx.waker());
+        let mut task = self.task.lock();
+        if task.as_ref().is_none_or(|task| !task.will_wake(cx.waker())) {
+            *task = Some(cx.waker().clone());
+        }
         // Set before the caller polls, so that a wakeup during the poll is not overwritten.
         self.is_idle.store(true, Ordering::SeqCst);
         true
@@ -53,6 +58,12 @@ impl RouteWaker {
     /// Makes the next [`take_wakeup`](Self::take_wakeup) return `true`, without waking the task.
     fn mark_ready(&self) {
         self.is_idle.store(false, Ordering::SeqCst);
+    }
+
+    fn wake_task(&self) {
+        if let Some(task) = &*self.task.lock() {
+            task.wake_by_ref();
+        }
     }
 }
 
@@ -63,7 +74,7 @@ impl Wake for RouteWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.mark_ready();
-        self.task.wake();
+        self.wake_task();
     }
 }
 
@@ -615,6 +626,36 @@ fn confirmation(level: Level) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[derive(Default)]
+    struct Task {
+        is_woken: AtomicBool,
+    }
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            self.is_woken.store(true, Ordering::SeqCst);
+        }
+    }
+
+    #[test]
+    fn wakeup_that_overlaps_a_poll_does_not_cost_the_next_one() {
+        let task = Arc::<Task>::default();
+        let waker = Waker::from(Arc::clone(&task));
+        let cx = Context::from_waker(&waker);
+        let route = Arc::<RouteWaker>::default();
+
+        // The task polls between the two steps of a wakeup from another thread.
+        route.mark_ready();
+        assert!(route.take_wakeup(&cx));
+        route.wake_task();
+        assert!(task.is_woken.swap(false, Ordering::SeqCst));
+        assert!(!route.take_wakeup(&cx));
+
+        route.wake_by_ref();
+        assert!(task.is_woken.load(Ordering::SeqCst));
+        assert!(route.take_wakeup(&cx));
+    }
 
     #[test]
     fn reason_codes_map_to_outcomes() {
