@@ -105,7 +105,9 @@ impl InProcessGateway {
             adapters: weida_gateway::registry::adapters(),
         };
         let loaded = config::load_text(&input, text);
-        let (config, _) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+        let (mut config, _) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+        // Each memory sample lets an allocation fail, which the leak tests would count as live.
+        config.memory = None;
         let (ready, started) = oneshot::channel();
         let mut task = JoinSet::new();
         let on_ready = |started: process::Started| drop(ready.send(started.state));
