@@ -57,6 +57,16 @@ impl Projection {
         }
     }
 
+    /// Returns whether both read a common part.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let Self::Fields(fields) = self else {
+            return true;
+        };
+        fields
+            .iter()
+            .any(|(name, field)| other.field(name).is_some_and(|other| field.overlaps(other)))
+    }
+
     /// Returns the parts of a field that are read, or `None` if it is not read.
     pub(crate) fn field(&self, name: &str) -> Option<&Self> {
         match self {

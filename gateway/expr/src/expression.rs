@@ -90,12 +90,30 @@ impl Expression {
 
     /// Returns whether this expression shows the result of `other`: it reads all that `other`
     /// reads, and one is a part of the other. The text tells apart the elements of a list.
-    pub(crate) fn shows(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn shows(&self, other: &Self) -> bool {
         let mut both = self.0.reads.clone();
         both.merge(&other.0.reads);
         let is_part =
             self.as_str().contains(other.as_str()) || other.as_str().contains(self.as_str());
         both == self.0.reads && is_part
+    }
+
+    /// Returns whether both expressions read a common part of the payload.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.payload_reads().any(|(variable, parts)| {
+            other.payload_reads().any(|(other_variable, other_parts)| {
+                variable != other_variable || parts.overlaps(other_parts)
+            })
+        })
+    }
+
+    /// Returns each variable through which the expression reads the payload, and the parts read.
+    fn payload_reads(&self) -> impl Iterator<Item = (&str, &Projection)> {
+        ["json", "cbor", "protobuf", "payload"]
+            .into_iter()
+            .filter_map(|variable| Some((variable, self.0.reads.field(variable)?)))
     }
 
     /// Returns the expression as it was written.

@@ -128,7 +128,12 @@ impl Pipeline {
         let field_names = Vec::from_iter(fields::all_names().filter(is_mentioned));
         let mut reads = all.next()?.0.reads.clone();
         all.for_each(|expression| reads.merge(&expression.0.reads));
-        let shows_value = |name: &&Expression| on_change.iter().any(|value| name.shows(value));
+        let shows_value = |name: &&Expression| {
+            // A part of the value may also name a device, but then the ordering key has it.
+            on_change.iter().any(|value| {
+                name.shows(value) || (name.overlaps(value) && !ordering_key.contains(name))
+            })
+        };
         let names = destination.iter().chain(ordering_key);
         let value_placeholders = Vec::from_iter(names.filter(shows_value).cloned());
         let essence = content_type.and_then(|text| text.split(';').next());

@@ -269,6 +269,8 @@ impl<'a> RouteLoader<'a> {
         let names = names.chain([&topic]).chain(&ordering_key);
         expressions::check_report_of_parts(&draft, names, out);
         expressions::check_interval_of_query(&draft, &query_values, out);
+        let names = series.iter().chain([&topic]);
+        expressions::check_value_in_names(&draft, names, ordering_key.as_ref(), out);
         let max_message_bytes = options
             .max_message_bytes
             .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);

@@ -150,6 +150,46 @@ pub(super) fn check_interval_of_query(
     }
 }
 
+/// Reports a route whose `report` could lose or reorder changes, because one of the destination's
+/// `names` reads what `on_change` compares.
+pub(super) fn check_value_in_names<'a>(
+    draft: &RouteDraft,
+    names: impl Iterator<Item = &'a Template>,
+    ordering_key: Option<&Template>,
+    out: &mut Diagnostics,
+) {
+    let Some(report) = &draft.options.report else {
+        return;
+    };
+    // An invalid expression has its own error.
+    let Some(Ok(value)) = report.on_change.as_deref().map(Expression::compile) else {
+        return;
+    };
+    let in_key = Vec::from_iter(ordering_key.into_iter().flat_map(Template::expressions));
+    let names = names
+        .flat_map(Template::expressions)
+        .filter(|text| !in_key.contains(text))
+        .filter_map(|text| Expression::compile(text).ok())
+        .filter(|name| name.shows(&value) || name.overlaps(&value));
+    for name in names {
+        let text = name.as_str();
+        if ordering_key.is_none() && !name.shows(&value) {
+            report!(out, error "E058" at draft.section.key("report"),
+                "`report` cannot tell whether `{{{text}}}` names a device or is a reading";
+                help: "name the device in the ordering key, as in `ordering_key = \"{{topic}}\"` \
+                       or `ordering_key = \"{{json.id}}\"`");
+            return;
+        }
+        if report.min_interval.is_some() {
+            report!(out, error "E058" at draft.section.key("report"),
+                "with `report.min_interval`, an older value of `{{{text}}}` could arrive last";
+                help: "remove `min_interval` or the placeholder; if the placeholder names a \
+                       device, add it to `ordering_key`");
+            return;
+        }
+    }
+}
+
 /// Returns where the data folder keeps the content with which the descriptor file `path` last ran.
 pub(in crate::config) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());

@@ -241,6 +241,21 @@ async fn name_that_shows_the_value_does_not_hide_a_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn name_that_shows_a_part_of_the_value_does_not_hide_a_change() {
+    let message = |(id, level)| format!(r#"t {{"id":"{id}","level":{level}}}"#);
+    let sent = [("a", 1), ("b", 1), ("a", 1), ("a", 9), ("a", 1), ("a", 1)].map(message);
+    for on_change in ["payload", "json", "json.level * 2"] {
+        let keys = format!(
+            "to.topic = '{{json.id}}.{{string(json.level > 5)}}'\nordering_key = '{{json.id}}'\n\
+             report.on_change = '{on_change}'"
+        );
+        let mut route = TestRoute::restart(&FaultyStore::new(), &keys).await;
+        route.report(&sent.each_ref().map(String::as_str)).await;
+        assert_eq!(route.delivered().await.len(), 4, "{on_change}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_spelling_of_a_number_is_no_change() {
     let mut route = TestRoute::restart(&FaultyStore::new(), ON_CHANGE).await;
     route.report(&["a [1]", "a [1.0]", "a [1.5]"]).await;

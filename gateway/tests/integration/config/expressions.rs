@@ -268,6 +268,41 @@ fn interval_needs_an_ordering_key_if_an_http_query_may_have_readings() {
 }
 
 #[test]
+fn report_is_rejected_if_a_name_could_hide_or_reorder_changes() {
+    const INTERVAL: &str = "report.min_interval = '1s'";
+    const KEY: &str = "ordering_key = '{json.id}'";
+    for (name, on_change, keys, is_valid) in [
+        ("{json.on}", "payload", ["", ""], false),
+        ("{json.on}", "json", ["", ""], false),
+        ("{json.on}", "[json.on, json.level]", ["", ""], false),
+        ("{json.on}", "payload", [KEY, ""], true),
+        ("{json.on}", "payload", [KEY, INTERVAL], false),
+        ("{json.on}", "json.on", ["", ""], true),
+        ("{json.on}", "json.on", ["", INTERVAL], false),
+        ("{json.id}", "payload", [KEY, INTERVAL], true),
+        ("{json.a.id}", "json.a.on", ["", INTERVAL], true),
+        ("{topic}", "payload", ["", INTERVAL], true),
+    ] {
+        let keys = keys.join("\n");
+        let text = format!(
+            "[[broker]]
+            name = 'in'
+            url = 'mqtt://localhost'
+            [[broker]]
+            name = 'out'
+            url = 'http://localhost'
+            [[route]]
+            name = 'r'
+            from = {{ broker = 'in', topic = 'lamps/+' }}
+            to = {{ broker = 'out', path = '/set/{name}' }}
+            report.on_change = '{on_change}'
+            {keys}"
+        );
+        assert_eq!(load_with(&text, &[]).is_ok(), is_valid, "{text}");
+    }
+}
+
+#[test]
 fn diagnostics_point_into_the_expression() {
     for (keys, marked) in [
         ("to.broker = 'b'\nwhen = 'json.a > tmep'", "tmep'"),
