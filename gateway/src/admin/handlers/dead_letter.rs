@@ -127,6 +127,8 @@ impl DeadLetterQuery {
 /// Selects the dead letters for an action.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
+// An ignored filter, such as a misspelled `group`, would select all dead letters of the route.
+#[serde(deny_unknown_fields)]
 pub(crate) struct Selection {
     /// Route name. Required.
     route: Option<String>,

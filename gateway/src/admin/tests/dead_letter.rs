@@ -155,6 +155,11 @@ async fn dead_letters_are_grouped_by_reason_and_an_action_takes_one_group() {
         [r#"2 "up.2""#, r#"1 "up.1""#]
     );
     let id = before[0]["id"].as_str().unwrap();
+    let misspelled = format!("/api/v1/deadletters:discard?route=up&groups={id}");
+    assert_eq!(
+        request(server.address(), "POST", &misspelled, bearer).0,
+        400
+    );
     let path = format!("/api/v1/deadletters:discard?route=up&group={id}");
     let (_, result) = parse_json(request(server.address(), "POST", &path, bearer));
     assert_eq!(result["messages"], 2);
