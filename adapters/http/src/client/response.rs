@@ -16,6 +16,9 @@ use crate::config::broker::split_url;
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);
 /// The pause after a 429 response without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
+/// The most bytes of a body that an error shows. [`Untrusted`] would cut InfluxDB's report of a
+/// type conflict before the name of the field or its type.
+const MAX_QUOTED_BYTES: usize = 320;
 
 /// Returns the outcome of a one-way message. `is_throttled` means that the server has asked for a
 /// [`pause`].
@@ -88,7 +91,11 @@ pub(crate) fn describe(
         }
         // An HTML page only repeats the status.
         _ if body.is_empty() || body.starts_with('<') => Ok(()),
-        _ => write!(text, ": {:?}", Untrusted(&body)),
+        _ if body.len() > MAX_QUOTED_BYTES => {
+            let start = &body[..body.floor_char_boundary(MAX_QUOTED_BYTES)];
+            write!(text, ": {start:?}...")
+        }
+        _ => write!(text, ": {body:?}"),
     };
     text
 }

@@ -137,6 +137,29 @@ async fn client_errors_are_dead_lettered_with_the_servers_words() {
 }
 
 #[tokio::test]
+async fn error_shows_a_whole_type_conflict_and_the_start_of_a_longer_body() {
+    let conflict = concat!(
+        r#"{"code":"unprocessable entity","message":"failure writing points to database: "#,
+        r#"partial write: field type conflict: input field \"ENERGY_Power\" on measurement "#,
+        r#"\"tasmota\" is type string, already exists as type float dropped=1"}"#,
+    );
+    let long = "€".repeat(1000);
+    let cases = [
+        (conflict, format!(": {conflict:?}")),
+        (long.as_str(), format!(": {:?}...", "€".repeat(106))),
+    ];
+    for (body, expected) in cases {
+        let mut hook = Webhook::start("").await;
+        hook.send("t", &["1"]).await;
+        let length = body.len();
+        let response = format!("HTTP/1.1 422 X\r\ncontent-length: {length}\r\n\r\n{body}");
+        hook.next().await.write(&response);
+        hook.dead_letters(1).await;
+        assert!(hook.status().ends_with(&expected), "{}", hook.status());
+    }
+}
+
+#[tokio::test]
 async fn secrets_that_the_server_repeats_are_redacted() {
     let broker = "url = 'http://ADDRESS/hooks/Pa%2Bth1?k=Query1'\nusername = 'u'\n\
                   password = 'hunter'\nhttp.secret_headers.X-Key.secret = 'Head1/Head2'";
