@@ -84,15 +84,21 @@ async fn shelly_readings_are_stored_and_a_relay_is_switched() {
     let messages = [
         ("shellies/plug-1/relay/0/power", "41.5"),
         ("plug-2/status/switch:0", status),
+        ("blind/status/input:0", r#"{"id":0,"state":false}"#),
+        ("blind/status/cover:0", r#"{"id":0,"state":"open"}"#),
         ("lights/hall", r#"{"on": true}"#),
     ];
     plant.mosquitto.publish(messages).await;
     let row = plant.row("SELECT device, relay, value FROM power").await;
     assert_eq!(row[1..], [json!("plug-1"), json!("0"), json!(41.5)]);
     let row = plant
-        .row("SELECT component, aenergy_total FROM shelly")
+        .row("SELECT component, aenergy_total FROM shelly_switch")
         .await;
     assert_eq!(row[1..], [json!("switch:0"), json!(6.5)]);
+    let row = plant.row("SELECT state FROM shelly_input").await;
+    assert_eq!(row[1], false);
+    let row = plant.row("SELECT state FROM shelly_cover").await;
+    assert_eq!(row[1], "open");
     let request = timeout(TIMEOUT, requests.recv()).await.unwrap();
     assert_eq!(request.as_deref(), Some("GET /relay/0?turn=on"));
 }
