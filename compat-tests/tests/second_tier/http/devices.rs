@@ -56,13 +56,16 @@ async fn zigbee2mqtt_reports_each_opening_once() {
     let states =
         [false, false, true, true, false, false].map(|contact| json!({ "contact": contact }));
     let payloads = states.into_iter().chain([json!({ "temperature": 21 })]);
-    let messages = payloads.map(|payload| ("zigbee2mqtt/garage", payload.to_string()));
+    let payloads = payloads
+        .map(|payload| payload.to_string())
+        .chain([String::new()]);
+    let messages = payloads.map(|payload| ("zigbee2mqtt/garage", payload));
     mosquitto.publish(messages).await;
     for _ in 0..2 {
         let body = timeout(TIMEOUT, bodies.recv()).await.unwrap();
         assert_eq!(body.as_deref(), Some("garage is open"));
     }
-    let filtered = "route_filtered_total{route=\"doors\"} 5\n";
+    let filtered = "route_filtered_total{route=\"doors\"} 6\n";
     gateway.wait_for_page("/metrics", filtered, TIMEOUT).await;
 }
 
