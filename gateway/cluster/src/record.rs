@@ -108,3 +108,31 @@ pub(crate) fn decode_writes(mut change: Bytes, batch: &mut Batch) -> Option<()> 
     }
     Some(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_version_0_2_0_are_read() {
+        use Kind::{Claim, Commit, Heartbeat, Part, Release};
+
+        let numbers = [1, 2, 3].map(u64::to_be_bytes).concat();
+        let change = b"\0\0\0\x01a\0\0\0\x01v\0\0\0\x01b\xff\xff\xff\xff";
+        for (code, kind) in (0..).zip([Claim, Heartbeat, Part, Commit, Release]) {
+            let bytes = [&[3, code][..], &numbers, change].concat();
+            let expected = Record {
+                kind,
+                sequence: 1,
+                owner: 2,
+                base: 3,
+                payload: Bytes::from_static(change),
+            };
+            assert_eq!(Record::decode(bytes.into()), Some(expected));
+        }
+        let mut batch = Batch::new();
+        decode_writes(Bytes::from_static(change), &mut batch).unwrap();
+        let expected = Batch::new().put("a", "v").delete("b");
+        assert_eq!(batch.writes(), expected.writes());
+    }
+}

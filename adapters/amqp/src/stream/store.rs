@@ -186,3 +186,44 @@ impl PositionWriter {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stream::{EventOffset, StreamMessage};
+
+    #[test]
+    fn positions_of_version_0_2_0_are_read() {
+        let message = |event| StreamMessage {
+            offset: 9,
+            fingerprint: [7; 16],
+            event,
+        };
+        let fields = [&b"\x66offset\x09\x6bfingerprint\x90"[..], &[7; 16]].concat();
+        let with_fields = |start: &[u8], end: &[u8]| [start, &fields, end].concat();
+        for (encoded, position) in [
+            (b"\x65First".to_vec(), Position::First),
+            (b"\xa1\x65Since\x05".to_vec(), Position::Since(5)),
+            (
+                with_fields(b"\xa1\x62At\xa2", b""),
+                Position::At(message(None)),
+            ),
+            (
+                with_fields(b"\xa1\x65After\xa3", b"\x65event\xa1\x66Number\x03"),
+                Position::After(message(Some(EventOffset::Number(3)))),
+            ),
+            (
+                with_fields(b"\xa1\x65After\xa3", b"\x65event\x66Opaque"),
+                Position::After(message(Some(EventOffset::Opaque))),
+            ),
+        ] {
+            let rest = b"\x69addresses\x81\x61a\x6aconfigured\x02";
+            let value = [&b"\x01\xa3\x68position"[..], &encoded, rest].concat();
+            let value = record::seal(b"key", value);
+            let row: PositionRow = record::decode(b"key", VERSION, &value).unwrap();
+            assert_eq!(row.position, position);
+            assert_eq!(row.addresses, ["a"]);
+            assert_eq!(row.configured, Some(2));
+        }
+    }
+}

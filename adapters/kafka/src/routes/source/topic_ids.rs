@@ -68,3 +68,20 @@ impl TopicIds {
 fn has_id(topic: &TopicInfo) -> bool {
     topic.topic_id != [0; 16]
 }
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::store::record;
+
+    use super::*;
+
+    #[test]
+    fn row_of_version_0_2_0_is_read() {
+        let start = b"\x01\xa3\x64urls\x81\x61u\x65group\x61g\x63ids\xa1\x61t\x90";
+        let value = record::seal(b"key", [&start[..], &[7; 16]].concat());
+        let row: Row = record::decode(b"key", 1, &value).unwrap();
+        assert_eq!(row.urls, ["u"]);
+        assert_eq!(row.group, "g");
+        assert_eq!(row.ids["t"], [7; 16]);
+    }
+}

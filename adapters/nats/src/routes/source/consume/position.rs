@@ -135,3 +135,29 @@ impl Position {
         (dropped.count > 0).then_some(dropped)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::store::record;
+
+    use super::*;
+
+    #[test]
+    fn position_of_version_0_2_0_is_read() {
+        let value = [
+            &b"\x01\xa8\x6bfingerprint\x90"[..],
+            &[7; 16],
+            b"\x67created\x01\x6astream_seq\x02\x6cconsumer_seq\x03\x6bundelivered\x04",
+            b"\x6fold_holes_until\x05",
+            b"\x67backlog\xa3\x69first_seq\x06\x68last_seq\x07\x6cconsumer_seq\x08",
+            b"\x68returned\xa2\x65count\x09\x69first_seq\x0a",
+        ];
+        let value = record::seal(b"key", value.concat());
+        let position: Position = record::decode(b"key", 1, &value).unwrap();
+        assert_eq!(position.fingerprint, [7; 16]);
+        assert_eq!(position.created, Some(1));
+        assert_eq!(position.stream_seq, 2);
+        assert_eq!(position.backlog.unwrap().last_seq, 7);
+        assert_eq!(position.returned.unwrap().count, 9);
+    }
+}
