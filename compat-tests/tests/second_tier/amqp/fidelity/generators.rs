@@ -184,7 +184,10 @@ fn properties() -> impl Strategy<Value = Properties> {
 pub(super) fn message_10() -> impl Strategy<Value = Message10> {
     let annotations = || {
         let key = "x-opt-[a-z]{1,4}".prop_map(|name| OwnedKey::Symbol(name.into()));
-        of(btree_map(key, value(), 1..3).prop_map(|map| map.into_iter().collect()))
+        let value = value().prop_filter("RabbitMQ 4 cannot deliver a null annotation", |value| {
+            *value != Value::Null
+        });
+        of(btree_map(key, value, 1..3).prop_map(|map| map.into_iter().collect()))
     };
     let data = bytes().prop_map(|bytes| Data(Binary::from(bytes)));
     let sequence = vec(value(), 0..3).prop_map(AmqpSequence);
