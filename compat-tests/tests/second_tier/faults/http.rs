@@ -20,12 +20,14 @@ use crate::faults::producer::next_burst;
 const BASIC: &str = "Basic Y2xpZW50OmEtcGFzc3dvcmQtZm9yLXRlc3Rz";
 
 pub(crate) async fn post(listener: SocketAddr, path: &str, flow: &MessageSeries) -> TestResult {
+    // The wait for a burst can outlast the time that the listener allows for the first request.
+    let mut burst = next_burst(flow).await;
     let stream = TokioIo::new(TcpStream::connect(listener).await?);
     let (mut sender, driver) = hyper::client::conn::http1::handshake(stream).await?;
     let mut tasks = JoinSet::new();
     tasks.spawn(driver);
     loop {
-        for payload in next_burst(flow).await {
+        for payload in burst {
             let request = Request::post(path).header("authorization", BASIC);
             sender.ready().await?;
             let response = sender
@@ -37,6 +39,7 @@ pub(crate) async fn post(listener: SocketAddr, path: &str, flow: &MessageSeries)
             response.into_body().collect().await?;
             flow.acknowledge();
         }
+        burst = next_burst(flow).await;
     }
 }
 
