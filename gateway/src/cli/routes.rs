@@ -29,8 +29,8 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Stop reading from a route's source. Queued messages are still delivered. The pause lasts
-    /// until `resume`, or outside a cluster until a restart.
+    /// Stop reading from a route's source. Queued messages return to their queue or stream, or else
+    /// are still delivered. The pause lasts until `resume`, or outside a cluster until a restart.
     Pause {
         /// Route name.
         name: String,

@@ -43,7 +43,7 @@ pub(crate) struct Readiness {
 }
 
 /// Readiness probe. Returns 200 if the gateway is ready for traffic, otherwise 503 with the
-/// reasons. Requires no token.
+/// reasons. Requires no token, unless `admin.metrics_auth` is set.
 #[utoipa::path(get, path = "/readyz", tag = "probes",
     params(("verbose" = Option<String>, Query, description = "include the result of every check")),
     responses((status = 200, description = "ready", body = Readiness),

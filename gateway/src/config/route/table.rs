@@ -231,8 +231,9 @@ pub struct DeadLetterOptions {
     /// With a queue, the route waits. With a client, its message is rejected. With a broker
     /// subscription, a dead letter of the topic that uses the most space is evicted.
     pub on_full: Option<DeadLetterFullPolicy>,
-    /// Maximum number of times that the connection may be lost while a message is in flight, before
-    /// the message is dead-lettered. Time spent waiting for a connection does not count.
+    /// Maximum number of attempts for a request, or for a message that the consumers of a weida
+    /// queue requeue. It also lowers the number of lost connections (four or eight) that make a
+    /// message a poison message. Time spent waiting for a connection does not count.
     #[default(Count::new(16))]
     pub max_attempts: Count<1, 1_000_000>,
     /// With `to = "broker"`, states that the source queue has a dead-letter exchange.
