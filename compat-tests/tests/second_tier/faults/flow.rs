@@ -42,6 +42,8 @@ pub(crate) struct FlowRecord {
     pub(crate) arrivals: Vec<u64>,
     pub(crate) highest_arrival: Option<u64>,
     pub(crate) producer_error: Option<String>,
+    /// The numbers that the producer sent again because it was told that their outcome is unknown.
+    pub(crate) resent: BTreeSet<u64>,
     /// The bytes of filler in the messages that have one, by their numbers.
     pub(crate) fillers: BTreeMap<u64, usize>,
 }
@@ -119,8 +121,9 @@ impl MessageSeries {
         let checked = record.arrivals.iter().copied();
         let checked = checked.filter(|number| *number >= record.first_checked);
         let mut seen = BTreeSet::new();
-        let (firsts, duplicates): (Vec<_>, Vec<_>) =
+        let (firsts, mut duplicates): (Vec<_>, Vec<_>) =
             checked.partition(|number| seen.insert(*number));
+        duplicates.retain(|number| !record.resent.contains(number));
         let mut violations = Vec::new();
         // If a flow may lose a message, its first arrival can be a late redelivery by the source.
         if self.ordered

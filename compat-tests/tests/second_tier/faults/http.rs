@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -33,6 +33,11 @@ pub(crate) async fn post(listener: SocketAddr, path: &str, flow: &MessageSeries)
             let response = sender
                 .send_request(request.body(Full::<Bytes>::from(payload))?)
                 .await?;
+            if response.status() == StatusCode::GATEWAY_TIMEOUT {
+                let mut record = flow.record();
+                let number = record.acknowledged;
+                record.resent.insert(number);
+            }
             if !response.status().is_success() {
                 return Err(response.status().to_string().into());
             }
