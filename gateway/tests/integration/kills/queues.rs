@@ -162,15 +162,20 @@ async fn kills_of_the_gateway_and_its_consumers_lose_no_confirmed_message() {
         ("online", 1, &online),
         ("absent", 1, &absent),
     ] {
-        let confirmed = confirmed[queue].lock().unwrap().clone();
-        let missing = || confirmed.difference(&received.lock().unwrap()).count();
-        let is_complete = eventually(|| missing() == 0, TIMEOUT).await;
-        assert!(
-            is_complete,
-            "{name} lacks {} of {}",
-            missing(),
-            confirmed.len()
-        );
+        let mut missing = confirmed[queue].lock().unwrap().clone();
+        let total = missing.len();
+        // The backlog grows with the kills, so the time limit is for each step of its delivery.
+        while !missing.is_empty() {
+            let before = missing.len();
+            let has_progressed = || {
+                for number in received.lock().unwrap().drain() {
+                    missing.remove(&number);
+                }
+                missing.len() < before
+            };
+            let is_flowing = eventually(has_progressed, TIMEOUT).await;
+            assert!(is_flowing, "{name} lacks {before} of {total}");
+        }
     }
     let all: usize = confirmed.iter().map(count).sum();
     println!("{kills} kills each of the gateway and the consumers, {all} confirmed, none missing");
