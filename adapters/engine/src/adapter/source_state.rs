@@ -364,7 +364,7 @@ impl LastSeenRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::MemoryRouteTable;
+    use crate::adapter::memory::MemoryRouteTable;
     use crate::message::names::{Template, WEIDA};
     use crate::store::MemoryStore;
 
