@@ -845,6 +845,9 @@ impl Simulation {
         // The route puts a message that the queue has delivered again behind those that it holds.
         let is_copy = message.deliveries > 1 && later.iter().any(is_overtaken);
         message.has_overtaken |= self.is_broker && (is_copy || earlier.iter().any(is_overtaken));
+        // Such a copy can also overtake its own original, and is then sent again.
+        let may_pass_original = self.is_broker && message.deliveries > 1 && message.is_waiting;
+        message.allowed_duplicates += u32::from(may_pass_original);
         message.is_waiting = false;
         message.must_follow = false;
         message.arrivals += 1;
