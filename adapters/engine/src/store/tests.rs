@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+#[cfg(feature = "test-util")]
 fn large_store() -> MemoryStore {
     MemoryStore::new(10_000, 1 << 20)
 }
