@@ -420,6 +420,31 @@ async fn route_that_halts_on_failure_never_evicts_messages_without_a_subscriber(
 }
 
 #[tokio::test(start_paused = true)]
+async fn eviction_keeps_a_message_that_may_have_to_be_sent_again() {
+    let no_subscriber = || Outcome::Dropped(DropCause::NoSubscriber);
+    let mut route = Route::new(|settings| {
+        settings.buffer_messages = 1;
+        settings.max_in_flight = 3;
+        settings.can_spool = false;
+    });
+    route.send("a", 1..=2);
+    route.send("b", [3]);
+    let ids = route.take().await.into_iter().map(|delivery| delivery.id);
+    let outcomes = [no_subscriber(), Outcome::Accepted, Outcome::Accepted];
+    route.sink.complete(ids.zip(outcomes));
+    assert_eq!(route.complete_next(no_subscriber()).await, [1]);
+    let retry = route.take().await;
+    route.send("a", 4..=6);
+    sleep(SECOND * 15).await;
+    assert_eq!(
+        route.dead_letters(),
+        [4, 5].map(|number| (number, DropCause::Unroutable))
+    );
+    route.sink.complete([(retry[0].id, Outcome::Accepted)]);
+    assert_eq!(route.accept_all().await, [2, 6]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn reload_dead_letters_the_message_that_stopped_the_route() {
     let mut route = Route::new(|settings| settings.dead_letter = DeadLetterTarget::Stop);
     route
