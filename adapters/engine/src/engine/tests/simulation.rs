@@ -43,7 +43,7 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
     let mut failures = Vec::new();
     for seed in seeds {
         if seed > 0 && seed % 50_000 == 0 {
-            eprintln!("{seed} seeds passed");
+            eprintln!("{seed} seeds run; failures: {failures:?}");
         }
         let result = std::panic::catch_unwind(|| simulate(seed, None));
         let result = result.unwrap_or_else(|_| panic!("panic; replay with WEIDA_SEED={seed}"));
