@@ -8,7 +8,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use weida_testkit::{Signal, eventually, is_long};
+use weida_testkit::{Signal, is_long};
 
 use crate::faults::TestResult;
 use crate::faults::broker::Broker;
@@ -414,6 +414,7 @@ impl Driver {
     }
 
     /// Waits until each flow that depends on nothing in `unavailable` has delivered a new message.
+    /// The long outages of `WEIDA_LONG` leave backlogs, so there [`RECOVERY`] is for each arrival.
     #[expect(clippy::print_stdout, reason = "a long wait shows its cause")]
     async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
         let is_removed = |flow: &MessageSeries| {
@@ -428,16 +429,26 @@ impl Driver {
             }
         }
         let mut report_at = Instant::now() + SLOW;
-        let all_progressed = || {
+        let mut arrivals = BTreeMap::new();
+        let mut has_stalled = false;
+        while !waiting.is_empty() && !has_stalled {
+            sleep(Duration::from_millis(20)).await;
             waiting.retain(|(flow, next)| flow.record().highest_arrival < Some(*next));
+            let now = Instant::now();
+            for (flow, _) in &waiting {
+                let highest = flow.record().highest_arrival;
+                let last = arrivals.entry(flow.name.clone()).or_insert((highest, now));
+                if is_long() && last.0 < highest {
+                    *last = (highest, now);
+                }
+                has_stalled |= last.1 + RECOVERY <= now;
+            }
             if Instant::now() >= report_at {
                 report_at += SLOW;
                 let names = Vec::from_iter(waiting.iter().map(|(flow, _)| &*flow.name));
                 println!("still waiting for {}", names.join(" "));
             }
-            waiting.is_empty()
-        };
-        eventually(all_progressed, RECOVERY).await;
+        }
         let mut violations = Vec::new();
         for (flow, next) in waiting {
             let record = flow.record();
