@@ -75,6 +75,8 @@ struct Message {
     is_waiting: bool,
     /// Whether it has arrived while an earlier message of its key was waiting.
     has_overtaken: bool,
+    /// Whether a copy of it may have arrived while its original was waiting.
+    has_passed_original: bool,
     /// Whether an earlier message has arrived for the first time since this one last did.
     must_follow: bool,
     /// Whether it was in flight when its source recalled it. The route does not resend it then.
@@ -841,6 +843,12 @@ impl Simulation {
     fn arrive(&mut self, id: usize) -> Result<(), Violation> {
         let (earlier, rest) = self.messages.split_at_mut(id);
         let (message, later) = rest.split_first_mut().unwrap();
+        let mut spooled = self
+            .rows
+            .values()
+            .filter_map(|row| earlier.get(number(row)));
+        message.has_overtaken |=
+            spooled.any(|other| other.key == message.key && other.has_passed_original);
         let is_overtaken = |other: &Message| other.key == message.key && other.is_waiting;
         // The route puts a message that the queue has delivered again behind those that it holds.
         let is_copy = message.deliveries > 1 && later.iter().any(is_overtaken);
@@ -848,6 +856,7 @@ impl Simulation {
         // Such a copy can also overtake its own original, and is then sent again.
         let may_pass_original = self.is_broker && message.deliveries > 1 && message.is_waiting;
         message.allowed_duplicates += u32::from(may_pass_original);
+        message.has_passed_original |= may_pass_original;
         message.is_waiting = false;
         message.must_follow = false;
         message.arrivals += 1;
