@@ -203,9 +203,15 @@ async fn serve(
         access,
     };
     let table = Arc::clone(&binding.table);
-    let connection = binding
-        .connections
-        .start(Link::Quic(quic), auth, table, hello);
+    let connection = {
+        // A started connection delivers messages, and their receiver may want to disconnect it.
+        let mut live = binding.live.lock();
+        let connection = binding
+            .connections
+            .start(Link::Quic(quic), auth, table, hello);
+        live.insert(connection.id(), connection.downgrade());
+        connection
+    };
     let id = connection.id();
     if let (Some(access), Some(registry)) = (connection.access(), binding.table.registry()) {
         let counted = Arc::downgrade(registry);
@@ -215,7 +221,6 @@ async fn serve(
             Box::new(move || listed.upgrade().map_or_else(Vec::new, |all| all.list(id))),
         );
     }
-    binding.live.lock().insert(id, connection.downgrade());
     binding.stats.lock().accepted += 1;
     let lifetime = async {
         tokio::select! {
