@@ -9,7 +9,7 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
-use weida_testkit::wait_until;
+use weida_testkit::{TIMEOUT, wait_until};
 
 use crate::common::{Server, client, with_timeout};
 
@@ -117,7 +117,16 @@ async fn runtime_churn_leaks_no_memory() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let (server, _reading) = start_server(RuntimeConfig::default()).await;
+    // If a client's close is lost, the server keeps the connection until the idle timeout.
+    let config = RuntimeConfig {
+        limits: Limits {
+            idle_timeout: TIMEOUT / 3,
+            keep_alive: TIMEOUT / 10,
+            ..Limits::default()
+        },
+        ..RuntimeConfig::default()
+    };
+    let (server, _reading) = start_server(config).await;
     assert_no_leak(&server, client).await;
 }
 
