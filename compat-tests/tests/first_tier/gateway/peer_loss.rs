@@ -29,17 +29,14 @@ fn address(process: &Process) -> String {
     found.unwrap()
 }
 
-/// Returns the printed URL without its key, so that a restarted process can bind it.
-fn url_without_key(address: &str) -> String {
-    format!("weida://{}", address.split_once('@').unwrap().1)
-}
-
 /// This covers both a destination and a source.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_peer_is_detected_and_reconnected() {
     let folder = tempfile::tempdir().unwrap();
-    let mut sink = serve(folder.path(), "--sink", "weida://127.0.0.1:0/sink").await;
-    let mut source = serve(folder.path(), "--pub", "weida://127.0.0.1:0/md").await;
+    let sink_url = format!("weida://127.0.0.1:{}/sink", free_port());
+    let source_url = format!("weida://127.0.0.1:{}/md", free_port());
+    let mut sink = serve(folder.path(), "--sink", &sink_url).await;
+    let mut source = serve(folder.path(), "--pub", &source_url).await;
     let to = address(&sink);
     let from = address(&source);
     let admin = free_port();
@@ -100,8 +97,8 @@ bind = "127.0.0.1:{admin}"
             .await,
         Some(0.0)
     );
-    let _sink = serve(folder.path(), "--sink", &url_without_key(&to)).await;
-    let _source = serve(folder.path(), "--pub", &url_without_key(&from)).await;
+    let _sink = serve(folder.path(), "--sink", &sink_url).await;
+    let _source = serve(folder.path(), "--pub", &source_url).await;
     expect_both_routes("idle", ",").await;
     for route in ["push", "subscribe"] {
         let series = format!("weida_gateway_route_redials_total{{route=\"{route}\"}}");
