@@ -242,6 +242,23 @@ fn route_cannot_read_a_credential_that_its_listener_drops() {
     }
 }
 
+/// Returns a configuration with one route from MQTT to the HTTP `path`, with further `keys`.
+fn route_to_http(path: &str, keys: &str) -> String {
+    format!(
+        "[[broker]]
+        name = 'in'
+        url = 'mqtt://localhost'
+        [[broker]]
+        name = 'out'
+        url = 'http://localhost'
+        [[route]]
+        name = 'r'
+        from = {{ broker = 'in', topic = 'lamps/+' }}
+        to = {{ broker = 'out', path = '{path}' }}
+        {keys}"
+    )
+}
+
 #[test]
 fn interval_needs_an_ordering_key_if_an_http_query_may_have_readings() {
     for (value, key, is_valid) in [
@@ -249,21 +266,9 @@ fn interval_needs_an_ordering_key_if_an_http_query_may_have_readings() {
         ("{json.on}", "ordering_key = '{topic}'", true),
         ("{topic}", "", true),
     ] {
-        let text = format!(
-            "[[broker]]
-            name = 'in'
-            url = 'mqtt://localhost'
-            [[broker]]
-            name = 'out'
-            url = 'http://localhost'
-            [[route]]
-            name = 'r'
-            from = {{ broker = 'in', topic = 'lamps/+' }}
-            to = {{ broker = 'out', path = '/set?v={value}' }}
-            report.min_interval = '1s'
-            {key}"
-        );
-        assert_eq!(load_with(&text, &[]).is_ok(), is_valid, "{value} {key}");
+        let keys = format!("report.min_interval = '1s'\n{key}");
+        let text = route_to_http(&format!("/set?v={value}"), &keys);
+        assert_eq!(load_with(&text, &[]).is_ok(), is_valid, "{text}");
     }
 }
 
@@ -283,21 +288,8 @@ fn report_is_rejected_if_a_name_could_hide_or_reorder_changes() {
         ("{json.a.id}", "json.a.on", ["", INTERVAL], true),
         ("{topic}", "payload", ["", INTERVAL], true),
     ] {
-        let keys = keys.join("\n");
-        let text = format!(
-            "[[broker]]
-            name = 'in'
-            url = 'mqtt://localhost'
-            [[broker]]
-            name = 'out'
-            url = 'http://localhost'
-            [[route]]
-            name = 'r'
-            from = {{ broker = 'in', topic = 'lamps/+' }}
-            to = {{ broker = 'out', path = '/set/{name}' }}
-            report.on_change = '{on_change}'
-            {keys}"
-        );
+        let keys = format!("report.on_change = '{on_change}'\n{}", keys.join("\n"));
+        let text = route_to_http(&format!("/set/{name}"), &keys);
         assert_eq!(load_with(&text, &[]).is_ok(), is_valid, "{text}");
     }
 }
