@@ -9,7 +9,7 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
-use weida_testkit::{TIMEOUT, wait_until};
+use weida_testkit::{TIMEOUT, eventually, wait_until};
 
 use crate::common::{Server, client, with_timeout};
 
@@ -108,7 +108,8 @@ async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
     let baseline = LiveAllocations::settled().await;
     run_batch().await;
     run_batch().await;
-    wait_until(|| LiveAllocations::now().is_close_to(baseline)).await;
+    let is_back = eventually(|| LiveAllocations::now().is_close_to(baseline), TIMEOUT).await;
+    assert!(is_back, "{:?} after {baseline:?}", LiveAllocations::now());
 }
 
 /// Each connection has its own runtime and socket.
