@@ -79,10 +79,10 @@ async fn start_server(config: RuntimeConfig) -> (Server, JoinSet<()>) {
     (server, reading)
 }
 
-/// Opens `CONNECTIONS_PER_ROUND` connections concurrently and sends one message on each.
-async fn run_round(server: &Server, runtime: impl Fn() -> Runtime) {
+/// Opens `connections` connections concurrently and sends one message on each.
+async fn run_round(server: &Server, connections: usize, runtime: impl Fn() -> Runtime) {
     let mut dials = JoinSet::new();
-    for _ in 0..CONNECTIONS_PER_ROUND {
+    for _ in 0..connections {
         let runtime = runtime();
         let url = server.url("/jobs");
         dials.spawn(async move {
@@ -100,8 +100,12 @@ async fn run_round(server: &Server, runtime: impl Fn() -> Runtime) {
 async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
     let run_batch = || async {
         for _ in 0..ROUNDS {
-            run_round(server, &runtime).await;
+            run_round(server, CONNECTIONS_PER_ROUND, &runtime).await;
         }
+        wait_until(|| server.binding.connection_count() == 0).await;
+        // A binding frees the tasks of closed connections when it accepts the next one. How many
+        // are left from the last rounds depends on timing.
+        run_round(server, 1, &runtime).await;
         wait_until(|| server.binding.connection_count() == 0).await;
     };
     run_batch().await;
