@@ -275,7 +275,7 @@ impl Connector {
 
     fn start(&self, link: Link, auth: PeerAuth) -> ServedConnection {
         self.connections
-            .start(link, auth, EndpointTable::for_dialed(), None)
+            .start(link, auth, EndpointTable::for_dialed())
     }
 }
 

@@ -56,7 +56,7 @@ struct DispatchState {
 }
 
 impl ServedConnection {
-    fn new(connection: Connection, table: Arc<EndpointTable>) -> Self {
+    pub(crate) fn new(connection: Connection, table: Arc<EndpointTable>) -> Self {
         Self(Arc::new(DispatchState {
             connection,
             table,

@@ -345,17 +345,27 @@ enum Accepted {
 }
 
 impl ConnectionRegistry {
-    /// Starts serving `table` on an established link: sends HELLO, or continues `hello`, and
-    /// accepts streams. Does not wait for the peer's HELLO; see [`Connection::ready`].
+    /// Starts serving `table` on an established link: sends HELLO and accepts streams. Does not
+    /// wait for the peer's HELLO; see [`Connection::ready`].
     pub(crate) fn start(
         self: &Arc<Self>,
         link: Link,
         auth: PeerAuth,
         table: Arc<EndpointTable>,
-        hello: Option<PendingHello>,
     ) -> ServedConnection {
-        let on_quic = matches!(link, Link::Quic(_));
         let connection = ServedConnection::new(Connection::new(&self.shared, link, auth), table);
+        self.serve(&connection, None);
+        connection
+    }
+
+    /// Like [`Self::start`], for a connection that the caller has created, and whose `hello` may
+    /// have begun. May call the application's callbacks, so the caller must hold no lock.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        connection: &ServedConnection,
+        hello: Option<PendingHello>,
+    ) {
+        let on_quic = matches!(connection.link(), Link::Quic(_));
         self.state
             .lock()
             .open
@@ -365,7 +375,6 @@ impl ConnectionRegistry {
         if !on_quic || poll_once(serving.as_mut()).is_pending() {
             self.shared.tasks.spawn(serving);
         }
-        connection
     }
 }
 

@@ -11,6 +11,7 @@ use super::binding::BindingInner;
 use super::limiter::{ConnectionPermit, HandshakePermit, Source};
 use crate::access::AcceptedConnection;
 use crate::connection::{Connection, PeerAuth, PendingHello, hello};
+use crate::dispatch::ServedConnection;
 use crate::link::{Link, varint};
 use crate::tls::{self, TrustCheck};
 
@@ -202,17 +203,12 @@ async fn serve(
         trust,
         access,
     };
-    let table = Arc::clone(&binding.table);
-    let connection = {
-        // A started connection delivers messages, and their receiver may want to disconnect it.
-        let mut live = binding.live.lock();
-        let connection = binding
-            .connections
-            .start(Link::Quic(quic), auth, table, hello);
-        live.insert(connection.id(), connection.downgrade());
-        connection
-    };
+    let connection = Connection::new(shared, Link::Quic(quic), auth);
+    let connection = ServedConnection::new(connection, Arc::clone(&binding.table));
     let id = connection.id();
+    // List the connection first, because the receiver of its first message may disconnect it.
+    binding.live.lock().insert(id, connection.downgrade());
+    binding.connections.serve(&connection, hello);
     if let (Some(access), Some(registry)) = (connection.access(), binding.table.registry()) {
         let counted = Arc::downgrade(registry);
         let listed = Arc::downgrade(registry);

@@ -100,9 +100,9 @@ impl BusListener for InprocListener {
         };
 
         let table = Arc::clone(&self.table);
-        let connection =
-            self.connections
-                .start(Link::Inproc(end), PeerAuth::ANONYMOUS, table, None);
+        let connection = self
+            .connections
+            .start(Link::Inproc(end), PeerAuth::ANONYMOUS, table);
         self.shared.tasks.spawn(async move {
             connection.wait_until_delivered().await;
             drop(permit);

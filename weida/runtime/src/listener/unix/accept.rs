@@ -309,9 +309,7 @@ async fn accept_peer(
     inner.groups.insert(&group);
     let auth = PeerAuth::from_peer_credentials(peer);
     let table = Arc::clone(&inner.table);
-    let connection = inner
-        .connections
-        .start(Link::Unix(group), auth, table, None);
+    let connection = inner.connections.start(Link::Unix(group), auth, table);
     shared.tasks.spawn(async move {
         connection.wait_until_delivered().await;
         drop(permit);

@@ -5,11 +5,16 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use weida::{Admission, ClientTls, ClientTrust, Identity, Limits, ServerTls, Subscriber, Trust};
+use futures_util::future::BoxFuture;
+use tokio::sync::Notify;
+use weida::{
+    AcceptedConnection, AccessPolicy, Admission, ClientTls, ClientTrust, DeniedAccess, Identity,
+    Limits, PeerIdentity, ServerTls, Subscriber, Trust,
+};
 use weida_testkit::wait_until;
 
 use super::fixture::{Fixture, read_message};
-use super::raw::RawPeer;
+use super::raw::{RawPeer, subscription_frame};
 use crate::common::{loopback, with_timeout};
 
 /// Starts a server that requires client keys, and generates two client identities.
@@ -216,4 +221,52 @@ async fn declined_filters_count_against_the_limit() {
     raw.assert_idle().await;
     raw.subscribe("/p", "d").await;
     assert_eq!(raw.wait_for_close().await.0, weida::codes::LIMIT_EXCEEDED);
+}
+
+/// A policy that delays the start of a connection until it is notified.
+#[derive(Default)]
+struct DelayedStart(Notify);
+
+impl AccessPolicy for DelayedStart {
+    fn accept(&self, connection: AcceptedConnection) -> BoxFuture<'static, ()> {
+        connection.set_permitted(true);
+        let runtime = tokio::runtime::Handle::current();
+        tokio::task::block_in_place(|| runtime.block_on(with_timeout(self.0.notified())));
+        Box::pin(async {})
+    }
+
+    fn is_visible(&self, _: Option<&PeerIdentity>, _: &str) -> bool {
+        true
+    }
+
+    fn on_denied(&self, _: &DeniedAccess<'_>) {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn callback_can_use_the_binding_while_a_connection_starts() {
+    let fixture = Fixture::new().await;
+    let policy = Arc::<DelayedStart>::default();
+    let listener = fixture.listener.clone().with_access_policy(policy.clone());
+    let binding = listener.bind_quic(loopback(), fixture.identity.clone());
+    let binding = Arc::new(binding.await.unwrap());
+    let count = Arc::new(AtomicUsize::new(0));
+    let publisher = listener.publisher("/p").unwrap().with_admission({
+        let binding = Arc::downgrade(&binding);
+        let count = Arc::clone(&count);
+        move |_| {
+            let connections = binding.upgrade().unwrap().connection_count();
+            count.store(connections, Ordering::SeqCst);
+            Admission::Record
+        }
+    });
+    let peer = RawPeer::stalled(binding.local_addr(), quinn::TransportConfig::default()).await;
+    let mut stream = peer.connection.open_uni().await.unwrap();
+    let frame = subscription_frame(3, "/p", "a");
+    stream.write_all(&frame).await.unwrap();
+    stream.finish().unwrap();
+    with_timeout(stream.stopped()).await.unwrap();
+
+    policy.0.notify_one();
+    wait_until(|| publisher.filter_count() == 1).await;
+    assert_eq!(count.load(Ordering::SeqCst), 1);
 }
