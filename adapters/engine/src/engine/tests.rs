@@ -444,6 +444,38 @@ async fn eviction_keeps_a_message_that_may_have_to_be_sent_again() {
     assert_eq!(route.accept_all().await, [2, 6]);
 }
 
+/// Lets the destination refuse message 1 and accept message 2. Returns the retry of message 1.
+async fn retry_after_overtaking(route: &mut Route) -> DeliveryId {
+    route.send("a", 1..=2);
+    let ids = route.take().await.into_iter().map(|delivery| delivery.id);
+    let outcomes = [Outcome::Unavailable, Outcome::Accepted];
+    route.sink.complete(ids.zip(outcomes));
+    route.take().await[0].id
+}
+
+#[tokio::test(start_paused = true)]
+async fn drop_oldest_keeps_a_message_that_may_have_to_be_sent_again() {
+    let mut route = Route::new(|settings| {
+        settings.overflow = Overflow::DropOldest;
+        settings.buffer_messages = 1;
+        settings.max_in_flight = 2;
+    });
+    let retry = retry_after_overtaking(&mut route).await;
+    route.send("b", 3..=4);
+    route.sink.complete([(retry, Outcome::Accepted)]);
+    assert_eq!(route.accept_all().await, [2, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_keeps_a_message_that_may_have_to_be_sent_again() {
+    let mut route = Route::new(|settings| settings.timeout = Some(SECOND * 2));
+    let retry = retry_after_overtaking(&mut route).await;
+    sleep(SECOND * 4).await;
+    route.sink.complete([(retry, Outcome::Accepted)]);
+    assert_eq!(route.accept_all().await, [2]);
+    assert_eq!(route.dead_letters(), []);
+}
+
 #[tokio::test(start_paused = true)]
 async fn reload_dead_letters_the_message_that_stopped_the_route() {
     let mut route = Route::new(|settings| settings.dead_letter = DeadLetterTarget::Stop);

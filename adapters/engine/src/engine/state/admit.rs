@@ -417,11 +417,13 @@ impl RouteCore {
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_capacity(size) && self.settings.requests.is_none() {
-            let waiting = self
-                .keys
-                .states
-                .values()
-                .filter_map(|key| key.queue.front());
+            let waiting = self.keys.states.values().filter_map(|key| {
+                // With nothing in flight, the messages that the first one has overtaken are gone.
+                let may_drop =
+                    |index: &usize| key.in_flight == 0 || self.entries[*index].may_be_removed();
+                let index = key.queue.indices().find(may_drop)?;
+                Some((self.entries[index].seq, index))
+            });
             let Some((_, index)) = waiting.chain(self.ready.front()).min() else {
                 break;
             };

@@ -320,8 +320,7 @@ impl RouteCore {
                 let entries = state
                     .queue
                     .indices()
-                    // An accepted message is sent again if an earlier one in flight is accepted.
-                    .filter(|index| self.entries[*index].accepted.is_none())
+                    .filter(|index| self.entries[*index].may_be_removed())
                     .map(|index| (self.entries[index].seq, index));
                 oldest.extend(entries.take_while(|(seq, _)| *seq < first_skipped));
             }

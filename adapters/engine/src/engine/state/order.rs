@@ -66,6 +66,14 @@ pub(super) struct Overtaking {
     pub(super) at: Instant,
 }
 
+impl Entry {
+    /// Returns whether the route may give up this queued message, to make room or after its timeout.
+    /// One that was accepted stays, because it is sent again if an earlier one is accepted after it.
+    pub(super) const fn may_be_removed(&self) -> bool {
+        self.accepted.is_none()
+    }
+}
+
 impl RouteCore {
     /// Returns whether the sink's messages go to one receiver, in order. The consumers of a listener
     /// do not count: like a broker, the gateway never repeats what one of them has acknowledged.
@@ -189,6 +197,7 @@ impl RouteCore {
                     continue;
                 }
                 later.may_have_arrived = true;
+                later.clock = self.clock.elapsed;
                 // A destination that discards duplicates must not discard this copy, unless it may
                 // have had the earlier message all along.
                 if !was_unconfirmed {

@@ -162,7 +162,7 @@ impl RouteCore {
         let is_timed_out = |timeout| self.clock.elapsed - entry.clock >= timeout;
         entry.state == State::Queued
             && (entry.deadline.is_some_and(|at| at <= now)
-                || self.settings.timeout.is_some_and(is_timed_out))
+                || (entry.may_be_removed() && self.settings.timeout.is_some_and(is_timed_out)))
     }
 
     /// Removes a queued message if it has expired or timed out, and returns whether it did.
