@@ -695,14 +695,17 @@ fn ending_a_session_requires_the_token() {
     let (code, body) = request(server.address(), "DELETE", path, bearer);
     assert_eq!((code, body.as_str()), (200, r#"{"ended":1}"#));
     assert_eq!(ended(), [(7, false)]);
-    let (code, _) = request(
-        server.address(),
-        "DELETE",
-        "/api/v1/sessions/7?purge",
-        bearer,
-    );
-    assert_eq!(code, 200);
-    assert_eq!(ended(), [(7, true)]);
+    for (query, expected_code, expected) in [
+        ("purge", 200, vec![(7, true)]),
+        ("purge=true", 200, vec![(7, true)]),
+        ("purge=false", 200, vec![(7, false)]),
+        ("purge=yes", 400, vec![]),
+        ("prune", 400, vec![]),
+    ] {
+        let path = format!("{path}?{query}");
+        let (code, _) = request(server.address(), "DELETE", &path, bearer);
+        assert_eq!((code, ended()), (expected_code, expected), "{query}");
+    }
 }
 
 mod adapter;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -111,20 +111,32 @@ pub(crate) struct EndedSessions {
     ended: usize,
 }
 
+/// Options for ending a session.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct EndOptions {
+    /// Also delete the session: `true`, or no value. The default is `false`.
+    purge: Option<String>,
+}
+
 /// Disconnects a client. With `?purge`, also deletes its session and the messages queued for it.
 /// Messages from a shared subscription or address go to the remaining clients.
 #[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
     operation_id = "end_session",
-    params(("id" = u64, Path, description = "the session's `number`"),
-        ("purge" = Option<String>, Query, description = "also delete the session")),
-    responses((status = 200, body = EndedSessions), (status = 404)))]
+    params(("id" = u64, Path, description = "the session's `number`"), EndOptions),
+    responses((status = 200, body = EndedSessions), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn end(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
-    RawQuery(query): RawQuery,
+    ApiQuery(options): ApiQuery<EndOptions>,
 ) -> Result<Json<EndedSessions>, Problem> {
-    let purge = query.is_some_and(|query| query.split('&').any(|pair| pair == "purge"));
+    let purge = match options.purge.as_deref() {
+        None | Some("false") => false,
+        Some("" | "true") => true,
+        Some(_) => return Err(Problem::malformed("`purge` must be `true` or `false`")),
+    };
     let SessionInfo {
         number,
         unproved_id,
