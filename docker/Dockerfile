@@ -2,7 +2,8 @@
 #
 #   docker build -f docker/Dockerfile -t weida-gateway:local .
 #
-# `docker/build` builds the same image from a binary compiled on the host.
+# The build needs 4 GiB of memory. `docker/build` builds the same image from a binary compiled on
+# the host.
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
 # Overrides rust-toolchain.toml, which would make rustup download clippy and rustfmt.
 ENV RUSTUP_TOOLCHAIN=1.95.0
@@ -11,7 +12,8 @@ COPY . .
 # With an explicit --target the static C runtime is used for the binary and not for procedural macros.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
     target="$(uname -m)-unknown-linux-gnu" \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked -p weida-gateway --profile dist --target "$target" \
+    && RUSTFLAGS="-C target-feature=+crt-static" cargo rustc --locked -p weida-gateway --bin weida-gateway \
+        --profile dist --target "$target" -- -C link-arg=-Wl,-z,pack-relative-relocs \
     && docker/stage "target/$target/dist/weida-gateway" /image
 
 # ---- the image; docker/build begins here -------------------------------------------------------------------------

@@ -37,12 +37,17 @@ require_compiler() {
         || { echo "$0: Rust's library for $arch is not installed; run: rustup target add $triple" >&2; exit 1; }
 }
 
-# Runs `cargo build` with these arguments, for a static program of the selected architecture.
+# Builds the static program that these arguments of `cargo rustc` name, for the selected architecture.
 build_static() (
     require_compiler
     local linker="CARGO_TARGET_${triple//-/_}_LINKER"
     [ -z "$cross_prefix" ] || export "${linker^^}=${cross_prefix}gcc"
-    RUSTFLAGS="-C target-feature=+crt-static" cargo build --locked --target "$triple" "$@"
+    # Packed relocations save 2 MiB, but a program with an older C library would crash at its start.
+    local flags=()
+    if printf 'glibc 2.36\n%s\n' "$(getconf GNU_LIBC_VERSION)" | sort -C -V; then
+        flags=(-C link-arg=-Wl,-z,pack-relative-relocs)
+    fi
+    RUSTFLAGS="-C target-feature=+crt-static" cargo rustc --locked --target "$triple" "$@" -- "${flags[@]}"
 )
 
 workspace_version() { sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml; }
