@@ -77,7 +77,7 @@ prerequisite nats-versions PyPI 50 \
 prerequisite mq-bridge PyPI 105 "mq-bridge==1.2.0" "mq-bridge/mq_bridge-1.2.0.dist-info"
 prerequisite node npm 150 "clients of compat-tests/clients/package-lock.json"
 # The Artemis distribution includes Qpid JMS.
-prerequisite artemis Maven 150 "org.apache.activemq:apache-artemis:2.40.0:tar.gz:bin" "java/artemis-2.40.0"
+prerequisite artemis Maven 150 "org.apache.activemq:apache-artemis:2.44.0:tar.gz:bin" "java/artemis-2.44.0"
 prerequisite broker-j Maven 30 \
     "$(echo org.apache.qpid:qpid-broker-{core,plugins-{amqp-{1-0,0-8}-protocol,{memory,derby}-store}}:9.2.1)" \
     "java/broker-j-9.2.1"

@@ -16,7 +16,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Options that make a JVM start quickly and stay small.
 const JVM_OPTIONS: [&str; 3] = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
-const ARTEMIS: &str = "artemis-2.40.0";
+const ARTEMIS: &str = "artemis-2.44.0";
 const BROKER_J: &str = "broker-j-9.2.1";
 
 fn installed(peer: &str) -> PathBuf {
