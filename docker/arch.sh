@@ -42,7 +42,7 @@ build_static() (
     require_compiler
     local linker="CARGO_TARGET_${triple//-/_}_LINKER"
     [ -z "$cross_prefix" ] || export "${linker^^}=${cross_prefix}gcc"
-    # Packed relocations save 2 MiB, but a program with an older C library would crash at its start.
+    # Packed relocations save 2 MiB. A static program needs glibc 2.36 or later to apply them.
     local flags=()
     if printf 'glibc 2.36\n%s\n' "$(getconf GNU_LIBC_VERSION)" | sort -C -V; then
         flags=(-C link-arg=-Wl,-z,pack-relative-relocs)

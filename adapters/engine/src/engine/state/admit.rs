@@ -418,7 +418,8 @@ impl RouteCore {
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_capacity(size) && self.settings.requests.is_none() {
             let waiting = self.keys.states.values().filter_map(|key| {
-                // With nothing in flight, the messages that the first one has overtaken are gone.
+                // If the key has nothing in flight, no earlier message can still be accepted, so its
+                // oldest queued one will not have to be sent again.
                 let may_drop =
                     |index: &usize| key.in_flight == 0 || self.entries[*index].may_be_removed();
                 let index = key.queue.indices().find(may_drop)?;
