@@ -195,6 +195,8 @@ async fn commands_for_other_gateways_are_not_a_loss() {
         to = { listener = 'mqtt' }
         on_unroutable = 'drop'";
     let mut worker = Worker::start(&(fixture.source_table() + route)).await;
+    // A new gateway warns if the stream has messages before its consumer exists.
+    worker.wait_until_connected().await;
     fixture.send_until(&worker, "route_filtered_total").await;
     assert_eq!(worker.gateway.sum("route_dropped_total").await, 0.0);
     let route = worker.api("routes/work").await;
