@@ -103,7 +103,8 @@ async fn reject_every_tenth(
         copies <= 5,
         "only messages before the first rejection are duplicated: {accepted:?}"
     );
-    assert_eq!(accepted[copies..], good);
+    // The broker may have confirmed some of those five, so only the others are sent again.
+    assert_eq!(accepted, [&good[..5], &good[5 - copies..]].concat());
     let expected: Vec<_> = bad.into_iter().map(|body| (body, cause)).collect();
     assert_eq!(dead_letters(&harness), expected);
     assert_eq!(harness.route_table.counters("r").indeterminate, 0);
