@@ -2,6 +2,7 @@
 //! mechanism.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -303,34 +304,29 @@ async fn large_frames_pass_both_ways() {
 async fn heartbeats_keep_an_idle_req_connected() {
     let mut peer = LibzmqPeer::start(Library::Wheel).await;
     let mut options = SocketOptions::default();
-    options.heartbeat_ivl = std::time::Duration::from_millis(20);
-    options.heartbeat_ttl = std::time::Duration::from_secs(1);
+    options.heartbeat_ivl = Duration::from_millis(20);
+    options.heartbeat_timeout = Some(Duration::from_secs(2));
+    options.heartbeat_ttl = Duration::from_secs(2);
     let context = Context::new();
     let mut req = ReqSocket::with_options(&context, options).unwrap();
     let mut monitor = req.monitor(weida_zmq::EventKind::DISCONNECTED);
     let endpoint = peer
         .start_job(&json!({
-            "type": "REP", "do": "echo", "bind": "tcp://127.0.0.1:*", "count": 10,
-            "options": {"HEARTBEAT_IVL": 20, "HEARTBEAT_TTL": 1000},
+            "type": "REP", "do": "echo", "bind": "tcp://127.0.0.1:*", "count": 2,
+            "options": {"HEARTBEAT_IVL": 20, "HEARTBEAT_TIMEOUT": 2000, "HEARTBEAT_TTL": 2000},
         }))
         .await;
     req.connect(&endpoint).unwrap();
-    for number in 0..10 {
-        req.send(number.to_string()).await.unwrap();
-        assert_eq!(
-            timeout(TIMEOUT, req.recv()).await.unwrap().unwrap().first(),
-            number.to_string().as_bytes()
-        );
-        // Stay idle for five heartbeat intervals.
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        let event = timeout(std::time::Duration::ZERO, monitor.next()).await;
-        assert!(event.is_err(), "{event:?}");
-        if number == 8 {
-            // The peer closes after its last reply.
-            break;
-        }
-    }
-    req.send("9").await.unwrap();
-    timeout(TIMEOUT, req.recv()).await.unwrap().unwrap();
+    req.send("before").await.unwrap();
+    let reply = timeout(TIMEOUT, req.recv()).await.unwrap().unwrap();
+    assert_eq!(reply.first(), b"before".as_slice());
+
+    // Stay idle for longer than the timeout of either side.
+    let event = timeout(Duration::from_secs(3), monitor.next()).await;
+    assert!(event.is_err(), "{event:?}");
+
+    req.send("after").await.unwrap();
+    let reply = timeout(TIMEOUT, req.recv()).await.unwrap().unwrap();
+    assert_eq!(reply.first(), b"after".as_slice());
     peer.finish_job().await;
 }

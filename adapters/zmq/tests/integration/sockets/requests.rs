@@ -336,8 +336,9 @@ async fn heartbeats_do_not_corrupt_direct_writes() {
         for number in 0..1000usize {
             let size = [1, 300, 9000, 16_000, 40_000][number % 5];
             let request = vec![u8::try_from(number % 251).unwrap(); size];
-            req.send(request.clone()).await.unwrap();
-            assert_eq!(req.recv().await.unwrap().first(), &request[..]);
+            with_timeout(req.send(request.clone())).await.unwrap();
+            let reply = with_timeout(req.recv()).await.unwrap();
+            assert_eq!(reply.first(), &request[..]);
         }
     };
     let replying = async {
@@ -346,12 +347,9 @@ async fn heartbeats_do_not_corrupt_direct_writes() {
             rep.send(request).await.unwrap();
         }
     };
-    with_timeout(async {
-        tokio::select! {
-            () = requesting => {}
-            () = replying => {}
-        }
-    })
-    .await;
+    tokio::select! {
+        () = requesting => {}
+        () = replying => {}
+    }
     assert_eq!(req.counters().sent, 1000);
 }
