@@ -45,10 +45,6 @@ pub(super) fn raise_open_files(config: &Config) {
 /// The exclusive lock on the data folder. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataDir {
-    #[cfg_attr(
-        not(feature = "cluster"),
-        expect(dead_code, reason = "it is only held")
-    )]
     lock: File,
 }
 
@@ -117,6 +113,13 @@ impl DataDir {
         let inode = file.ino().to_be_bytes();
         let hash = weida_engine::store::key_hash(&[&boot, &host, &device, &inode]);
         hash.first_chunk().copied().map(u64::from_be_bytes)
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process has a copy of it until its `exec`.
+        let _: io::Result<()> = self.lock.unlock();
     }
 }
 
@@ -192,6 +195,7 @@ mod tests {
             DataDir::lock(folder.path()),
             Err(DataDirError::Locked { .. })
         ));
+        let _inherited = first.lock.try_clone().unwrap();
         drop(first);
         DataDir::lock(folder.path()).unwrap();
     }

@@ -162,6 +162,15 @@ impl Directory {
     }
 }
 
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process has a copy of it until its `exec`.
+        if let Some(lock) = &self.lock {
+            let _: io::Result<()> = lock.file.read().unlock();
+        }
+    }
+}
+
 fn lock(file: &std::fs::File) -> io::Result<()> {
     file.try_lock().map_err(|error| match error {
         TryLockError::WouldBlock => io::Error::new(
@@ -295,5 +304,22 @@ impl File for DiskFile {
         } else {
             Ok(())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drop_unlocks_while_a_copy_of_the_descriptor_is_open() {
+        let folder = tempfile::tempdir().unwrap();
+        let exclusive = || Directory::new(folder.path()).exclusive();
+        let first = exclusive().unwrap();
+        let lock = first.lock.as_ref().unwrap();
+        let _inherited = lock.file.read().try_clone().unwrap();
+        assert_eq!(exclusive().unwrap_err().kind(), ErrorKind::ResourceBusy);
+        drop(first);
+        exclusive().unwrap();
     }
 }

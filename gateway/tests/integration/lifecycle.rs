@@ -138,7 +138,7 @@ async fn startup_failures_have_distinct_exit_codes() {
         "{report:?}"
     );
     assert!(report.reason.unwrap().contains("locked"));
-    drop(lock);
+    lock.unlock().unwrap();
     let report = start_on_used_port().await;
     assert_eq!(Exit::from(report.exit).code(), 1, "{report:?}");
     assert!(report.reason.unwrap().contains("weida"));
