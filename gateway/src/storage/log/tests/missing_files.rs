@@ -1,6 +1,7 @@
 //! Tests of a store whose files are deleted or moved while it is open.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use weida_engine::metrics::STORE_ERRORS;
@@ -24,6 +25,13 @@ fn files(folder: &Path, suffix: &str) -> Vec<PathBuf> {
     paths
 }
 
+/// Removes a folder in which the store may be creating a checkpoint.
+fn remove_folder(folder: &Path) {
+    while let Err(error) = fs::remove_dir_all(folder) {
+        assert_eq!(error.kind(), ErrorKind::DirectoryNotEmpty, "{error}");
+    }
+}
+
 async fn length(store: &dyn Store, key: &'static str) -> Option<usize> {
     let value = store.get(key.into()).await.unwrap();
     value.map(|value| value.len())
@@ -32,8 +40,8 @@ async fn length(store: &dyn Store, key: &'static str) -> Option<usize> {
 #[tokio::test]
 async fn deleted_open_files_are_restored_before_the_next_write() {
     let deletions: [fn(&Path); 4] = [
-        |store| fs::remove_dir_all(store).unwrap(),
-        |store| fs::remove_dir_all(store.parent().unwrap()).unwrap(),
+        remove_folder,
+        |store| remove_folder(store.parent().unwrap()),
         |store| (files(store, "").iter()).for_each(|file| fs::remove_file(file).unwrap()),
         |store| fs::remove_file(&files(store, ".log")[0]).unwrap(),
     ];
@@ -65,7 +73,7 @@ async fn deleted_closed_segment_is_reported_while_idle_and_at_the_next_start() {
         put(&*store, "lost", 5 << 20).await.unwrap();
         put(&*store, "kept", 1).await.unwrap();
         if deletes_folder {
-            fs::remove_dir_all(&settings.path).unwrap();
+            remove_folder(&settings.path);
         } else {
             fs::remove_file(&files(&settings.path, ".log")[0]).unwrap();
         }
