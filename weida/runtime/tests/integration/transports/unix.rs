@@ -77,8 +77,8 @@ impl Server {
 
 pub(super) fn short_timeouts() -> Limits {
     Limits {
-        hello_timeout_ms: 400,
-        header_timeout_ms: 400,
+        hello_timeout_ms: 1500,
+        header_timeout_ms: 1500,
         ..Limits::default()
     }
 }

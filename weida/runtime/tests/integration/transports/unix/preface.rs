@@ -133,7 +133,7 @@ async fn invalid_and_slow_prefaces_are_closed() {
     assert_eq!(read_remaining(&mut idle).await, b"");
     assert_eq!(read_remaining(&mut slow).await, b"");
     assert!(
-        started.elapsed() >= Duration::from_millis(390),
+        started.elapsed() >= Duration::from_millis(1490),
         "the full timeout is allowed"
     );
     server.assert_serves_others().await;
