@@ -250,7 +250,7 @@ async fn client_that_stops_reading_is_disconnected() {
     // Larger than the socket buffers can grow.
     const BYTES: usize = 16 << 20;
     let large = "x".repeat(BYTES);
-    let (harness, mut source) = start_route(&[&*large; COUNT], Duration::from_secs(2)).await;
+    let (harness, mut source) = start_route(&[&*large; COUNT], Duration::from_secs(5)).await;
     let mut stuck = Client::connect_with_small_buffer(harness.addr).await;
     stuck.receiver(0, "out", 1000).await.unwrap();
     let lost = || harness.metrics.closed(CloseReason::Lost).get() == 1;
