@@ -205,14 +205,15 @@ impl Value {
         let size = reader.size(wide, item)?;
         let mut items = reader.sub_reader(size, item)?;
         let count = items.size(wide, item)?;
-        let inside = depth.saturating_add(1);
         let descriptor = match items.peek() {
             Some(0x00) => {
                 items.octet(item)?;
-                Some(Self::read(&mut items, inside)?)
+                Some(Self::read(&mut items, depth)?)
             }
             _ => None,
         };
+        // A descriptor adds a level, as it does when the value is encoded again.
+        let inside = depth.saturating_add(descriptor.is_some().into());
         let code = items.octet(item)?;
         // Zero-width elements would allow any count, so limit it to the size in bytes.
         let bytes = items.remaining();

@@ -1,26 +1,29 @@
 //! Malformed input must cause an error, not a panic or a large allocation.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use weida_amqp::amqp10::codec::{DecodeError, Message, SaslFrame, Section, Value};
 
 fn message_with_properties(value: &[u8]) -> Bytes {
     [&[0x00, 0x53, 0x74], value].concat().into()
 }
 
+/// Returns a message that has `value` inside `depth` lists.
+fn message_with_nested(value: &[u8], depth: usize) -> Bytes {
+    let mut value = value.to_vec();
+    for _ in 0..depth {
+        let mut outer = vec![0xd0];
+        outer.extend(u32::try_from(value.len() + 4).unwrap().to_be_bytes());
+        outer.extend(1u32.to_be_bytes());
+        outer.extend(value);
+        value = outer;
+    }
+    message_with_properties(&value)
+}
+
 /// Unbounded recursion would overflow the stack.
 #[test]
 fn values_nest_at_most_eight_deep() {
-    let nested = |depth: usize| {
-        let mut value = vec![0x45];
-        for _ in 0..depth {
-            let mut outer = vec![0xd0];
-            outer.extend(u32::try_from(value.len() + 4).unwrap().to_be_bytes());
-            outer.extend(1u32.to_be_bytes());
-            outer.extend(value);
-            value = outer;
-        }
-        Message::decode(&message_with_properties(&value))
-    };
+    let nested = |depth| Message::decode(&message_with_nested(&[0x45], depth));
     assert!(nested(8).is_ok());
     for depth in [9, 5000] {
         assert_eq!(nested(depth), Err(DecodeError::TooDeep { max: 8 }));
@@ -29,6 +32,20 @@ fn values_nest_at_most_eight_deep() {
     let descriptors = message_with_properties(&vec![0x00; 60_000]);
     assert_eq!(
         Message::decode(&descriptors),
+        Err(DecodeError::TooDeep { max: 8 })
+    );
+}
+
+#[test]
+fn described_array_at_the_depth_limit_round_trips() {
+    // One `ubyte` with descriptor 1. The descriptor and the array count as a level each.
+    let array = b"\xe0\x06\x01\x00\x53\x01\x50\x07";
+    let message = Message::decode(&message_with_nested(array, 6)).unwrap();
+    let mut encoded = BytesMut::new();
+    message.encode(&mut encoded);
+    assert_eq!(Message::decode(&encoded.freeze()), Ok(message));
+    assert_eq!(
+        Message::decode(&message_with_nested(array, 7)),
         Err(DecodeError::TooDeep { max: 8 })
     );
 }
