@@ -212,7 +212,9 @@ async fn two_way_bridge_forwards_a_value_that_changed_while_it_was_stopped() {
     let mut missed = message("mode", "new", true);
     missed.qos = weida_mqtt::codec::QoS::AtMostOnce;
     Client::connect(port).await.publish(missed).await;
-    converge(port, &[("mode", "new")]).await;
+    // Nothing confirms a QoS 0 message, so the old value may still come first.
+    let mut remote = Client::subscribe(port, "#").await;
+    remote.converge(&[("mode", "new")]).await;
     let gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
     // A client that subscribes before the gateway has reconnected gets the old value first.
     let mut client = Client::subscribe(gateway.mqtt_port, "#").await;
