@@ -418,8 +418,8 @@ impl RouteCore {
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_capacity(size) && self.settings.requests.is_none() {
             let waiting = self.keys.states.values().filter_map(|key| {
-                // If the key has nothing in flight, no earlier message can still be accepted, so its
-                // oldest queued one will not have to be sent again.
+                // Keep an accepted message while an earlier one of its key may be in flight. An
+                // earlier one that is only in the spool does not keep it.
                 let may_drop =
                     |index: &usize| key.in_flight == 0 || self.entries[*index].may_be_removed();
                 let index = key.queue.indices().find(may_drop)?;
