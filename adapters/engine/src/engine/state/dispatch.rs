@@ -18,7 +18,7 @@ pub(super) struct Candidate {
 }
 
 impl RouteCore {
-    /// Appends up to `max` messages for the sink, oldest first.
+    /// Appends up to `max` messages for the sink, in the order of [`Self::next_queued`].
     pub(crate) fn take(&mut self, out: &mut Vec<Delivery>, max: usize, now: Instant) {
         self.advance_clock(now);
         let end = out.len().saturating_add(max);
@@ -81,20 +81,48 @@ impl RouteCore {
             && self.phase != Phase::Closed
     }
 
-    /// Returns the next message of the queue that has the oldest sendable one.
+    /// Returns the message that is sent next. Retries of failing keys take turns with the others.
+    ///
+    /// Failing keys usually have the oldest messages. If those always went first, a few such keys
+    /// could keep a slow destination busy indefinitely.
     pub(super) fn next_queued(&self) -> Option<Candidate> {
-        let ready = self.ready.front();
-        if let Some((seq, key)) = self.keys.runnable.first()
-            && ready.is_none_or(|(ready_seq, _)| *seq < ready_seq)
-        {
-            return Some(Candidate {
-                index: self.keys.states.get(key)?.next_index()?,
-                is_in_key_queue: true,
-            });
+        if self.keys.last_sent_was_retry {
+            self.next_in_order().or_else(|| self.next_retry())
+        } else {
+            self.next_retry().or_else(|| self.next_in_order())
         }
-        ready.map(|(_, index)| Candidate {
+    }
+
+    /// Returns the next message of the failing key that has waited longest and can send.
+    fn next_retry(&self) -> Option<Candidate> {
+        let mut due = self.keys.due_retries.iter();
+        due.find_map(|((_, seq), key)| self.next_of_key(*key, *seq))
+    }
+
+    /// Returns the next message of the queue that has the oldest sendable one, apart from the
+    /// queues of failing keys.
+    fn next_in_order(&self) -> Option<Candidate> {
+        if let Some((seq, key)) = self.keys.runnable.first()
+            && let Some(candidate) = self.next_of_key(*key, *seq)
+        {
+            return Some(candidate);
+        }
+        self.ready.front().map(|(_, index)| Candidate {
             index,
             is_in_key_queue: false,
+        })
+    }
+
+    /// Returns the next message of a key whose queue starts at `first_seq`, unless the main queue
+    /// has an older message. The older message could have the same key, and must then be sent
+    /// first.
+    fn next_of_key(&self, key: u64, first_seq: u64) -> Option<Candidate> {
+        if self.ready.front().is_some_and(|(seq, _)| seq <= first_seq) {
+            return None;
+        }
+        Some(Candidate {
+            index: self.keys.states.get(&key)?.next_index()?,
+            is_in_key_queue: true,
         })
     }
 
@@ -220,6 +248,7 @@ impl RouteCore {
         if !candidate.is_in_key_queue {
             self.ready.pop_front();
         }
+        self.keys.last_sent_was_retry = false;
         let has_state = !self.keys.states.is_empty() && self.keys.states.contains_key(&key);
         if !has_state && !self.is_one_in_flight_per_key() {
             return;
@@ -231,6 +260,7 @@ impl RouteCore {
             state.probe = None;
         }
         state.in_flight += 1;
+        self.keys.last_sent_was_retry = state.is_failing();
         self.refresh_key(key, now);
     }
 }

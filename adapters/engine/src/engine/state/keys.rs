@@ -75,8 +75,13 @@ impl Queue {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) states: BTreeMap<u64, KeyState>,
-    /// Keys that can send now, by the sequence number of their first message.
+    /// Keys that can send now and are not [failing](KeyState::is_failing), by the sequence number
+    /// of their first message.
     pub(super) runnable: BTreeSet<(u64, u64)>,
+    /// Failing keys that can send now, by the end of their backoff and then as in `runnable`.
+    pub(super) due_retries: BTreeSet<((Instant, u64), u64)>,
+    /// Whether the route's last delivery was for a failing key.
+    pub(super) last_sent_was_retry: bool,
     /// Keys by the time at which their backoff or serial sending ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
     /// Keys that need their skipped rows read from the spool, ordered by the first such row.
@@ -112,6 +117,7 @@ pub(super) struct KeyState {
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<u64>,
+    due_retry: Option<(Instant, u64)>,
     timer: Option<Instant>,
     needs_refill: Option<u64>,
 }
@@ -120,6 +126,12 @@ impl KeyState {
     /// Returns whether a delivery of this key has recently failed.
     pub(super) fn is_delayed(&self) -> bool {
         self.wait.is_some() || self.serial_until.is_some() || !self.skipped.is_empty()
+    }
+
+    /// Returns whether this key has failed at least twice in a row. After a single failure, as in a
+    /// short outage, the key keeps its place among the others.
+    pub(super) fn is_failing(&self) -> bool {
+        self.wait.as_ref().is_some_and(|wait| wait.failures > 1)
     }
 
     /// Returns the sequence number of the oldest message that waits in memory or in the spool.
@@ -253,6 +265,7 @@ impl RouteCore {
         let Keys {
             states,
             runnable,
+            due_retries,
             timers,
             needs_refill,
             ..
@@ -264,8 +277,8 @@ impl RouteCore {
         let is_blocked = state.in_flight > 0 && (is_one_per_key || state.is_limited_to_one());
         let is_idle = state.queue.is_empty() && state.skipped.is_empty() && !is_blocked;
         let is_unused = is_idle && state.serial_until.is_none();
-        let backoff = state.wait.as_ref().map(|wait| wait.until);
-        let backoff = backoff.filter(|until| *until > now);
+        let backoff_end = state.wait.as_ref().map(|wait| wait.until);
+        let backoff = backoff_end.filter(|until| *until > now);
 
         let has_probe = state
             .probe
@@ -276,7 +289,13 @@ impl RouteCore {
         } else {
             None
         };
-        reindex(runnable, key, &mut state.runnable, sendable);
+        let (in_order, due_retry) = if state.is_failing() {
+            (None, backoff_end.zip(sendable))
+        } else {
+            (sendable, None)
+        };
+        reindex(runnable, key, &mut state.runnable, in_order);
+        reindex(due_retries, key, &mut state.due_retry, due_retry);
         let needed = state.needed_row();
         reindex(needs_refill, key, &mut state.needs_refill, needed);
         if is_unused {

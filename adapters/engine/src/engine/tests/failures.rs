@@ -14,6 +14,8 @@ struct Flow {
     /// The messages that occupy the source's window, and whether they have been acknowledged.
     window: VecDeque<(u8, bool)>,
     window_size: usize,
+    /// How long the destination takes to answer one message.
+    latency: Option<Duration>,
     requests: usize,
     arrived: Vec<u8>,
 }
@@ -32,6 +34,7 @@ impl Flow {
             queue: VecDeque::new(),
             window: VecDeque::new(),
             window_size,
+            latency: None,
             requests: 0,
             arrived: Vec::new(),
         }
@@ -61,6 +64,9 @@ impl Flow {
             for delivery in self.route.take_within(SECOND / 10).await {
                 let number = delivery.envelope.payload[0];
                 self.requests += 1;
+                if let Some(latency) = self.latency {
+                    sleep(latency).await;
+                }
                 if let Some(outcome) = answer(number) {
                     self.arrived
                         .extend((outcome == Outcome::Accepted).then_some(number));
@@ -135,6 +141,63 @@ async fn one_message_does_not_stop_a_source_that_acknowledges_in_order() {
         assert!(flow.arrived.iter().all(|number| number % 4 != 0));
         assert!(flow.window.is_empty() && flow.dead().is_empty());
     }
+}
+
+/// The failing topics alone could keep the destination busy, because the backoff of one ends before
+/// the others have had their turn.
+#[tokio::test(start_paused = true)]
+async fn failing_topics_do_not_starve_others_on_a_slow_line() {
+    let full = Outcome::Refused(Refusal::QueueFull);
+    for failure in [Outcome::Uncertain, Outcome::Unavailable, full] {
+        let mut flow = Flow::new(200, |settings| settings.max_in_flight = 1);
+        flow.latency = Some(SECOND);
+        let failing_below = |limit: u8| {
+            let failure = failure.clone();
+            move |number| {
+                if number < limit {
+                    Some(failure.clone())
+                } else {
+                    Some(Outcome::Accepted)
+                }
+            }
+        };
+        for number in 0..20 {
+            flow.publish(&number.to_string(), [number]);
+        }
+        flow.run(MINUTE * 3, failing_below(20)).await;
+
+        flow.publish("good", 100..130);
+        flow.run(SECOND * 62, failing_below(20)).await;
+        assert_eq!(flow.arrived, Vec::from_iter(100..130), "{failure:?}");
+
+        // The youngest failing topic recovers. Neither the older ones nor a backlog hold it up.
+        flow.publish("good", 130..230);
+        flow.run(SECOND * 42, failing_below(19)).await;
+        assert!(flow.arrived.contains(&19), "{failure:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_topic_behind_a_backlog_does_not_delay_the_retries_of_another() {
+    let mut flow = Flow::new(200, |settings| settings.max_in_flight = 1);
+    flow.latency = Some(SECOND);
+    let expiring = Envelope {
+        expires_at: Some(Instant::now() + SECOND * 20),
+        ..message("expiring", 0)
+    };
+    flow.route.source.push(None, expiring);
+    flow.publish("recovering", [1]);
+    flow.run(SECOND * 10, failing(|_| true)).await;
+
+    for number in 100..200 {
+        flow.publish(&number.to_string(), [number]);
+    }
+    // Once its first message has expired, this topic has to wait for the backlog.
+    flow.publish("expiring", [2]);
+    flow.run(SECOND * 30, failing(|number| number < 100)).await;
+    flow.run(SECOND * 10, failing(|_| false)).await;
+    assert!(flow.arrived.contains(&1));
+    assert!(!flow.arrived.contains(&2));
 }
 
 #[tokio::test(start_paused = true)]
