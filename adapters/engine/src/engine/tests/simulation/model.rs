@@ -847,8 +847,13 @@ impl Simulation {
             .rows
             .values()
             .filter_map(|row| earlier.get(number(row)));
+        // One copy of a message can still wait after another has arrived or been dead-lettered.
+        let has_waiting_copy = |other: &Message| {
+            other.has_passed_original
+                || (other.is_dead && other.uncertain_failures > 0 && other.deliveries > 1)
+        };
         message.has_overtaken |=
-            spooled.any(|other| other.key == message.key && other.has_passed_original);
+            spooled.any(|other| other.key == message.key && has_waiting_copy(other));
         let is_overtaken = |other: &Message| other.key == message.key && other.is_waiting;
         // The route puts a message that the queue has delivered again behind those that it holds.
         let is_copy = message.deliveries > 1 && later.iter().any(is_overtaken);
