@@ -157,6 +157,9 @@ pub(crate) fn mqtt_options(client_id: &str, broker: SocketAddr) -> MqttOptions {
     // The default preallocates a table of 65,535 messages.
     options.set_outgoing_inflight_upper_limit(100);
     options.set_max_packet_size(Some(2 << 20));
+    // The client disconnects if a ping is not answered within this time. On the slowest line, the
+    // answer can wait behind a message that takes 62 s, which is longer than the default.
+    options.set_keep_alive(Duration::from_secs(90));
     options
 }
 
