@@ -146,15 +146,20 @@ async fn our_clients_use_the_published_broker() {
     broker.wait_for(2, 0).await;
 
     let both = consumer(&runtime, &broker.url, 2).await;
-    let requeued = next(&both).await;
-    let other = next(&both).await;
-    let payload = requeued.payload().to_vec();
-    requeued.requeue();
+    // This broker does not tag its deliveries, so a late one for `single` arrives as a duplicate.
+    let mut held = Vec::new();
+    let mut message = next(&both).await;
+    while message.payload() == b"third" {
+        held.push(message);
+        message = next(&both).await;
+    }
+    assert!(matches!(held.len(), 1 | 2), "{} copies", held.len());
+    assert_eq!(message.payload(), b"fourth");
+    message.requeue();
     let again = next(&both).await;
-    assert_eq!(again.payload(), payload);
-    [again, other]
-        .into_iter()
-        .for_each(weida::Message::ack_pipelined);
+    assert_eq!(again.payload(), b"fourth");
+    held.push(again);
+    held.into_iter().for_each(weida::Message::ack_pipelined);
     broker.wait_for(0, 0).await;
 }
 
