@@ -246,9 +246,13 @@ async fn reconnects_rejections_and_traffic_are_counted() {
             pusher.connect(&url).await.unwrap();
             let meta = weida::TransferMeta::default().with_topic(topic);
             let mut transfer = pusher.open(meta).await.unwrap();
-            transfer.write_all(b"x").await.unwrap();
-            // After a rejection or a receipt, the gateway has seen the transfer.
-            let _: Result<(), _> = transfer.finish().unwrap().settled().await;
+            // After a receipt or a rejection, which any of these calls can return, the gateway has
+            // seen the transfer.
+            let sent = async {
+                transfer.write_all(b"x").await?;
+                transfer.finish()?.settled().await
+            };
+            let _: Result<(), _> = sent.await;
             pusher
         };
         let _refused = send("/down", "a.b").await;
