@@ -9,6 +9,7 @@ use weida_amqp::amqp10::codec::{Condition, Performative};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
 use weida_engine::{MemoryRouteTable, MemoryStore, Outcome, Pattern};
 
+use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config, time};
 use crate::listener::receiving::envelope;
@@ -20,6 +21,7 @@ const IDLE: Duration = Duration::from_secs(2);
 /// durable.
 #[tokio::test]
 async fn idle_timeout_releases_or_stores_unsettled_messages() {
+    let _clock = SteppedClock::start();
     for is_durable in [false, true] {
         let route_table = MemoryRouteTable::new();
         let out = route_table.add_egress("out", 1);
@@ -40,6 +42,7 @@ async fn idle_timeout_releases_or_stores_unsettled_messages() {
         silent.grant_credit(0, 1).await;
         let settled = out.push(envelope("1"));
         silent.receive().await;
+        tokio::time::advance(IDLE).await;
         assert!(silent.wait_for_disconnect().await);
         let mut next = Client::connect(harness.addr).await;
         next.attach(durable_attach("other", None)).await.unwrap();

@@ -18,9 +18,7 @@ use weida_engine::config::{AuthMethod, Diagnostics, Time};
 use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, MemoryRouteTable, Pattern, Route, RouteId, Template,
 };
-
-/// The timeout for each step of a test.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) use weida_testkit::TIMEOUT;
 
 pub(crate) struct Harness {
     pub(crate) route_table: MemoryRouteTable,
@@ -62,6 +60,8 @@ pub(crate) fn time<const MIN: u64, const MAX: u64>(duration: Duration) -> Time<M
 pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
     let mut listener = ListenerSettings::new("amqp");
     listener.common.auth = vec![AuthMethod::Anonymous];
+    // The clients send no heartbeats.
+    listener.options.amqp.idle_timeout = time(Duration::from_secs(3600));
     let mut config = Config {
         listener,
         ingress: Vec::new(),
@@ -69,7 +69,7 @@ pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
         acl: vec![rule(
             "principals = ['anonymous', 'user:*']\npublish = ['*']\nsubscribe = ['*']",
         )],
-        drain_timeout: Duration::from_secs(5),
+        drain_timeout: TIMEOUT / 2,
         termini: None,
     };
     for (name, pattern) in routes {

@@ -21,7 +21,9 @@ pub(crate) fn route_table() -> MemoryRouteTable {
 
 #[tokio::test]
 async fn limits_are_announced() {
-    let harness = Harness::start(route_table(), config(&[("in", Pattern::Push)])).await;
+    let mut config = config(&[("in", Pattern::Push)]);
+    config.listener.options.amqp = Default::default();
+    let harness = Harness::start(route_table(), config).await;
     let mut client = Client::connect(harness.addr).await;
     let Some((Performative::Open(open), _)) = client.wait(|_| true).await else {
         panic!("no open");

@@ -16,6 +16,7 @@ use weida_engine::{
 };
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config, time};
 use crate::reload::reload;
@@ -246,6 +247,7 @@ async fn receiver_that_settles_nothing_does_not_stall_the_other_links() {
 /// The client's messages go to the next client.
 #[tokio::test]
 async fn client_that_stops_reading_is_disconnected() {
+    let _clock = SteppedClock::start();
     const COUNT: usize = 3;
     // Larger than the socket buffers can grow.
     const BYTES: usize = 16 << 20;
@@ -254,7 +256,13 @@ async fn client_that_stops_reading_is_disconnected() {
     let mut stuck = Client::connect_with_small_buffer(harness.addr).await;
     stuck.receiver(0, "out", 1000).await.unwrap();
     let lost = || harness.metrics.closed(CloseReason::Lost).get() == 1;
-    assert!(eventually(lost, TIMEOUT).await);
+    let fast_forward = async {
+        while !lost() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(TIMEOUT, fast_forward).await.unwrap();
     let mut next = Client::connect(harness.addr).await;
     next.receiver(0, "out", 1000).await.unwrap();
     for _ in 0..COUNT {

@@ -161,6 +161,7 @@ async fn reply_may_be_correlated_by_message_id() {
         };
         assert_eq!(reply.payload, "4.2");
     }
+    drop(client);
     harness.stop().await;
 }
 

@@ -15,6 +15,7 @@ use weida_engine::adapter::memory::EgressProbe;
 use weida_engine::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config};
 use crate::listener::receiving::envelope;
@@ -438,6 +439,7 @@ async fn released_messages_are_redelivered() {
 /// so a new link name does not reset it.
 #[tokio::test]
 async fn returned_messages_apply_backpressure() {
+    let _clock = SteppedClock::start();
     const BYTES: usize = 512 << 10;
     let store = Arc::new(MemoryStore::new(1000, 1 << 30));
     let (harness, out) = start_listener(&store).await;

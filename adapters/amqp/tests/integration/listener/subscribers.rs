@@ -6,6 +6,7 @@ use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{DeliveryState, Source};
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 
+use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config};
 use crate::listener::receiving::envelope;
@@ -76,6 +77,7 @@ async fn message_is_delivered_when_any_subscriber_accepts_its_copy() {
 
 #[tokio::test]
 async fn full_subscriber_holds_up_the_others_for_a_limited_time() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
@@ -88,9 +90,7 @@ async fn full_subscriber_holds_up_the_others_for_a_limited_time() {
         if number == 32 {
             let early = timeout(Duration::from_millis(200), reader.receive()).await;
             assert!(early.is_err(), "the address must wait");
-            tokio::time::pause();
             tokio::time::advance(Duration::from_secs(10)).await;
-            tokio::time::resume();
         }
         let (id, _) = reader.receive().await;
         reader.settle(id, DeliveryState::Accepted).await;
@@ -102,6 +102,7 @@ async fn full_subscriber_holds_up_the_others_for_a_limited_time() {
 
 #[tokio::test]
 async fn subscribers_of_a_connection_share_a_budget_that_counts_headers() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
@@ -123,9 +124,7 @@ async fn subscribers_of_a_connection_share_a_budget_that_counts_headers() {
         if number == 16 {
             let early = timeout(Duration::from_millis(200), reader.receive()).await;
             assert!(early.is_err(), "the address must wait");
-            tokio::time::pause();
             tokio::time::advance(Duration::from_secs(10)).await;
-            tokio::time::resume();
         }
         // The new link does not make the address wait again.
         let (id, _) = timeout(Duration::from_secs(9), reader.receive())
@@ -144,7 +143,7 @@ async fn copy_that_keeps_returning_is_resent_with_a_growing_delay() {
     let out = route_table.add_egress("out", 8);
     let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
     let mut failing = subscribe(&harness, 9).await;
-    let _other = subscribe(&harness, 9).await;
+    let other = subscribe(&harness, 9).await;
     let outcome = out.push(envelope("1"));
     let (mut id, _) = failing.receive().await;
     for millis in [0, 100, 200] {
@@ -155,5 +154,6 @@ async fn copy_that_keeps_returning_is_resent_with_a_growing_delay() {
     }
     failing.settle(id, DeliveryState::Accepted).await;
     assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Accepted);
+    drop(other);
     harness.stop().await;
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{
-    Attach, DeliveryState, ErrorBody, Message, SaslCode, Section, Source, Target,
+    Attach, DeliveryState, ErrorBody, Message, SaslCode, Section, Source, Target, Value,
 };
 use weida_amqp::amqp10::state::{
     Connection, ConnectionLimits, Delivery, Event, LinkId, LinkParams,
@@ -221,5 +222,17 @@ pub(crate) fn payload(message: &Message) -> &[u8] {
     match &*message.body {
         [Section::Data(bytes)] => bytes,
         body => panic!("{body:?}"),
+    }
+}
+
+pub(crate) const LOCK: Duration = Duration::from_millis(1500);
+
+/// Returns a message that is locked for [`LOCK`], as by Azure Service Bus.
+pub(crate) fn locked_message() -> Message {
+    let until = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + LOCK;
+    let until = Value::Timestamp(until.as_millis().try_into().unwrap());
+    Message {
+        message_annotations: Value::Map(vec![(Value::Symbol("x-opt-locked-until".into()), until)]),
+        ..message("a", "1")
     }
 }

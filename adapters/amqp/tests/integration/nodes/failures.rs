@@ -8,6 +8,7 @@ use weida_engine::config::Time;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, message};
 use crate::nodes::harness::{Harness, TIMEOUT, envelope, sink, source};
 
@@ -41,7 +42,8 @@ async fn source_reconnects_after_the_broker_closes() {
 
 #[tokio::test]
 async fn sink_reconnects_after_the_idle_timeout() {
-    const IDLE: Duration = Duration::from_secs(2);
+    let _clock = SteppedClock::start();
+    const IDLE: Duration = Duration::from_secs(1);
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 1);
     let broker = Broker::start().await;

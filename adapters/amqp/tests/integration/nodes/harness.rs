@@ -1,7 +1,6 @@
 //! A client of one broker named `hub`, on an in-memory route table.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
@@ -17,11 +16,9 @@ use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, RouteId,
     Template, Topic, WEIDA,
 };
+pub(crate) use weida_testkit::TIMEOUT;
 
 use crate::nodes::broker;
-
-/// The timeout for each step of a test.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Harness {
     pub(crate) route_table: MemoryRouteTable,
@@ -59,6 +56,11 @@ pub(crate) fn source(pattern: Pattern) -> NodeSource {
 /// Returns a route `out` that sends to the node `events`.
 pub(crate) fn sink(pattern: Pattern) -> NodeSink {
     NodeSink::new(route("out", pattern), "events")
+}
+
+/// Shortens the wait for a response to `attach`. The test needs a `SteppedClock`.
+pub(crate) fn short_attach_timeout(broker: &mut Broker) {
+    broker.amqp.attach_timeout = Time::new(300);
 }
 
 impl Harness {
@@ -105,7 +107,8 @@ impl Harness {
         configure: fn(&mut Broker),
     ) -> Self {
         let mut hub = Broker::new("hub", broker.addr());
-        hub.amqp.attach_timeout = Time::new(300);
+        hub.amqp.attach_timeout = Time::new(3_600_000);
+        hub.amqp.idle_timeout = Time::new(3_600_000);
         hub.common.reconnect.min = Time::new(1);
         hub.common.reconnect.max = Time::new(10);
         configure(&mut hub);
@@ -113,7 +116,7 @@ impl Harness {
             broker: hub,
             sources,
             sinks,
-            drain_timeout: Duration::from_secs(5),
+            drain_timeout: TIMEOUT / 2,
         };
         let connector = Connector::new(config, &context).unwrap();
         let metrics = Arc::clone(connector.metrics());

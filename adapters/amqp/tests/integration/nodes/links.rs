@@ -10,15 +10,23 @@ use weida_engine::adapter::status::BrokerState;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::nodes::broker::Broker;
-use crate::nodes::harness::{Harness, TIMEOUT, sink, source};
+use crate::nodes::harness::{Harness, TIMEOUT, short_attach_timeout, sink, source};
 
 #[tokio::test]
 async fn refused_link_fails_its_route_and_is_retried() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("in", Outcome::Receipt);
     let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
+    let harness = Harness::start_with(
+        route_table,
+        &broker,
+        vec![source(Pattern::Push)],
+        vec![],
+        short_attach_timeout,
+    );
     let route = RouteId::new("in");
     let problem_contains = |text: &str| {
         let problem = harness.metrics.problem(&route);
@@ -103,6 +111,7 @@ async fn stolen_link_is_not_reattached() {
 
 #[tokio::test]
 async fn rejected_login_is_reported_and_retried_slowly() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("in", Outcome::Receipt);
     let broker = Broker::start().await;

@@ -9,8 +9,9 @@ use weida_amqp::amqp10::state::{Event, LinkId};
 use weida_engine::config::Count;
 use weida_engine::{DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Reply};
 
+use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, Peer, message, payload};
-use crate::nodes::harness::{Harness, TIMEOUT, envelope, sink, source};
+use crate::nodes::harness::{Harness, TIMEOUT, envelope, short_attach_timeout, sink, source};
 
 /// The reply goes to the request's `reply-to`, and then the request is settled.
 #[tokio::test]
@@ -92,7 +93,7 @@ async fn responder_at_the_broker_replies_to_a_route() {
     let (reply_link, attach) = peer.accept_next_link().await;
     assert!(attach.role == Role::Receiver && attach.source.unwrap().dynamic);
     peer.accept_next_link().await;
-    let until = Instant::now() + Duration::from_secs(10);
+    let until = Instant::now() + TIMEOUT * 2;
     let pending = probe.request(envelope("price", "?"), until);
     let (link, delivery, request) = peer.next_delivery().await;
     let address = request.properties.reply_to.as_deref();
@@ -153,6 +154,7 @@ async fn invalid_reply_address_affects_only_its_own_reply() {
 /// from idle links and from links whose `attach` gets no response.
 #[tokio::test]
 async fn more_requesters_than_channels_get_their_replies() {
+    let _clock = SteppedClock::start();
     const REQUESTERS: usize = 40;
     for ignored in [0, REQUESTERS] {
         let route_table = MemoryRouteTable::new();
@@ -161,7 +163,13 @@ async fn more_requesters_than_channels_get_their_replies() {
         let mut config = source(Pattern::Request);
         config.from.credit = Count::new(64);
         config.route.timeout = Some(Duration::from_secs(2));
-        let harness = Harness::start(route_table, &broker, vec![config], vec![]);
+        let harness = Harness::start_with(
+            route_table,
+            &broker,
+            vec![config],
+            vec![],
+            short_attach_timeout,
+        );
         let mut peer = broker.accept().await;
         let (link, _) = peer.accept_next_link().await;
         let mut send_requests = async |accepts_links: bool, requesters: usize| {
@@ -214,6 +222,7 @@ async fn send_requests(peer: &mut Peer, link: LinkId, sent: &mut usize) {
 /// anyway: further requests wait at the broker.
 #[tokio::test]
 async fn undelivered_replies_apply_backpressure() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let mut config = source(Pattern::Request);

@@ -13,6 +13,7 @@ use weida_engine::{
 };
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, Peer, payload};
 use crate::nodes::harness::{Harness, TIMEOUT, envelope, sink};
 use crate::reload::reload;
@@ -273,6 +274,7 @@ async fn close_by_the_gateway_does_not_make_messages_poison() {
 
 #[tokio::test]
 async fn denied_topic_is_dead_lettered_and_ends_only_one_session() {
+    let _clock = SteppedClock::start();
     let broker = Broker::start().await;
     let messages = [("secret", "1"), ("a", "2"), ("secret", "3"), ("a", "4")];
     let (harness, mut source) = start_route(&broker, &messages);

@@ -16,6 +16,7 @@ use weida_engine::{
 };
 use weida_testkit::eventually;
 
+use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, message};
 use crate::nodes::harness::{Harness, TIMEOUT, source};
 
@@ -96,6 +97,7 @@ async fn undecodable_message_is_dead_lettered_unchanged() {
 
 #[tokio::test]
 async fn paused_route_releases_its_messages_once_and_in_order() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
@@ -135,6 +137,7 @@ async fn paused_route_releases_its_messages_once_and_in_order() {
 
 #[tokio::test]
 async fn transfer_in_flight_during_a_short_pause_does_not_overtake_released_messages() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.stall();
@@ -306,7 +309,8 @@ async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload
     assert_eq!(outcome, DeliveryState::Accepted);
     let (letter, _) = harness.route_table.dead_letters().remove(0);
     assert_eq!(letter.payload.len(), BYTES);
-    assert!(OversizeSlot::try_acquire().is_some());
+    // The link has returned the slot, but another test of this process may have it for a while.
+    assert!(timeout(TIMEOUT, OversizeSlot::acquire()).await.is_ok());
     drop(peer);
     harness.stop().await;
 }

@@ -1,31 +1,23 @@
 //! Tests with brokers that stop, fall silent or raise an error at a chosen moment.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, timeout};
-use weida_amqp::amqp091::Broker;
 use weida_engine::adapter::status::BrokerState;
-use weida_engine::config::Time;
 use weida_engine::{DropCause, Envelope, Outcome, Refusal};
 use weida_testkit::eventually;
 
 use crate::scripted::broker::{
     ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, CONSUME, DECLARE, NACK, SELECT, Settlement,
 };
-use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, message};
-use crate::scripted::sink::{assert_all_acknowledged, push_all};
+use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, message, push_all};
+use crate::scripted::sink::assert_all_acknowledged;
 
 fn envelope() -> Envelope {
     message("a", "1")
 }
 
-fn short_heartbeat(broker: &mut Broker) {
-    broker.amqp.heartbeat = Time::new(1000);
-}
-
 #[tokio::test]
 async fn tuning_and_prefetch_are_sent_to_the_broker() {
-    let (mut harness, _probe) = Harness::consuming(|_| {}).await;
+    let (mut harness, _probe) = Harness::consuming(|broker| broker.amqp = Default::default()).await;
     let peer = harness.next_peer().await;
     // 64 channels, frames of 128 KiB, a heartbeat of 10 s.
     assert_eq!(peer.tune_ok, [0, 64, 0, 2, 0, 0, 0, 10]);
@@ -97,36 +89,6 @@ async fn publish_is_resent_after_the_broker_closes() {
     assert_eq!(peer.next_published_header().await, sent);
     peer.confirm(1).await;
     assert_all_acknowledged(&mut source).await;
-    harness.shutdown(peer).await;
-}
-
-#[tokio::test]
-async fn idle_consumer_detects_a_silent_broker() {
-    let (mut harness, _probe) = Harness::consuming(short_heartbeat).await;
-    let _silent = harness.next_peer().await;
-    let peer = harness.next_peer().await;
-    assert!(harness.metrics.status.disconnects("lost").get() >= 1);
-    harness.shutdown(peer).await;
-}
-
-/// The broker falls silent, disconnects, and falls silent again. A message that expires meanwhile
-/// is not resent.
-#[tokio::test]
-async fn publisher_reconnects_repeatedly() {
-    let (mut harness, mut source) = Harness::with_sink(short_heartbeat).await;
-    let mut silent = harness.next_peer().await;
-    let mut expiring = envelope();
-    expiring.expires_at = Some(Instant::now() + Duration::from_secs(1));
-    push_all(&mut source, [envelope(), expiring]);
-    let sent = silent.next_published_header().await;
-    drop(harness.next_peer().await);
-    let _silent_too = harness.next_peer().await;
-    let mut peer = harness.next_peer().await;
-    assert_eq!(peer.next_published_header().await, sent);
-    peer.confirm(1).await;
-    let counters = || harness.route_table.counters("r");
-    assert!(eventually(|| counters().delivered == 1, TIMEOUT).await);
-    assert_eq!(counters().expired, 1);
     harness.shutdown(peer).await;
 }
 

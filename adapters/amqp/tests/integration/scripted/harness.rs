@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -15,18 +16,17 @@ use weida_amqp::amqp091::{
 use weida_amqp::metrics::BrokerMetrics;
 use weida_amqp::{AMQP, URLS};
 use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::config::Time;
 use weida_engine::engine::{DeadLetterTarget, RouteSettings};
 use weida_engine::{
     AckOn, ComponentContext, DeliveryClass, Envelope, MemoryRouteTable, Outcome, Route, RouteId,
     RouteTable, SinkHandle, SourceHandle, Template, Topic,
 };
+pub(crate) use weida_testkit::TIMEOUT;
 use weida_testkit::eventually;
 
 use crate::reload::reload;
 use crate::scripted::broker::{Peer, serve};
-
-/// The timeout for each step of a test.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Harness {
     pub(crate) route_table: MemoryRouteTable,
@@ -55,6 +55,14 @@ pub(crate) fn message(routing_key: &str, body: &str) -> Envelope {
         body.to_owned().into(),
         Instant::now(),
     )
+}
+
+pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
+    for (tag, envelope) in (0..).zip(envelopes) {
+        source.push(Some(tag), envelope);
+    }
+    let mut cx = Context::from_waker(Waker::noop());
+    let _: Poll<()> = source.poll_acks(&mut cx, &mut Vec::new());
 }
 
 type Endpoints = (Vec<QueueSource>, Vec<ExchangeSink>);
@@ -200,6 +208,9 @@ impl Harness {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("amqp://{}", listener.local_addr().unwrap());
         let mut broker = Broker::new("b", URLS.parse(&url).unwrap());
+        // The scripted broker sends no heartbeats.
+        broker.amqp.heartbeat = Time::new(3_600_000);
+        broker.common.reconnect.max = Time::new(250);
         configure(&mut broker);
         let config = ConnectorConfig {
             broker,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,15 +13,7 @@ use weida_testkit::eventually;
 use crate::scripted::broker::{
     ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED,
 };
-use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, message};
-
-pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
-    for (tag, envelope) in (0..).zip(envelopes) {
-        source.push(Some(tag), envelope);
-    }
-    let mut cx = Context::from_waker(Waker::noop());
-    let _: Poll<()> = source.poll_acks(&mut cx, &mut Vec::new());
-}
+use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, message, push_all};
 
 pub(crate) async fn assert_all_acknowledged(source: &mut SourceHandle) {
     let mut acks = Vec::new();

@@ -12,8 +12,7 @@ use weida_testkit::eventually;
 use crate::scripted::broker::{
     ACK, CANCEL, CHANNEL_CLOSE, CONSUME, Method, NACK, Peer, Settlement,
 };
-use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT};
-use crate::scripted::sink::push_all;
+use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, push_all};
 
 /// Every method with which a consumer starts, settles or returns messages.
 const CONSUMER_METHODS: &[Method] = &[ACK, NACK, CANCEL, CHANNEL_CLOSE, CONSUME];
@@ -40,6 +39,13 @@ fn accept(sink: &SinkHandle, deliveries: &[Delivery]) {
             .iter()
             .map(|delivery| (delivery.id, Outcome::Accepted)),
     );
+}
+
+/// Moves the clock forward. It must keep running, because `lapin` has its own thread.
+async fn skip(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
 }
 
 async fn assert_no_consumer_method(peer: &mut Peer) {
@@ -93,12 +99,10 @@ async fn paused_route_returns_nothing_before_a_slow_destination_has_finished() {
     deliver(&harness, &mut peer, 3).await;
     let deliveries = receive(&mut sink, 1).await;
     harness.route_table.route("r").set_paused(true);
+    assert_no_consumer_method(&mut peer).await;
     let beyond_grace_period = Duration::from_secs(6);
-    assert!(
-        timeout(beyond_grace_period, peer.read_until(CONSUMER_METHODS))
-            .await
-            .is_err()
-    );
+    skip(beyond_grace_period).await;
+    assert_no_consumer_method(&mut peer).await;
     sink.complete([(deliveries[0].id, Outcome::Indeterminate)]);
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CHANNEL_CLOSE);
     harness.shutdown(peer).await;
@@ -114,6 +118,9 @@ async fn resumed_route_consumes_while_the_sink_still_has_a_message() {
     route.set_paused(true);
     assert!(eventually(|| route.unfinished() == 1, TIMEOUT).await);
     route.set_paused(false);
+    tokio::task::yield_now().await;
+    let grace_period = Duration::from_secs(5);
+    skip(grace_period).await;
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CANCEL);
     assert_eq!(peer.next_settlement().await, Settlement::Requeue(2));
     assert_eq!(peer.next_settlement().await, Settlement::Requeue(3));
@@ -147,6 +154,7 @@ async fn outage_returns_messages_once_and_consuming_resumes_after_it() {
     let start = Instant::now();
     sink.set_state(ConnectionState::Reconnecting("down".into()));
     deliver(&harness, &mut peer, 3).await;
+    skip(Duration::from_secs(9)).await;
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CHANNEL_CLOSE);
     assert!(
         start.elapsed() >= Duration::from_secs(10),

@@ -1,0 +1,4 @@
+//! Tests that depend on real time, and run one at a time.
+
+mod heartbeats;
+mod service_bus;
