@@ -59,7 +59,7 @@ fn start(
 ) -> RunningAdapter {
     let broker = broker_config(server).with("nats.answer_timeout = '30s'");
     RunningAdapter::start(
-        &spec(&broker, sources, sinks, Duration::from_secs(1)),
+        &spec(&broker, sources, sinks, Duration::from_millis(200)),
         route_table,
     )
 }

@@ -11,31 +11,46 @@ use weida_testkit::nats_wire::{
     ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
+use crate::clock::SteppedClock;
 pub(crate) use crate::support::TIMEOUT;
 
 pub(crate) const INFO: &str =
     r#"{"server_id":"S","version":"2.9.10","max_payload":1048576,"headers":true}"#;
 
-pub(crate) struct ScriptedServer(TcpListener);
+pub(crate) struct ScriptedServer {
+    listener: TcpListener,
+    _clock: SteppedClock,
+}
 
 impl ScriptedServer {
+    /// Starts to listen, and switches the test to virtual time.
     pub(crate) async fn bind() -> Self {
-        Self(TcpListener::bind("127.0.0.1:0").await.unwrap())
+        Self {
+            listener: TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            _clock: SteppedClock::start(),
+        }
     }
 
     pub(crate) fn url(&self) -> String {
-        format!("nats://{}", self.0.local_addr().unwrap())
+        format!("nats://{}", self.listener.local_addr().unwrap())
     }
 
     /// Accepts a connection, writes `line` and closes it.
     pub(crate) async fn write_and_close(&self, line: &[u8]) {
-        let (mut socket, _) = timeout(TIMEOUT, self.0.accept()).await.unwrap().unwrap();
+        let (mut socket, _) = timeout(TIMEOUT, self.listener.accept())
+            .await
+            .unwrap()
+            .unwrap();
         socket.write_all(line).await.unwrap();
     }
 
     /// Accepts a connection, sends `INFO` and reads `CONNECT`.
     pub(crate) async fn accept(&self, info: &str) -> ServerConnection {
-        let (socket, _) = timeout(TIMEOUT, self.0.accept()).await.unwrap().unwrap();
+        let (socket, _) = timeout(TIMEOUT, self.listener.accept())
+            .await
+            .unwrap()
+            .unwrap();
+        socket.set_nodelay(true).unwrap();
         let mut peer = ServerConnection {
             socket,
             decoder: Decoder::new(Limits::default()),

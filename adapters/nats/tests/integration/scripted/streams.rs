@@ -34,7 +34,11 @@ fn start(
     broker_keys: &str,
 ) -> (RunningAdapter, MemoryRouteTable, SourceHandle) {
     let route_table = MemoryRouteTable::new();
-    route_table.add_route("out", RouteSettings::default());
+    let settings = RouteSettings {
+        backoff: (Duration::from_millis(100), Duration::from_millis(200)),
+        ..RouteSettings::default()
+    };
+    route_table.add_route("out", settings);
     route_table.store_dead_letters();
     let mut source = route_table.source(&"out".into()).unwrap();
     for (number, subject) in subjects.iter().enumerate() {
@@ -52,7 +56,7 @@ fn start(
         .with("reconnect.max = '200ms'")
         .with(broker_keys);
     let fixture = RunningAdapter::start(
-        &spec(&broker, Vec::new(), sinks, Duration::from_secs(1)),
+        &spec(&broker, Vec::new(), sinks, Duration::from_millis(200)),
         &route_table,
     );
     (fixture, route_table, source)
@@ -133,7 +137,7 @@ async fn message_refused_by_a_full_stream_is_not_overtaken() {
 async fn unacknowledged_publish_is_resent_with_the_same_id() {
     let server = ScriptedServer::bind().await;
     let (fixture, route_table, mut source) =
-        start(&server, &["a"], "nats.answer_timeout = '500ms'");
+        start(&server, &["a"], "nats.answer_timeout = '200ms'");
     source.acks(&mut Vec::new()).await;
     let mut peer = server.accept(INFO).await;
     let mut last = next_publish(&mut peer, UNLIMITED_INFO).await;
