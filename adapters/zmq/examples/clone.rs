@@ -117,8 +117,7 @@ async fn replicate(context: Context) -> Result<(Table, u64), ZmqError> {
     }
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let mut server = Server::new(&context)?;
     let mut tasks = JoinSet::new();
@@ -158,4 +157,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         "all replicas match the server; they joined at updates {joined_at:?}"
     )?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn clone_example_passes() {
+    run().await.unwrap();
 }

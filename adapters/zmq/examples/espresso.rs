@@ -45,8 +45,7 @@ async fn publish(publisher: &PubSocket) -> Result<usize, ZmqError> {
     Ok(rounds)
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let front = XSubSocket::new(&context)?;
     front.bind("inproc://front")?;
@@ -101,4 +100,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     );
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn espresso_example_passes() {
+    run().await.unwrap();
 }

@@ -69,8 +69,7 @@ async fn serve(context: Context, endpoint: String, max_requests: usize) -> Resul
     Ok(())
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let endpoints: Vec<_> = (0..SERVERS)
         .map(|server| format!("inproc://freelance{server}"))
@@ -90,10 +89,22 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     }
     assert_eq!(servers.len(), 1, "one server should still be running");
     assert!(client.late_replies > 0, "expected duplicate replies");
+    // Discard the requests that wait for a stopped server.
+    context.shutdown(Duration::ZERO).await;
     let late_replies = client.late_replies;
     writeln!(
         std::io::stdout(),
         "{REQUESTS} replies used, {late_replies} late replies discarded, 2 of 3 servers stopped"
     )?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn freelance_example_passes() {
+    run().await.unwrap();
 }

@@ -56,8 +56,7 @@ async fn recv_value(sub: &SubSocket) -> Result<String, Box<dyn Error>> {
     Ok(message.text(message.len() - 1)?.to_owned())
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let publisher = PubSocket::new(&context)?;
     publisher.bind(FRONT)?;
@@ -101,4 +100,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         "{served} late subscribers received the cached value immediately"
     )?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_value_cache_example_passes() {
+    run().await.unwrap();
 }

@@ -66,8 +66,7 @@ async fn serve(context: &Context) -> Result<(), ZmqError> {
     Ok(())
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let mut client = Client::new(&context)?;
     let requesting = async {
@@ -87,8 +86,20 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     assert!(attempts > REQUESTS, "expected some retries");
     // `select!` has dropped the server.
     assert_eq!(client.request("anybody?").await?, None);
+    // Discard the requests that wait for a stopped server.
+    context.shutdown(Duration::ZERO).await;
     let line =
         format!("{REQUESTS} replies after {attempts} attempts; gave up once the server stopped");
     writeln!(std::io::stdout(), "{line}")?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn lazy_pirate_example_passes() {
+    run().await.unwrap();
 }

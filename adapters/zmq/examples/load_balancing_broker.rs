@@ -73,8 +73,7 @@ async fn run_client(context: Context, client: usize) -> Result<(), ZmqError> {
     Ok(())
 }
 
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
+async fn run() -> Result<(), Box<dyn Error>> {
     let context = Context::new();
     let front = RouterSocket::new(&context)?;
     let back = RouterSocket::new(&context)?;
@@ -120,4 +119,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         "jobs per worker, as (time per job, count): {done:?}"
     )?;
     Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn load_balancing_broker_example_passes() {
+    run().await.unwrap();
 }

@@ -1,45 +1,13 @@
-//! Runs the examples. Those that implement patterns from the ZeroMQ guide contain their own
-//! assertions.
+//! Runs the examples that take arguments. Those from the ZeroMQ guide contain their own tests.
 
-#[path = "../../examples/clone.rs"]
-mod clone;
-#[path = "../../examples/espresso.rs"]
-mod espresso;
-#[path = "../../examples/freelance.rs"]
-mod freelance;
-#[path = "../../examples/last_value_cache.rs"]
-mod last_value_cache;
-#[path = "../../examples/lazy_pirate.rs"]
-mod lazy_pirate;
-#[path = "../../examples/load_balancing_broker.rs"]
-mod load_balancing_broker;
 #[path = "../../examples/perf.rs"]
 mod perf;
 #[path = "../../examples/xpub_refuse.rs"]
 mod xpub_refuse;
 
-use std::time::Duration;
-
 use tokio::time::timeout;
+use weida_testkit::TIMEOUT;
 use weida_zmq::{Context, EventKind, SubSocket};
-
-macro_rules! recipes {
-    ($($test:ident: $example:ident,)*) => {$(
-        #[test]
-        fn $test() {
-            $example::main().unwrap();
-        }
-    )*};
-}
-
-recipes! {
-    clone_example_passes: clone,
-    espresso_example_passes: espresso,
-    freelance_example_passes: freelance,
-    last_value_cache_example_passes: last_value_cache,
-    lazy_pirate_example_passes: lazy_pirate,
-    load_balancing_broker_example_passes: load_balancing_broker,
-}
 
 fn arguments<const N: usize>(words: [&str; N]) -> Vec<String> {
     words.map(str::to_owned).into()
@@ -59,7 +27,7 @@ async fn perf_example_runs_all_roles() {
         let server = arguments([binds, &endpoint, "64", "500"]);
         let client = arguments([connects, &endpoint, "64", "500"]);
         let both = async { tokio::join!(perf::run(&server), perf::run(&client)) };
-        let (server, client) = timeout(Duration::from_secs(20), both).await.unwrap();
+        let (server, client) = timeout(TIMEOUT, both).await.unwrap();
         server.unwrap();
         client.unwrap();
     }
@@ -90,7 +58,7 @@ async fn xpub_refuse_example_admits_and_refuses() {
         assert_eq!(errors.next().await.unwrap().detail, "not allowed");
     };
     tokio::select! {
-        scenario = timeout(Duration::from_secs(20), scenario) => scenario.unwrap(),
+        scenario = timeout(TIMEOUT, scenario) => scenario.unwrap(),
         result = running => panic!("{result:?}"),
     }
     let _: [fn() -> _; 1] = [xpub_refuse::main];

@@ -4,6 +4,8 @@
 
 #[cfg(feature = "bridge")]
 mod bridge;
+#[path = "../../../amqp/tests/integration/clock.rs"]
+mod clock;
 mod examples;
 mod options;
 mod props;

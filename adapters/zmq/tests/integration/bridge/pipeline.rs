@@ -15,6 +15,7 @@ use crate::bridge::support::{
     TIMEOUT, TestAdapter, envelope, listener, principal, sink_listener, source_listener,
     source_route, with_timeout,
 };
+use crate::clock::SteppedClock;
 
 const SENT: Outcome = Outcome::Published {
     copies: 1,
@@ -23,6 +24,7 @@ const SENT: Outcome = Outcome::Published {
 
 #[tokio::test]
 async fn full_route_applies_backpressure_without_loss() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
     let mut config = source_listener(
@@ -160,6 +162,7 @@ async fn high_water_mark_applies_backpressure_and_keeps_the_order() {
 /// The PUSH peer does not resend messages that the socket has already received.
 #[tokio::test]
 async fn shutdown_forwards_received_messages() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
     let config = source_listener(

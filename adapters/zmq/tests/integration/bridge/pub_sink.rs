@@ -18,6 +18,7 @@ use crate::bridge::support::{
     TIMEOUT, TestAdapter, TestConfig, envelope, listener, plain, prefixes, principal, sink_route,
     with_timeout,
 };
+use crate::clock::SteppedClock;
 use crate::sockets::support::RawPeer;
 
 fn publisher() -> TestConfig {
@@ -207,6 +208,7 @@ async fn unsupported_subscriptions_get_distinct_reasons() {
 
 #[tokio::test]
 async fn accepted_subscriber_receives_only_messages() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let source = route_table.add_egress("out", 16);
     let adapter = TestAdapter::start(publisher(), &route_table).await;
@@ -253,6 +255,8 @@ async fn slow_subscriber_does_not_affect_others() {
     let source = route_table.add_egress("out", 16);
     let mut config = publisher();
     config.socket.options.send_hwm = 4;
+    // A kernel buffer that grows would make room in the queue again.
+    config.socket.options.send_buffer_bytes = Some(4096);
     let adapter = TestAdapter::start(config, &route_table).await;
     let mut slow = RawPeer::connect(&adapter.endpoint, "SUB").await;
     slow.send(&subscribe("")).await;
@@ -377,6 +381,7 @@ impl RouteTable for ReloadedRouteTable {
 
 #[tokio::test]
 async fn subscriber_keeps_receiving_across_route_reloads() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let route = route_table.add_route("out", RouteSettings::default());
     let adapter = TestAdapter::start(publisher(), &route_table).await;
@@ -409,6 +414,7 @@ async fn subscriber_keeps_receiving_across_route_reloads() {
 /// After routes have swapped names, each name stands for another source.
 #[tokio::test]
 async fn route_with_another_source_gets_the_existing_subscriptions() {
+    let _clock = SteppedClock::start();
     let [before, after] = [(); 2].map(|()| MemoryRouteTable::new());
     let _sources = [&before, &after].map(|table| table.add_egress("out", 16));
     let adapter = TestAdapter::start(publisher(), &before).await;
@@ -511,6 +517,7 @@ async fn withdrawn_permission_stops_part_of_a_subscription() {
 
 #[tokio::test]
 async fn subscriber_without_permissions_yields_its_slot() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let _source = route_table.add_egress("out", 16);
     let mut config = publisher();

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use weida_engine::adapter::ComponentContext;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
-use weida_testkit::wait_for;
+use weida_testkit::{TIMEOUT, wait_for};
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -19,6 +19,7 @@ use crate::bridge::pub_sink::ReloadedRouteTable;
 use crate::bridge::support::{
     TestAdapter, TestConfig, envelope, sink_listener, source_listener, with_timeout,
 };
+use crate::clock::SteppedClock;
 use crate::sockets::support::RawPeer;
 
 fn reply_outcome(payload: &'static str) -> Outcome {
@@ -231,7 +232,7 @@ async fn out_of_order_replies_are_matched_to_requests() {
     let adapter = TestAdapter::start(dealer(), &route_table).await;
     let router = RouterSocket::new(&Context::new()).unwrap();
     router.connect(&adapter.endpoint).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     let send_request = |text: &str| {
         let request = envelope("", text.as_bytes());
         requester.request(request, deadline)
@@ -279,6 +280,7 @@ async fn out_of_order_replies_are_matched_to_requests() {
 
 #[tokio::test]
 async fn late_reply_is_dropped_and_counted() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let requester = route_table.add_egress("serve", 16);
     let mut config = dealer();
@@ -289,7 +291,7 @@ async fn late_reply_is_dropped_and_counted() {
     wait_for("connected", || adapter.metrics.peers.get() == 1).await;
     let deadline = Instant::now() + Duration::from_secs(1);
     let first = requester.request(envelope("", b"1"), deadline);
-    let later = Instant::now() + Duration::from_secs(10);
+    let later = Instant::now() + TIMEOUT;
     let second = requester.request(envelope("", b"2"), later);
     assert_eq!(with_timeout(rep.recv()).await.unwrap().first(), "1");
     // A REQ socket sends the second request only after the first has ended.
@@ -305,6 +307,7 @@ async fn late_reply_is_dropped_and_counted() {
 
 #[tokio::test]
 async fn request_without_workers_times_out() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let requester = route_table.add_egress("serve", 16);
     let _adapter = TestAdapter::start(dealer(), &route_table).await;
@@ -318,6 +321,7 @@ async fn request_without_workers_times_out() {
 
 #[tokio::test]
 async fn shutdown_waits_for_pending_replies() {
+    let _clock = SteppedClock::start();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("ask", reply_outcome("x"));
     let adapter = TestAdapter::start(router(), &route_table).await;
@@ -346,6 +350,7 @@ async fn shutdown_waits_for_pending_replies() {
 /// With one pending request at most, the socket does not take the new handles meanwhile.
 #[tokio::test]
 async fn open_request_survives_several_reloads() {
+    let _clock = SteppedClock::start();
     for max_pending in [1, 16] {
         let route_table = MemoryRouteTable::new();
         let requester = route_table.add_egress("serve", 16);

@@ -1,11 +1,10 @@
 //! Test fixtures: a running adapter, and builders for its configuration.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_engine::access::acl::AclRule;
 use weida_engine::access::auth::testing::Users;
@@ -25,12 +24,7 @@ use weida_zmq::bridge::{
     FrameLayout, SocketPattern, TopicEncoding, TopicSeparator, ZEROMQ, ZmqSocket,
 };
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Awaits `wait`, and panics after `TIMEOUT`.
-pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
-    timeout(TIMEOUT, wait).await.expect("timed out")
-}
+pub(crate) use crate::sockets::support::{TIMEOUT, with_timeout};
 
 /// The settings and routes of a socket.
 pub(crate) struct TestConfig {
@@ -138,7 +132,7 @@ pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
             acl: Vec::new(),
             tenant: None,
             limits: Limits::default(),
-            drain_timeout: Duration::from_secs(2),
+            drain_timeout: TIMEOUT / 2,
         },
         routes: SocketRoutes::default(),
     }
@@ -165,7 +159,7 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     } else {
         AckOn::Sent
     };
-    route.timeout = Some(Duration::from_secs(5));
+    route.timeout = Some(TIMEOUT * 2);
     route
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use weida_testkit::{free_address, wait_until};
 use weida_zmq::{Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket};
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 async fn assert_delivers(push: &PushSocket, pull: &PullSocket) {
@@ -245,6 +246,7 @@ async fn backoff_grows_when_the_server_closes_immediately() {
 
 #[tokio::test]
 async fn connect_times_out_and_retries() {
+    let _clock = SteppedClock::start();
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let silent = socket.listen(0).unwrap();

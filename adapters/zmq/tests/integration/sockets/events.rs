@@ -7,6 +7,7 @@ use weida_zmq::{
     RouterEvent, RouterSocket, SocketOptions, SubSocket, XPubSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 #[tokio::test]
@@ -131,6 +132,7 @@ async fn hello_msg_is_the_first_message_on_each_connection() {
 
 #[tokio::test]
 async fn disconnect_msg_follows_the_peers_messages() {
+    let _clock = SteppedClock::start();
     for transport in ["tcp://127.0.0.1:*", "inproc://last"] {
         let context = Context::new();
         let options = options_with(|o| o.disconnect_msg = Some("gone".into()));

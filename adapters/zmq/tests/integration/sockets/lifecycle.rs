@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::time::Instant;
-use weida_testkit::{free_address, wait_until};
+use weida_testkit::{TIMEOUT, free_address, wait_until};
 use weida_zmq::{
     Context, DealerSocket, DuplicatePolicy, EndpointState, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, RouterSocket, SocketOptions, SubSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, wait_for_event, with_timeout};
 
 fn fast_reconnect() -> SocketOptions {
@@ -44,7 +45,7 @@ async fn subscriptions_survive_publisher_restarts() {
                 format!("{prefix}{round}").as_bytes()
             );
         }
-        publisher.close_within(Duration::from_secs(5)).await;
+        publisher.close_within(TIMEOUT).await;
     }
 }
 
@@ -84,6 +85,7 @@ async fn handshake_error_stops_reconnecting() {
 
 #[tokio::test]
 async fn heartbeat_timeout_reports_the_peer() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = Duration::from_millis(50);
@@ -111,6 +113,7 @@ async fn heartbeat_timeout_reports_the_peer() {
 /// Regression test for zeromq/libzmq#4226, where a TTL above 65 535 ms overflowed.
 #[tokio::test]
 async fn peer_ttl_is_enforced() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     let mut monitor = pull.monitor(EventKind::all());
@@ -146,6 +149,7 @@ async fn no_ping_is_sent_to_a_zmtp_3_0_peer() {
 /// Regression test for zeromq/libzmq#4660.
 #[tokio::test]
 async fn linger_delivers_everything_to_a_slow_reader() {
+    let _clock = SteppedClock::start();
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://linger"] {
         let context = Context::new();
         let mut small = SocketOptions::default();
@@ -170,6 +174,7 @@ async fn linger_delivers_everything_to_a_slow_reader() {
 
 #[tokio::test]
 async fn close_reports_discarded_messages() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("tcp://127.0.0.1:1").unwrap();
@@ -183,6 +188,7 @@ async fn close_reports_discarded_messages() {
 /// Regression test for zeromq/libzmq#2312 and #2586.
 #[tokio::test]
 async fn shutdown_returns_by_its_deadline() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("tcp://127.0.0.1:1").unwrap();
@@ -242,6 +248,7 @@ async fn unbind_closes_the_connections_of_the_endpoint() {
 
 #[tokio::test]
 async fn disconnect_flushes_and_unbind_can_keep_peers() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let options = SocketOptions::new().unbind_closes_peers(false);
     let pull = PullSocket::with_options(&context, options).unwrap();
@@ -481,6 +488,7 @@ async fn monitor_ends_with_its_last_event_and_is_bounded() {
 /// Unread messages include prefetched ones.
 #[tokio::test]
 async fn close_reports_unread_messages() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
@@ -493,6 +501,6 @@ async fn close_reports_unread_messages() {
     for _ in 0..3 {
         with_timeout(pull.recv()).await.unwrap();
     }
-    let report = pull.close_within(Duration::from_secs(1)).await;
+    let report = pull.close_within(TIMEOUT).await;
     assert_eq!((report.unread, report.discarded), (7, 0));
 }

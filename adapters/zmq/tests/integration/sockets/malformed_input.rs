@@ -8,6 +8,7 @@ use weida_zmq::{
     XPubSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 struct Fixture {
@@ -157,9 +158,10 @@ async fn non_zmtp_3_input_is_never_delivered() {
 
 #[tokio::test]
 async fn slow_greeting_hits_the_handshake_timeout() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let mut options = SocketOptions::default();
-    options.handshake_ivl = Duration::from_secs(2);
+    options.handshake_ivl = Duration::from_secs(1);
     let mut fixture = fixture_with(&context, options);
     let start = tokio::time::Instant::now();
     let mut raw = RawPeer::connect_tcp(&fixture.endpoint).await;
@@ -168,7 +170,7 @@ async fn slow_greeting_hits_the_handshake_timeout() {
         tokio::time::sleep(Duration::from_millis(20)).await; // slow on purpose
     }
     raw.read_to_end().await;
-    assert!(start.elapsed() >= Duration::from_secs(2));
+    assert!(start.elapsed() >= Duration::from_secs(1));
     let failed = wait_for_event(&mut fixture.monitor, EventKind::HANDSHAKE_FAILED_NO_DETAIL).await;
     assert_eq!(failed.detail, "timeout");
     assert_still_serves(&fixture).await;

@@ -9,6 +9,7 @@ use weida_zmq::{
     XSubSocket, proxy, proxy_steerable,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::with_timeout;
 
 /// Regression test for zeromq/libzmq#3927.
@@ -91,6 +92,7 @@ async fn steerable_proxy_pauses_resumes_and_terminates() {
 
 #[tokio::test]
 async fn blocked_direction_does_not_block_the_other() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let front = DealerSocket::new(&context).unwrap();
     front.bind("inproc://front").unwrap();
@@ -215,6 +217,7 @@ async fn proxy_propagates_backpressure() {
 
 #[tokio::test]
 async fn refused_subscription_ends_only_its_own_subscriber() {
+    let _clock = SteppedClock::start();
     // If the prefixes arrive together, the proxy has to find out which one was refused.
     for (transport, is_together, is_bound) in [
         ("tcp://127.0.0.1:*", true, false),
@@ -254,6 +257,8 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
                         drop(publisher.refuse("not allowed"));
                     }
                     _ => {
+                        // Shortens the proxy's trials, which take a second each.
+                        tokio::time::advance(Duration::from_millis(50)).await;
                         publisher.send("news").await.unwrap();
                         publisher.send("other").await.unwrap();
                     }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{TIMEOUT, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket,
     SocketOptions, SubOverflow, SubSocket, XPubSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, with_timeout};
 
 fn options_with_hwm(send: usize, recv: usize) -> SocketOptions {
@@ -62,6 +63,7 @@ async fn queue_bytes_limits_the_queue() {
 
 #[tokio::test]
 async fn slow_pull_applies_backpressure_without_loss() {
+    let _clock = SteppedClock::start();
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://slow"] {
         let context = Context::new();
         let pull = PullSocket::with_options(&context, options_with_hwm(1, 10)).unwrap();
@@ -354,7 +356,7 @@ async fn new_peer_interrupts_prefetching() {
             }
         }
         assert!(served, "the new peer was not served in round {round}");
-        new_peer.close_within(Duration::from_secs(1)).await;
+        new_peer.close_within(TIMEOUT).await;
     }
     while next < 1000 {
         let message = with_timeout(pull.recv()).await.unwrap();
@@ -396,7 +398,7 @@ async fn prefetched_messages_outlive_the_peer_but_not_the_context() {
             push.send(number.to_string()).await.unwrap();
         }
         assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "0");
-        push.close_within(Duration::from_secs(5)).await;
+        push.close_within(TIMEOUT).await;
         wait_until(|| pull.peers().is_empty()).await;
         for number in 1..size {
             assert_eq!(

@@ -9,6 +9,7 @@ use weida_zmq::{
     XPubSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, wait_for_event, with_timeout};
 
 async fn next_subscription(xpub: &mut XPubSocket) -> (bytes::Bytes, weida_zmq::EventToken) {
@@ -153,6 +154,7 @@ async fn refusal_closes_a_peer_that_does_not_read() {
 
 #[tokio::test]
 async fn third_refusal_is_delayed_by_a_second() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let mut xpub = XPubSocket::new(&context).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();

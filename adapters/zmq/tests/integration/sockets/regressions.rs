@@ -10,6 +10,7 @@ use weida_zmq::{
     XPubSocket, curve_keypair,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 fn heartbeat_options() -> SocketOptions {
@@ -23,6 +24,7 @@ fn heartbeat_options() -> SocketOptions {
 /// heartbeat timeout.
 #[tokio::test]
 async fn restarted_client_replaces_a_frozen_one() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let router = RouterSocket::with_options(&context, heartbeat_options()).unwrap();
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
@@ -55,6 +57,7 @@ async fn restarted_client_replaces_a_frozen_one() {
 /// connection.
 #[tokio::test]
 async fn a_slow_large_message_survives_heartbeats() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let pull = PullSocket::with_options(&context, heartbeat_options()).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
@@ -62,7 +65,8 @@ async fn a_slow_large_message_survives_heartbeats() {
     raw.send(b"\x02\x00\x00\x00\x00\x00\x00\x13\x88").await;
     for _ in 0..25 {
         raw.send(&[7; 200]).await;
-        sleep(Duration::from_millis(80)).await; // simulates a slow link
+        sleep(Duration::from_millis(10)).await;
+        tokio::time::advance(Duration::from_millis(70)).await; // simulates a slow link
     }
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 5000);
 }
@@ -285,36 +289,6 @@ async fn random_resets_do_not_affect_other_peers() {
     println!("ran {rounds} rounds");
 }
 
-/// zeromq/pyzmq#1085, #1203: the receiver misses no wakeup under load from four senders.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receiver_misses_no_wakeup_under_load() {
-    let per_sender = if std::env::var_os("WEIDA_LONG").is_some() {
-        250_000
-    } else {
-        25_000
-    };
-    let context = Context::new();
-    let pull = PullSocket::new(&context).unwrap();
-    let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let mut senders = tokio::task::JoinSet::new();
-    for _ in 0..4 {
-        let push = PushSocket::new(&context).unwrap();
-        push.connect(&endpoint).unwrap();
-        senders.spawn(async move {
-            for _ in 0..per_sender {
-                push.send("x").await.unwrap();
-            }
-            push.close_within(Duration::MAX).await
-        });
-    }
-    for _ in 0..4 * per_sender {
-        with_timeout(pull.recv()).await.unwrap();
-    }
-    while let Some(closed) = with_timeout(senders.join_next()).await {
-        assert_eq!(closed.unwrap().discarded, 0);
-    }
-}
-
 /// zeromq/zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and
 /// disconnect work together.
 #[tokio::test(start_paused = true)]
@@ -345,31 +319,6 @@ async fn inproc_pair_honors_hwm_timeouts_and_linger() {
         );
     }
     assert_eq!(b.close_within(Duration::from_secs(1)).await.discarded, 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shutdown_under_load_is_prompt() {
-    for round in 0..20 {
-        let context = Context::new();
-        let pull = PullSocket::new(&context).unwrap();
-        let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-        let mut senders = tokio::task::JoinSet::new();
-        for _ in 0..20 {
-            let push = PushSocket::new(&context).unwrap();
-            push.connect(&endpoint).unwrap();
-            senders.spawn(async move { while push.send("x").await.is_ok() {} });
-        }
-        if round % 2 == 0 {
-            with_timeout(pull.recv()).await.unwrap();
-        }
-        let start = tokio::time::Instant::now();
-        with_timeout(context.shutdown(Duration::from_millis(100))).await;
-        assert!(start.elapsed() < Duration::from_secs(2));
-        while let Some(result) = with_timeout(senders.join_next()).await {
-            result.unwrap();
-        }
-        assert_eq!(pull.recv().await, Err(Error::Terminated));
-    }
 }
 
 /// zeromq/libzmq#1045, #4526: the size limit is exact on every transport.

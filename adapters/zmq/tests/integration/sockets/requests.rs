@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use weida_testkit::wait_until;
+use weida_testkit::{TIMEOUT, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PushSocket, RepSocket, ReqSocket,
     RouterSocket,
 };
 
+use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, with_timeout};
 
 /// The encoded READY property that announces the routing ID `ann`.
@@ -16,6 +17,7 @@ const ANN: &[u8] = b"\x08Identity\0\0\0\x03ann";
 
 #[tokio::test]
 async fn req_sends_round_robin_and_drops_unsolicited_replies() {
+    let _clock = SteppedClock::start();
     let context = Context::new();
     let options = options_with(|o| {
         o.send_timeout = Some(Duration::from_millis(20));
@@ -315,7 +317,7 @@ async fn routing_id_can_be_reused_sequentially() {
             with_timeout(dealer.recv()).await.unwrap().first(),
             round.to_string().as_bytes()
         );
-        dealer.close_within(Duration::from_secs(1)).await;
+        dealer.close_within(TIMEOUT).await;
     }
 }
 
@@ -326,7 +328,7 @@ async fn heartbeats_do_not_corrupt_direct_writes() {
     let context = Context::new();
     let options = options_with(|o| {
         o.heartbeat_ivl = Duration::from_millis(1);
-        o.heartbeat_timeout = Some(Duration::from_secs(20));
+        o.heartbeat_timeout = Some(TIMEOUT);
     });
     let mut rep = RepSocket::with_options(&context, options.clone()).unwrap();
     let endpoint = rep.bind("tcp://127.0.0.1:*").unwrap();

@@ -1,7 +1,7 @@
 //! Options of publishers and subscribers.
 
 use bytes::Bytes;
-use weida_testkit::wait_until;
+use weida_testkit::{TIMEOUT, wait_until};
 use weida_zmq::{
     Context, Error, LiveOption, PubSocket, PushSocket, SocketOptions, SubSocket, XPubEvent,
     XPubSocket, XSubSocket,
@@ -274,7 +274,7 @@ async fn closing_cancels_all_subscriptions() {
         xsub.subscribe(prefix).unwrap();
         raw.read_frame().await;
     }
-    let closing = xsub.close_within(std::time::Duration::from_secs(5));
+    let closing = xsub.close_within(TIMEOUT);
     let (bytes, _) = tokio::join!(raw.read_to_end(), closing);
     assert_eq!(bytes, b"\x04\x08\x06CANCELA\x04\x08\x06CANCELB");
 }

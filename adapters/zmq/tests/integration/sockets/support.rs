@@ -5,9 +5,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+pub(crate) use weida_testkit::TIMEOUT;
 use weida_zmq::{EventKind, MonitorEvent, MonitorStream, SocketOptions};
-
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Awaits `wait`, and panics after `TIMEOUT`.
 pub(crate) async fn with_timeout<T>(wait: impl Future<Output = T>) -> T {
