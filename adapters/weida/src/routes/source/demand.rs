@@ -335,6 +335,11 @@ mod tests {
             demand.set_demand(&route, &two).unwrap();
             count(1, "eu.fr.x").await;
             demand.set_demand(&route, &[]).unwrap();
+            // Let `maintain` start the linger, and skip it.
+            tokio::task::yield_now().await;
+            tokio::time::pause();
+            tokio::time::advance(UNUSED_FILTER_LINGER).await;
+            tokio::time::resume();
             count(0, "").await;
         };
         let connecting = async {
@@ -352,7 +357,7 @@ mod tests {
         tokio::select! {
             () = test => {}
             () = async { tokio::join!(connecting, maintaining); } => panic!("ended early"),
-            () = tokio::time::sleep(Duration::from_secs(30)) => panic!("timed out"),
+            () = tokio::time::sleep(Duration::from_secs(60)) => panic!("timed out"),
         }
     }
 }
