@@ -85,7 +85,8 @@ fn cited_files_exist() {
         }
         // A path may be relative to any directory, such as the crate's `src`.
         let (file, heading) = citation.split_once('#').unwrap_or((citation, ""));
-        let mut paths = files.iter().map(|(path, _)| Path::new(path));
+        let candidates = files.iter().filter(|(path, _)| path.ends_with(file));
+        let mut paths = candidates.map(|(path, _)| Path::new(path));
         paths.any(|path| path.ends_with(file) && exists(&root().join(path), heading))
     };
     let path = r"(?:^|[ `])(\w[\w/-]*\.(?:md|rs)\b(?:#[\w-]+)?)";
@@ -96,6 +97,9 @@ fn cited_files_exist() {
 #[test]
 fn each_claim_of_the_threat_model_names_a_test() {
     let files = text_files();
+    let function = Regex::new(r"fn \w+\(").unwrap();
+    let functions = files.iter().flat_map(|(_, text)| function.find_iter(text));
+    let functions: BTreeSet<_> = functions.map(|found| found.as_str()).collect();
     let page = std::fs::read_to_string(root().join("docs/reference/threat-model.md")).unwrap();
     let is_claim = |row: &&str| {
         row.starts_with("| ") && !row.starts_with("| Attack") && !row.starts_with("| ---")
@@ -106,7 +110,7 @@ fn each_claim_of_the_threat_model_names_a_test() {
         let tests = claim.rsplit('|').nth(1).unwrap();
         for name in tests.split(',') {
             let definition = format!("fn {}(", name.trim().trim_matches('`'));
-            let is_defined = files.iter().any(|(_, text)| text.contains(&definition));
+            let is_defined = functions.contains(definition.as_str());
             assert!(is_defined, "no test is named {name}: {claim}");
         }
     }
@@ -132,7 +136,7 @@ fn links_point_to_existing_files_and_headings() {
 /// Prevents a renamed test or function from leaving its old name in a page.
 #[test]
 fn long_identifiers_in_pages_exist_in_the_code() {
-    let word = Regex::new(r"\w+").unwrap();
+    let word = Regex::new(r"(?-u)\w+(?:_\w+){4}").unwrap();
     let files = text_files();
     let code = files.iter().filter(|(path, _)| path.ends_with(".rs"));
     let words = code.flat_map(|(_, text)| word.find_iter(text));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use cargo_metadata::Package;
 use regex::Regex;
@@ -75,10 +76,14 @@ fn libraries() -> Vec<String> {
 
 /// Reads the modules of the library in `directory`, without tests and binaries.
 fn modules(directory: &str) -> BTreeMap<ModulePath, Module> {
-    let import = Regex::new(r"\buse ([\w:{][^;]*);").unwrap();
-    let not_inline = Regex::new(r"\buse [^;]*;|pub\(in [^)]*\)").unwrap();
-    let inline_path = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
-    let block = Regex::new(r"(?m)^impl(?:<.*?>)? (\w+)(?:<[^{]*>)?(?: \{|\nwhere)").unwrap();
+    static PATTERNS: LazyLock<[Regex; 4]> = LazyLock::new(|| {
+        let import = Regex::new(r"\buse ([\w:{][^;]*);").unwrap();
+        let not_inline = Regex::new(r"\buse [^;]*;|pub\(in [^)]*\)").unwrap();
+        let inline_path = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
+        let block = Regex::new(r"(?m)^impl(?:<.*?>)? (\w+)(?:<[^{]*>)?(?: \{|\nwhere)").unwrap();
+        [import, not_inline, inline_path, block]
+    });
+    let [import, not_inline, inline_path, block] = &*PATTERNS;
     let mut modules = BTreeMap::new();
     for file in files(directory) {
         let path = match file[directory.len() + 1..].strip_suffix(".rs") {

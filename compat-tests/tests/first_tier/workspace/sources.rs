@@ -1,16 +1,23 @@
 //! Constructs that no source file may use.
 
+use regex::Regex;
+
 use crate::workspace::text_files;
 
 /// Returns `file:line` for each line of Rust that contains one of `needles`, outside this file.
 fn find(needles: &[&str]) -> Vec<String> {
+    let needles = Vec::from_iter(needles.iter().copied().map(regex::escape));
+    let pattern = Regex::new(&needles.join("|")).unwrap();
     let mut matches = Vec::new();
     for (path, text) in text_files() {
-        if !path.ends_with(".rs") || path.ends_with("workspace/sources.rs") {
+        if !path.ends_with(".rs")
+            || path.ends_with("workspace/sources.rs")
+            || !pattern.is_match(&text)
+        {
             continue;
         }
         for (line, number) in text.lines().zip(1..) {
-            if needles.iter().any(|needle| line.contains(needle)) {
+            if pattern.is_match(line) {
                 matches.push(format!("{path}:{number}"));
             }
         }
