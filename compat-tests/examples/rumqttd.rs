@@ -17,9 +17,7 @@ use rumqttc::{AsyncClient, MqttOptions, v5};
 use tokio::time::timeout;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_compat_tests::peers::rumqttd;
-use weida_testkit::{Process, Ready, bin};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use weida_testkit::{Process, Ready, TIMEOUT, bin};
 
 /// Returns the configuration: one `[[broker]]` for each port, and one `[[route]]` for each
 /// direction.
@@ -71,7 +69,7 @@ bind = "127.0.0.1:0"
 
 /// Starts the broker and the gateway, sends one message each way, and returns the received
 /// messages.
-pub(crate) async fn run() -> Result<[String; 2], Box<dyn Error>> {
+async fn run() -> Result<[String; 2], Box<dyn Error>> {
     let (v311, v5) = rumqttd::start().await;
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("gateway.toml"), configuration(v311, v5))?;
@@ -118,6 +116,9 @@ async fn readings(
     subscriber.connect(&format!("{gateway}/readings")).await?;
     let options = MqttOptions::new("sensor", "127.0.0.1", port);
     let (sensor, mut connection) = AsyncClient::new(options, 10);
+    connection
+        .network_options
+        .set_connection_timeout(TIMEOUT.as_secs());
     let publish_loop = async {
         loop {
             // Publish repeatedly, because messages are lost until the subscription is active.
@@ -149,7 +150,8 @@ async fn commands(
     gateway: &str,
     port: u16,
 ) -> Result<String, Box<dyn Error>> {
-    let options = v5::MqttOptions::new("valve", "127.0.0.1", port);
+    let mut options = v5::MqttOptions::new("valve", "127.0.0.1", port);
+    options.set_connection_timeout(TIMEOUT.as_secs());
     let (valve, mut connection) = v5::AsyncClient::new(options, 10);
     valve
         .subscribe("valves/#", v5::mqttbytes::QoS::AtLeastOnce)

@@ -11,7 +11,7 @@ mod scenarios;
 pub use scenarios::run_all;
 
 /// The time limit for one step.
-pub const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+pub const STEP_TIMEOUT: Duration = weida_testkit::TIMEOUT;
 
 /// An MQTT version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::task::JoinSet;
 use weida::{ClientTrust, Fingerprint, Identity, Runtime, RuntimeConfig, ServerTls};
+use weida_testkit::free_address;
 
 /// Reports a payload of `bytes` as accepted, if its sender requested a report and is still there.
 pub async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
@@ -51,7 +52,7 @@ impl Peer {
         // Require a client key, so that the gateway's connection can be found and closed.
         let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
         let binding = listener
-            .bind_quic("127.0.0.1:0".parse().unwrap(), tls.clone())
+            .bind_quic(free_address(), tls.clone())
             .await
             .unwrap();
         let seen = Arc::new(Mutex::new(BTreeMap::new()));

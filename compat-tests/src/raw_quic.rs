@@ -12,13 +12,11 @@ use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{ConnectionError, RecvStream, SendStream};
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use weida_testkit::TIMEOUT;
 
 mod client;
 
 pub use client::{DialOptions, socket};
-
-/// The time limit for one step.
-pub const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The HELLO frame of a peer with default settings. See
 /// `docs/internals/wire-protocol.md#test-vectors`.

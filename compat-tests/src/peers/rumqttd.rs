@@ -2,10 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
 use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
-use weida_testkit::{eventually_some, free_port};
+use weida_testkit::{TIMEOUT, eventually_some, free_port};
 
 /// Starts a broker, and returns its 3.1.1 and 5.0 ports once both accept connections. Its threads
 /// run until the process exits.
@@ -34,7 +33,7 @@ pub async fn start() -> (u16, u16) {
             let stream = tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
             stream.ok()
         };
-        let connected = eventually_some(dial, Duration::from_secs(20)).await;
+        let connected = eventually_some(dial, TIMEOUT).await;
         assert!(connected.is_some(), "rumqttd does not listen on {port}");
     }
     (v311, v5)
@@ -47,7 +46,7 @@ fn server(name: &str, port: u16) -> HashMap<String, ServerSettings> {
         tls: None,
         next_connection_delay_ms: 1,
         connections: ConnectionSettings {
-            connection_timeout_ms: 5000,
+            connection_timeout_ms: u16::MAX,
             max_payload_size: 1 << 20,
             max_inflight_count: 100,
             auth: None,

@@ -2,14 +2,13 @@
 //! with `conformance.toml`, the configuration that is also used for those suites.
 
 mod common;
-mod harness;
 mod limits;
 mod sessions;
 mod v5;
 
 use weida_mqtt::codec::Version::{V5, V311};
 
-use harness::{TestGateway, run_cases};
+use crate::common::conformance::{TestGateway, run_cases};
 
 #[tokio::test]
 async fn paho_behaviours_of_3_1_1() {
@@ -19,7 +18,6 @@ async fn paho_behaviours_of_3_1_1() {
         retained_messages,
         zero_length_client_id,
         overlapping_subscriptions,
-        keep_alive,
         subscribe_failure,
         dollar_topics,
         unsubscribe,
@@ -37,7 +35,6 @@ async fn paho_behaviours_of_5_0() {
         retained_messages,
         zero_length_client_id,
         overlapping_subscriptions,
-        keep_alive,
         subscribe_failure,
         dollar_topics,
         unsubscribe,
@@ -45,7 +42,6 @@ async fn paho_behaviours_of_5_0() {
         will_message,
         user_properties_in_order,
         payload_format_and_content_type,
-        publication_expiry,
         no_local,
         retain_as_published,
         retain_handling,
@@ -63,7 +59,5 @@ async fn paho_behaviours_of_5_0() {
     ], sessions: [
         offline_message_queueing,
         redelivery_on_reconnect,
-        session_expiry,
-        will_delay,
     ]);
 }

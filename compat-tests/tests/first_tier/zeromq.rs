@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use weida_testkit::TIMEOUT;
 use weida_zmq::{
     Context, DealerSocket, Message, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket,
     RouterSocket, SubSocket, XPubSocket, XSubSocket,
 };
 use zeromq::{Socket, SocketRecv, SocketSend, ZmqError, ZmqMessage};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const ANY_PORT: &str = "tcp://127.0.0.1:0";
 
 /// Messages of one and of several frames, small and large.

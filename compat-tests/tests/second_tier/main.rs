@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+mod alone;
 mod amqp;
 mod brokers;
 mod clients;
@@ -17,3 +18,16 @@ mod packaging;
 mod scenario;
 mod workers;
 mod zmq;
+
+#[expect(dead_code, reason = "the first tier uses the rest")]
+#[path = "../common"]
+mod common {
+    pub(crate) mod attacks;
+    pub(crate) mod config;
+    pub(crate) mod conformance;
+    pub(crate) mod hostile;
+    pub(crate) mod interop;
+    pub(crate) mod mqtt5_client;
+    pub(crate) mod mqtt_mirrors;
+    pub(crate) mod sites;
+}

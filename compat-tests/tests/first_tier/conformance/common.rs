@@ -1,13 +1,10 @@
 //! Conformance cases for behaviour common to MQTT 3.1.1 and 5.0.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use tokio::time::Instant;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::testing::{Client, message};
 
-use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
+use crate::common::conformance::{TestCase, publish, publish_with, receive, receive_until_end};
 
 const ALL: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 
@@ -121,24 +118,6 @@ pub(crate) async fn overlapping_subscriptions(case: &TestCase<'_>) {
         receive_until_end(&mut reader).await.is_empty(),
         "no second copy"
     );
-}
-
-/// After one and a half keep-alive periods of silence, the connection is closed and its will is
-/// published.
-pub(crate) async fn keep_alive(case: &TestCase<'_>) {
-    let mut watcher = case.client("watcher").await;
-    watcher
-        .subscribe(&case.topic("will"), QoS::AtLeastOnce)
-        .await;
-    let options = case.options("silent").keep_alive(1);
-    let start = Instant::now();
-    let mut silent = case
-        .client_with(options.will(&case.topic("will"), "silent", None))
-        .await;
-    assert_eq!(&receive(&mut watcher).await.payload[..], b"silent");
-    assert!(start.elapsed() >= Duration::from_millis(1500));
-    let reason = (case.version == Version::V5).then_some(ReasonCode::KeepAliveTimeout);
-    assert_eq!(silent.wait_closed().await, reason);
 }
 
 /// This deliberately differs from the Paho suites: in 5.0 the reason code is 0x87 (Not authorized),

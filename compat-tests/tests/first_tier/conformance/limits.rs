@@ -6,7 +6,7 @@ use std::time::Duration;
 use weida_mqtt::codec::{QoS, ReasonCode, TopicName};
 use weida_mqtt::testing::{Client, message};
 
-use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
+use crate::common::conformance::{TestCase, publish, publish_with, receive, receive_until_end};
 
 /// An alias of 0 or above the maximum closes the connection. Aliases do not outlive their
 /// connection.
@@ -149,9 +149,12 @@ pub(crate) async fn will_delay_ends_with_the_session(case: &TestCase<'_>) {
     let topic = case.topic("will");
     let mut watcher = case.client("watcher").await;
     watcher.subscribe(&topic, QoS::AtLeastOnce).await;
-    let options = case.options("cut").expiry(0).will(&topic, "cut", Some(60));
+    let options = case
+        .options("cut")
+        .expiry(0)
+        .will(&topic, "cut", Some(3600));
     drop(case.client_with(options).await);
-    // `receive` waits at most 10 s, which is far less than the delay.
+    // `receive` gives up long before the delay has passed.
     assert_eq!(&receive(&mut watcher).await.payload[..], b"cut");
 }
 

@@ -1,25 +1,10 @@
 //! Conformance cases for persistent MQTT sessions.
 
-use std::time::Duration;
+use weida_mqtt::codec::{Ack, Packet, QoS, ReasonCode};
 
-use tokio::time::Instant;
-use weida_mqtt::codec::{Ack, Disconnect, Packet, QoS, ReasonCode, Version};
-use weida_mqtt::testing::{Client, ConnectOptions};
-
-use crate::conformance::harness::{TestCase, publish, receive, receive_until_end};
-
-/// Returns options for a session that outlives its connection by at least a minute.
-fn persistent(case: &TestCase<'_>, name: &str) -> ConnectOptions {
-    let options = case.options(name).not_clean();
-    match case.version {
-        Version::V5 => options.expiry(60),
-        Version::V311 => options,
-    }
-}
-
-fn resumed(client: &Client) -> bool {
-    client.connack.as_ref().unwrap().session_present
-}
+use crate::common::conformance::{
+    TestCase, persistent, publish, receive, receive_until_end, resumed,
+};
 
 /// QoS 1 and 2 messages are queued for a disconnected client, but QoS 0 messages are not.
 pub(crate) async fn offline_message_queueing(case: &TestCase<'_>) {
@@ -89,51 +74,4 @@ pub(crate) async fn redelivery_on_reconnect(case: &TestCase<'_>) {
         receive_until_end(&mut reader).await.is_empty(),
         "each of them once"
     );
-}
-
-/// A session lasts for the expiry interval of CONNECT, or of DISCONNECT if that has one.
-pub(crate) async fn session_expiry(case: &TestCase<'_>) {
-    let rows = [
-        ("none", 0, None, false),
-        ("long", 60, None, true),
-        ("short", 1, None, false),
-        ("ended", 60, Some(0), false),
-        ("prolonged", 1, Some(60), true),
-    ];
-    let options = |name, secs| case.options(name).not_clean().expiry(secs);
-    for (name, at_connect, at_disconnect, _) in rows {
-        let mut client = case.client_with(options(name, at_connect)).await;
-        let mut disconnect = Disconnect::new(ReasonCode::Success);
-        disconnect.properties.session_expiry_secs = at_disconnect;
-        client.send(&Packet::Disconnect(disconnect)).await;
-        client.wait_closed().await;
-    }
-    // Let the short expiry interval elapse.
-    tokio::time::sleep(Duration::from_millis(1100)).await;
-    for (name, at_connect, _, survives) in rows {
-        let client = case.client_with(options(name, at_connect)).await;
-        assert_eq!(resumed(&client), survives, "{name}");
-    }
-}
-
-/// A will is delayed while its session exists, and reconnecting cancels it.
-pub(crate) async fn will_delay(case: &TestCase<'_>) {
-    const DELAY: u32 = 3;
-    let topic = case.topic("will");
-    let mut watcher = case.client("watcher").await;
-    watcher.subscribe(&topic, QoS::AtLeastOnce).await;
-    let with_will = |name| persistent(case, name).will(&topic, name, Some(DELAY));
-    let back = case.client_with(with_will("back")).await;
-    let lost = case.client_with(with_will("gone")).await;
-    drop(back);
-    let back = case.client_with(with_will("back")).await;
-    assert!(resumed(&back));
-    let lost_at = Instant::now();
-    drop(lost);
-    assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
-    assert!(lost_at.elapsed() >= Duration::from_secs(DELAY.into()));
-    // The cancelled will would have been published by now.
-    let mut writer = case.client("writer").await;
-    publish(&mut writer, &topic, "end", QoS::AtLeastOnce).await;
-    assert!(receive_until_end(&mut watcher).await.is_empty());
 }

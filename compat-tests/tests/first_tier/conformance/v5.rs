@@ -1,7 +1,5 @@
 //! Conformance cases for MQTT 5.0 message properties and subscription options.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use weida_mqtt::codec::{
     Publish, QoS, ReasonCode, RetainHandling, SubscribeOptions, SubscribeProperties, TopicName,
@@ -9,13 +7,9 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::testing::{message, user_properties};
 
-use crate::conformance::harness::{TestCase, publish, publish_with, receive, receive_until_end};
-
-fn retained(topic: &str, payload: &str) -> Publish {
-    let mut publish = message(topic, payload.as_bytes(), QoS::AtLeastOnce);
-    publish.retain = true;
-    publish
-}
+use crate::common::conformance::{
+    TestCase, publish, publish_with, receive, receive_until_end, retained,
+};
 
 /// The will is published after a lost connection, but not after DISCONNECT.
 pub(crate) async fn will_message(case: &TestCase<'_>) {
@@ -57,24 +51,6 @@ async fn round_trip(case: &TestCase<'_>, publish: Publish) -> Publish {
     let mut writer = case.client("writer").await;
     publish_with(&mut writer, publish).await;
     receive(&mut reader).await
-}
-
-/// An expired message is not sent, and a sent one carries its remaining lifetime.
-pub(crate) async fn publication_expiry(case: &TestCase<'_>) {
-    let mut writer = case.client("writer").await;
-    for (name, expiry) in [("short", 1), ("long", 60)] {
-        let mut publish = retained(&case.topic(name), name);
-        publish.properties.message.message_expiry_secs = Some(expiry);
-        publish_with(&mut writer, publish).await;
-    }
-    // Let the short expiry interval elapse.
-    tokio::time::sleep(Duration::from_millis(1100)).await;
-    let mut reader = case.client("reader").await;
-    reader.subscribe(&case.topic("+"), QoS::AtLeastOnce).await;
-    let received = receive(&mut reader).await;
-    assert_eq!(&received.payload[..], b"long");
-    let left = received.properties.message.message_expiry_secs.unwrap();
-    assert!((1..60).contains(&left), "{left}");
 }
 
 pub(crate) async fn no_local(case: &TestCase<'_>) {

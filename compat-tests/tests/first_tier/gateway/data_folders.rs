@@ -18,6 +18,8 @@ use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
 use weida_testkit::{Gateway, TIMEOUT};
 
+use crate::common::config::TestConfig as _;
+
 /// No broker listens here, so the route to it spools.
 const ABSENT_BROKER: &str = "127.0.0.1:1";
 /// The retain flag in the first byte of a PUBLISH.
@@ -180,7 +182,7 @@ async fn consumer(gateway: &Gateway, path: &str, name: Option<&str>) -> weida::Q
         durable_name: name.map(str::to_owned),
         ..weida::ConsumerOptions::default()
     };
-    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
+    let runtime = weida::Runtime::new(weida::RuntimeConfig::for_test()).unwrap();
     let consumer = runtime.queue_consumer(tls, options);
     let url = format!("{}{path}", gateway.weida);
     consumer.connect(&url).await.unwrap();

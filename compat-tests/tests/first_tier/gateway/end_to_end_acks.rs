@@ -184,6 +184,10 @@ async fn stored_messages_wait_until_the_hub_allows_the_key() {
     weida_testkit::eventually_some(has_arrived, TIMEOUT)
         .await
         .unwrap();
+    // A drain would wait for a subscriber.
+    for mut gateway in [local, remote] {
+        gateway.process.kill().unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

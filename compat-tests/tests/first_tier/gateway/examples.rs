@@ -7,7 +7,7 @@ use rumqttc::v5::{AsyncClient, Event, EventLoop, MqttOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_address};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_address, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_and_refuse_examples_run_to_completion() {
@@ -27,8 +27,15 @@ async fn peers_and_refuse_examples_run_to_completion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn example_bridges_both_ports_of_rumqttd() {
-    let received = crate::gateway::example::run().await.unwrap();
-    assert_eq!(received, ["plant.7.temp 21.5", "valves/7 open"]);
+    let (code, stdout, stderr) = run_command(bin("examples/rumqttd").unwrap(), &[], b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let received = stdout
+        .lines()
+        .filter_map(|line| Some(line.split_once(" received: ")?.1));
+    assert_eq!(
+        Vec::from_iter(received),
+        ["plant.7.temp 21.5", "valves/7 open"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +80,8 @@ async fn start_server(name: &str, args: &[&str], gateway: &Gateway) -> (Process,
 
 async fn connect_device(gateway: &Gateway, filter: &str) -> (AsyncClient, EventLoop) {
     let address = gateway.mqtt_address();
-    let options = MqttOptions::new("device", address.ip().to_string(), address.port());
+    let mut options = MqttOptions::new("device", address.ip().to_string(), address.port());
+    options.set_connection_timeout(TIMEOUT.as_secs());
     let (device, mut events) = AsyncClient::new(options, 8);
     device.subscribe(filter, QoS::AtLeastOnce).await.unwrap();
     while !matches!(

@@ -12,8 +12,8 @@ use weida_mqtt::codec::{MessageProperties, Publish, QoS, TopicName, UserProperti
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, is_long};
 
-use crate::gateway::mqtt_mirrors::{LISTENER, PULL, WEIDA, route};
-use crate::gateway::mqtt5_client::{Client, message};
+use crate::common::mqtt_mirrors::{LISTENER, PULL, WEIDA, route};
+use crate::common::mqtt5_client::{Client, message};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 /// The default of `mqtt.max_topic_bytes`.

@@ -3,27 +3,10 @@
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, TIMEOUT, free_port};
 
-use crate::gateway::mqtt5_client::{Client, message};
-
-/// A weida listener that any gateway may push to.
-pub(crate) const WEIDA: &str = "
-[[listener]]
-name = 'weida'
-protocol = 'weida'
-bind = '127.0.0.1:0'
-[[acl]]
-principals = ['peer:*']
-listener = 'weida'
-publish = ['/in']
-";
-
-pub(crate) fn route(name: &str, from: &str, to: &str) -> String {
-    format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
-}
-
-pub(crate) const PULL: &str = "weida = '/in', pattern = 'pull'";
-pub(crate) const LISTENER: &str = "listener = 'mqtt'";
-const ALL_OF_LISTENER: &str = "listener = 'mqtt', topic = '#'";
+use crate::common::mqtt_mirrors::{
+    ALL_OF_LISTENER, LISTENER, PULL, WEIDA, converge, retain, route,
+};
+use crate::common::mqtt5_client::{Client, message};
 
 /// Starts an empty broker at `port`.
 async fn empty_broker(port: u16) -> Gateway {
@@ -36,17 +19,6 @@ fn broker_table(port: u16, version: &str) -> String {
         "[[broker]]\nname = 'b'\nurl = 'mqtt://127.0.0.1:{port}'\nreconnect = {{ max = '200ms' }}
         mqtt = {{ version = '{version}' }}\n"
     )
-}
-
-async fn retain(port: u16, topic: &str, payload: &'static str) {
-    let mut client = Client::connect(port).await;
-    client.publish(message(topic, payload, true)).await;
-}
-
-async fn converge(port: u16, expected: &[(&str, &str)]) -> Client {
-    let mut client = Client::subscribe(port, "#").await;
-    assert_eq!(client.converge(expected).await, expected.len());
-    client
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,33 +116,6 @@ async fn gateway_that_subscribes_late_gets_the_retained_messages() {
     let from = format!("weida = '{}/feed', pattern = 'subscribe'", hub.weida);
     let site = Gateway::run(&base_config(&route("in", &from, LISTENER))).await;
     converge(site.mqtt_port, &[("a", "1")]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn listeners_of_two_gateways_restore_each_other_in_turn() {
-    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let mut urls = Vec::new();
-    let mut listeners = Vec::new();
-    for folder in &folders {
-        let listener = WEIDA.replace(":0'", &format!(":{}'", free_port()));
-        let gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&listener)).await;
-        urls.push(format!("weida = '{}/in'", gateway.weida));
-        listeners.push(listener);
-    }
-    let start = async |side: usize| {
-        let tables = format!("[store]\nengine = 'memory'\n{}", listeners[side])
-            + &route("in", PULL, LISTENER)
-            + &route("out", ALL_OF_LISTENER, &urls[1 - side]);
-        Gateway::run_in(folders[side].path().to_owned(), &base_config(&tables)).await
-    };
-    let mut gateways = [start(0).await, start(1).await];
-    retain(gateways[0].mqtt_port, "a", "1").await;
-    retain(gateways[1].mqtt_port, "b", "1").await;
-    for side in [0, 1, 0] {
-        gateways[side].process.stop(TIMEOUT).await.unwrap();
-        gateways[side] = start(side).await;
-        converge(gateways[side].mqtt_port, &[("a", "1"), ("b", "1")]).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,9 +15,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use weida_testkit::Gateway;
+use weida_testkit::{Gateway, TIMEOUT};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const MESSAGES: usize = 200;
 const PROBE: &[u8] = b"probe";
 

@@ -8,6 +8,8 @@ use weida_published as published;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, TIMEOUT, bin, eventually, run_command};
 
+use crate::common::config::TestConfig as _;
+
 const PROCESSED: published::CursorLevel =
     published::CursorLevel::Known(published::Acknowledgement::Processed);
 
@@ -66,7 +68,7 @@ impl PublishedBroker {
 }
 
 fn runtime() -> weida::Runtime {
-    weida::Runtime::new(weida::RuntimeConfig::default()).unwrap()
+    weida::Runtime::new(weida::RuntimeConfig::for_test()).unwrap()
 }
 
 async fn producer(url: &str) -> weida::QueueProducer {

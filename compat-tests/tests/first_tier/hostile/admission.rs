@@ -3,24 +3,25 @@
 //!
 //! Most tests take an `Implementation`: the runtime of this workspace or alpha.11.
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use quinn::ConnectionError;
 use rustls::NamedGroup;
-use rustls::client::Tls13ClientSessionValue;
-use rustls::client::{ClientSessionStore, Resumption, Tls12ClientSessionValue};
+use rustls::client::{
+    ClientSessionStore, Resumption, Tls12ClientSessionValue, Tls13ClientSessionValue,
+};
 use rustls::server::StoresServerSessions;
 use rustls_pki_types::ServerName;
-use tokio::task::JoinSet;
 use weida_core::codes;
 
-use crate::hostile::implementation::{self, Implementation, TestServer, Tuning};
-use crate::hostile::raw::{DialOptions, Key, Raw, RawServer, data, with_step_timeout};
-use crate::hostile::relay::Relay;
-use crate::hostile::test_both_runtimes;
+use crate::common::hostile::admission::{
+    CONNECTION_REFUSED, assert_request_succeeds, dial_until_accepted, refusal_code,
+};
+use crate::common::hostile::implementation::{self, Implementation, Tuning, serve};
+use crate::common::hostile::raw::{DialOptions, Key, Raw, RawServer, with_step_timeout};
+use crate::common::hostile::relay::Relay;
+use crate::common::hostile::test_both_runtimes;
 
 test_both_runtimes! {
     server_rejects_another_alpn
@@ -28,52 +29,14 @@ test_both_runtimes! {
     connections_above_the_limit_are_refused
     connections_above_the_per_key_limit_are_closed
     per_key_limit_does_not_apply_to_anonymous_clients
-    handshakes_above_the_limit_are_refused
     handshakes_above_the_threshold_get_a_retry
-    handshake_flood_does_not_block_clients
-    connection_flood_is_limited_to_max_connections
     oversized_client_chain_is_rejected
     server_issues_no_session_tickets
     client_does_not_resume_sessions
 }
 
-/// QUIC's CONNECTION_REFUSED transport error.
-const CONNECTION_REFUSED: u64 = 0x02;
 /// The TLS alert `no_application_protocol` as a QUIC error code.
 const NO_APPLICATION_PROTOCOL: u64 = 0x178;
-
-async fn serve(implementation: Implementation, tuning: &Tuning) -> TestServer {
-    implementation::serve(implementation, tuning).await
-}
-
-/// Returns the transport error code with which a connection was refused.
-fn refusal_code(result: Result<Raw, ConnectionError>) -> u64 {
-    match result.map(drop) {
-        Err(ConnectionError::ConnectionClosed(close)) => close.error_code.into(),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Asserts that a request on the connection succeeds.
-async fn assert_request_succeeds(raw: &Raw) {
-    let reply = raw
-        .request(&[data("/echo"), b"ping".to_vec()].concat())
-        .await;
-    assert!(reply.ends_with(b"ping"), "{reply:02X?}");
-}
-
-/// Retries until a connection is accepted.
-async fn dial_until_accepted(server: SocketAddr) -> Raw {
-    with_step_timeout(async {
-        loop {
-            if let Ok(raw) = DialOptions::default().dial(server).await {
-                return raw;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await
-}
 
 async fn server_rejects_another_alpn(implementation: Implementation) {
     let server = serve(implementation, &Tuning::default()).await;
@@ -168,7 +131,7 @@ async fn connections_above_the_per_key_limit_are_closed(implementation: Implemen
     with_step_timeout(async {
         loop {
             let raw = options_with_key(&greedy).dial(server.addr).await.unwrap();
-            raw.write_stream(crate::hostile::raw::HELLO).await;
+            raw.write_stream(crate::common::hostile::raw::HELLO).await;
             if raw.connection.accept_uni().await.is_ok() {
                 return assert_request_succeeds(&raw).await;
             }
@@ -185,7 +148,7 @@ async fn default_per_key_limit_is_64() {
     };
     let server = serve(Implementation::Ours, &tuning).await;
     let key = Key::generate();
-    let from = crate::hostile::raw::socket();
+    let from = crate::common::hostile::raw::socket();
     let dial = || DialOptions {
         from: Some(from.clone()),
         ..options_with_key(&key)
@@ -223,30 +186,6 @@ async fn per_key_limit_does_not_apply_to_anonymous_clients(implementation: Imple
     }
 }
 
-async fn handshakes_above_the_limit_are_refused(implementation: Implementation) {
-    let tuning = Tuning {
-        max_handshakes: 3,
-        retry_above_handshakes: usize::MAX,
-        idle_timeout: Duration::from_secs(2),
-        ..Tuning::default()
-    };
-    let server = serve(implementation, &tuning).await;
-    let relay = Relay::start(server.addr).await;
-    let mut stalled = relay.stall_handshakes(2).await;
-    // A completed handshake no longer counts against the limit.
-    let accepted = Raw::dial(server.addr).await;
-    let third = relay.stall_handshakes(1).await;
-    let result = DialOptions::default().dial(server.addr).await;
-    assert_eq!(refusal_code(result), CONNECTION_REFUSED);
-    assert_request_succeeds(&accepted).await;
-    // The stalled handshakes time out.
-    stalled.abort_all();
-    drop((stalled, third));
-    let after = dial_until_accepted(server.addr).await;
-    after.exchange_hello().await;
-    assert_request_succeeds(&after).await;
-}
-
 async fn handshakes_above_the_threshold_get_a_retry(implementation: Implementation) {
     let tuning = Tuning {
         retry_above_handshakes: 2,
@@ -260,45 +199,6 @@ async fn handshakes_above_the_threshold_get_a_retry(implementation: Implementati
     weida_testkit::wait_until(|| relay.retries() >= 3).await;
     // A client that follows the Retry is accepted.
     assert_request_succeeds(&Raw::dial(server.addr).await).await;
-}
-
-/// With default limits, stalled handshakes after the 64th get a stateless Retry. New and existing
-/// clients are still served.
-async fn handshake_flood_does_not_block_clients(implementation: Implementation) {
-    const FLOOD: usize = 300;
-    let server = serve(implementation, &Tuning::default()).await;
-    let existing = Raw::dial(server.addr).await;
-    let relay = Relay::start(server.addr).await;
-    let _stalled = relay.stall_handshakes(FLOOD).await;
-    weida_testkit::wait_until(|| relay.retries() >= FLOOD - 64).await;
-    assert_request_succeeds(&existing).await;
-    for _ in 0..3 {
-        assert_request_succeeds(&Raw::dial(server.addr).await).await;
-    }
-    assert_request_succeeds(&existing).await;
-}
-
-async fn connection_flood_is_limited_to_max_connections(implementation: Implementation) {
-    let tuning = Tuning {
-        max_connections: 8,
-        ..Tuning::default()
-    };
-    let server = serve(implementation, &tuning).await;
-    let existing = Raw::dial(server.addr).await;
-    let mut dials = JoinSet::new();
-    for _ in 0..48 {
-        let addr = server.addr;
-        dials.spawn(async move { DialOptions::default().dial(addr).await });
-    }
-    let result = with_step_timeout(dials.join_all()).await;
-    let (accepted, refused): (Vec<_>, Vec<_>) = result.into_iter().partition(Result::is_ok);
-    assert_eq!((accepted.len(), refused.len()), (7, 41));
-    for result in refused {
-        assert_eq!(refusal_code(result), CONNECTION_REFUSED);
-    }
-    assert_request_succeeds(&existing).await;
-    drop(accepted);
-    assert_request_succeeds(&dial_until_accepted(server.addr).await.with_hello().await).await;
 }
 
 async fn oversized_client_chain_is_rejected(implementation: Implementation) {
@@ -435,7 +335,9 @@ async fn client_does_not_resume_sessions(implementation: Implementation) {
         let connecting = DialOptions::default().dial_tls(tls.clone(), server.addr());
         let (result, accepted) = tokio::join!(connecting, server.accept());
         let accepted = accepted.unwrap();
-        accepted.write_stream(crate::hostile::raw::HELLO).await;
+        accepted
+            .write_stream(crate::common::hostile::raw::HELLO)
+            .await;
         result.unwrap().expect_hello().await;
     }
     assert!(sessions.lookups.swap(0, Ordering::Relaxed) > 0);

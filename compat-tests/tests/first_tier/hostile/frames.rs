@@ -1,14 +1,13 @@
 //! Tests of misplaced and unsolicited frames.
 
 use weida_core::codes;
-use weida_protocol::Hello;
 
-use crate::hostile::fixture::{Case, Fixture, Role};
-use crate::hostile::implementation::Tuning;
-use crate::hostile::raw::{
-    assert_stopped, data, error, frame, subscription, text, with_step_timeout,
+use crate::common::hostile::fixture::{Case, Fixture, Role, connect_with_capabilities};
+use crate::common::hostile::implementation::Tuning;
+use crate::common::hostile::raw::{
+    assert_stopped, data, error, flow, frame, subscription, text, with_step_timeout,
 };
-use crate::hostile::{test_both_runtimes_and_roles, test_our_runtime};
+use crate::common::hostile::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {
     bidirectional_stream_must_start_with_data
@@ -36,7 +35,7 @@ async fn bidirectional_stream_must_start_with_data(case: Case) {
         subscription(3, "/md", ""),
         subscription(4, "/md", ""),
         error(5),
-        crate::hostile::raw::HELLO.to_vec(),
+        crate::common::hostile::raw::HELLO.to_vec(),
         frame(6, &[0xA1, 0x00, 0x01]),
         frame(7, &[0xFF]),
         frame(8, &[0xA0]),
@@ -270,44 +269,6 @@ async fn datagrams_are_not_advertised_by_default(case: Case) {
     fixture.assert_alive().await;
 }
 
-/// Connects with flows (capability 1) and path reports (capability 2) negotiated.
-pub(crate) async fn connect_with_capabilities(case: Case) -> Fixture {
-    let tuning = Tuning {
-        flows_and_reports: true,
-        ..Tuning::default()
-    };
-    let mut fixture = Fixture::without_hello(case, &tuning).await;
-    let all = [
-        0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x01, 0x03, 0x82, 0x01, 0x02, 0x04,
-        0x80,
-    ];
-    fixture.raw.write_stream(&frame(0, &all)).await;
-    // The REPORT stream may be opened before HELLO, and stays open.
-    let runtime_hello = loop {
-        let mut stream = with_step_timeout(fixture.raw.connection.accept_uni())
-            .await
-            .unwrap();
-        let mut preamble = [0; 3];
-        with_step_timeout(stream.read_exact(&mut preamble))
-            .await
-            .unwrap();
-        if preamble[1] == 0 {
-            break with_step_timeout(stream.read_to_end(1024)).await.unwrap();
-        }
-    };
-    if let Some(outcome) = fixture.connect_result().await {
-        assert_eq!(outcome, Ok(()));
-    }
-    fixture.assert_alive().await;
-    assert_eq!(Hello::decode(&runtime_hello).unwrap().capabilities, [1, 2]);
-    fixture
-}
-
-pub(crate) fn flow(id: u8) -> Vec<u8> {
-    let header = [&[0xA2, 0x00][..], &text("/raw"), &[0x01, id]].concat();
-    frame(7, &header)
-}
-
 /// A client has no endpoint for flows, so it rejects well-formed ones and stays connected.
 async fn flow_with_trailing_byte_or_duplicate_id_is_a_violation(case: Case) {
     for repeated in [false, true] {
@@ -352,7 +313,10 @@ async fn flow_with_trailing_byte_or_duplicate_id_is_a_violation(case: Case) {
 /// Only a server accepts flows.
 #[tokio::test]
 async fn released_server_rejects_invalid_flows() {
-    flow_with_trailing_byte_or_duplicate_id_is_a_violation(crate::hostile::PUBLISHED_SERVER).await;
+    flow_with_trailing_byte_or_duplicate_id_is_a_violation(
+        crate::common::hostile::PUBLISHED_SERVER,
+    )
+    .await;
 }
 
 async fn malformed_report_is_a_violation(case: Case) {

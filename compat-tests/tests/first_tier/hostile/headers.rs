@@ -2,10 +2,10 @@
 
 use weida_core::codes;
 
-use crate::hostile::fixture::{Case, Fixture, Role};
-use crate::hostile::implementation::Tuning;
-use crate::hostile::raw::{data_with, error, frame, subscription, text};
-use crate::hostile::test_both_runtimes_and_roles;
+use crate::common::hostile::fixture::{Case, Fixture, Role};
+use crate::common::hostile::implementation::Tuning;
+use crate::common::hostile::raw::{data_with, error, frame, subscription, text};
+use crate::common::hostile::test_both_runtimes_and_roles;
 
 test_both_runtimes_and_roles! {
     undecodable_header_is_a_violation
@@ -60,7 +60,10 @@ async fn header_is_decoded_only_after_hello(case: Case) {
     fixture.raw.expect_hello().await;
     fixture.raw.assert_idle().await;
     fixture.raw.assert_open();
-    fixture.raw.write_stream(crate::hostile::raw::HELLO).await;
+    fixture
+        .raw
+        .write_stream(crate::common::hostile::raw::HELLO)
+        .await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -71,7 +74,7 @@ async fn data_without_endpoint_is_a_violation(case: Case) {
     for header in [&[0xA0][..], &[0xA1, 0x01, 0x05]] {
         assert_only_bad_closes(
             case,
-            &crate::hostile::raw::data("/absent"),
+            &crate::common::hostile::raw::data("/absent"),
             &frame(1, header),
         )
         .await;
@@ -101,7 +104,10 @@ async fn error_on_a_unidirectional_stream_is_a_violation(case: Case) {
     fixture.raw.write_stream(&error(5)).await;
     fixture.raw.expect_hello().await;
     fixture.raw.assert_idle().await;
-    fixture.raw.write_stream(crate::hostile::raw::HELLO).await;
+    fixture
+        .raw
+        .write_stream(crate::common::hostile::raw::HELLO)
+        .await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)

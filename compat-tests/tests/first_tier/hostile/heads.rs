@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use weida_core::codes;
 
-use crate::hostile::fixture::{Case, Fixture};
-use crate::hostile::implementation::Tuning;
-use crate::hostile::raw::{
+use crate::common::hostile::fixture::{Case, Fixture};
+use crate::common::hostile::implementation::Tuning;
+use crate::common::hostile::raw::{
     assert_reset, assert_stopped, data, frame, subscription, with_step_timeout,
 };
-use crate::hostile::{test_both_runtimes_and_roles, test_our_runtime};
+use crate::common::hostile::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {
     bad_magic_byte_is_a_violation
@@ -90,7 +90,7 @@ async fn oversized_header_is_a_violation(case: Case) {
 async fn header_of_maximum_size_is_accepted(case: Case) {
     let mut fixture = Fixture::connect(case).await;
     for header_bytes in [16_383, 16_384] {
-        let path = crate::hostile::raw::text(fixture.path());
+        let path = crate::common::hostile::raw::text(fixture.path());
         let mut header = [&[0xA2, 0x00][..], &path, &[0x18, 0x40]].concat();
         let filler = header_bytes - header.len() - 3;
         header.push(0x59);
@@ -215,10 +215,11 @@ async fn bytes_after_a_header_only_frame_are_ignored(case: Case) {
             .raw
             .write_stream(&[&complete[..], &[0xFF; 4096]].concat())
             .await;
-        fixture
-            .raw
-            .write_stream(&[&complete[..], &vec![0; 256 << 10]].concat())
-            .await;
+        let long = [&complete[..], &vec![0; 256 << 10]].concat();
+        let mut stream = fixture.raw.open_uni(&long).await;
+        drop(stream.finish());
+        // A later head could be split or lost among these packets, and run into the timeout.
+        with_step_timeout(stream.stopped()).await.unwrap();
     }
     fixture.assert_alive().await;
     // Without a FIN, the stream may be stopped but the connection stays open.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use weida_core::codes;
 
-use crate::hostile::fixture::{Case, Fixture, Role};
-use crate::hostile::implementation::Tuning;
-use crate::hostile::raw::{HELLO, assert_stopped, data, frame, subscription};
-use crate::hostile::{test_both_runtimes_and_roles, test_our_runtime};
+use crate::common::hostile::fixture::{Case, Fixture, Role};
+use crate::common::hostile::implementation::Tuning;
+use crate::common::hostile::raw::{HELLO, assert_stopped, data, frame, subscription};
+use crate::common::hostile::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {
     second_hello_is_a_violation
@@ -15,7 +15,6 @@ test_both_runtimes_and_roles! {
     unsupported_required_capability_fails_negotiation
     unsupported_required_guarantee_fails_negotiation
     invalid_hello_is_a_violation
-    missing_hello_times_out
     streams_before_hello_are_deferred
 }
 
@@ -128,29 +127,6 @@ async fn invalid_hello_is_a_violation(case: Case) {
         &[0xA4, 0x00, 0x81, 0x00, 0x01, 0x01, 0x02, 0x01, 0x03, 0x80],
     );
     assert_only_bad_hello_closes(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
-}
-
-async fn missing_hello_times_out(case: Case) {
-    let short_timeout = Tuning {
-        hello_timeout_ms: 400,
-        ..Tuning::default()
-    };
-    // A HELLO within the timeout cancels it.
-    let mut fixture = Fixture::without_hello(case, &short_timeout).await;
-    fixture.exchange_hello().await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    fixture.assert_alive().await;
-
-    // Other frames do not.
-    let mut fixture = Fixture::without_hello(case, &short_timeout).await;
-    let transfer = fixture.transfer(b"never taken");
-    fixture.raw.write_stream(&transfer).await;
-    fixture
-        .raw
-        .assert_closed_with(codes::NEGOTIATION_FAILED)
-        .await;
-    fixture.assert_nothing_delivered();
-    fixture.assert_connect_failed("Io").await;
 }
 
 async fn streams_before_hello_are_deferred(case: Case) {

@@ -7,12 +7,13 @@ use weida::{
 use weida_core::codes;
 use weida_testkit::wait_until;
 
-use crate::hostile::fixture::{Case, Fixture};
-use crate::hostile::raw::{
+use crate::common::config::TestConfig as _;
+use crate::common::hostile::fixture::{Case, Fixture};
+use crate::common::hostile::raw::{
     DialOptions, HELLO, Key, RawServer, data, data_with, loopback, subscription, text,
     with_step_timeout,
 };
-use crate::hostile::test_both_runtimes_and_roles;
+use crate::common::hostile::test_both_runtimes_and_roles;
 
 test_both_runtimes_and_roles! {
     producer_id_must_be_32_bytes
@@ -94,7 +95,7 @@ fn peer_key(transfer: &IncomingTransfer) -> Option<Fingerprint> {
 
 #[tokio::test]
 async fn header_fields_do_not_set_the_peer() {
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let puller = listener.puller("/jobs").unwrap();
     let tls = ServerTls::new(Identity::generate().unwrap()).require_client(ClientTrust::AnyKey);
@@ -116,7 +117,7 @@ async fn header_fields_do_not_set_the_peer() {
         assert_eq!(peer_key(&transfer), Some(client_key.fingerprint()));
     }
 
-    let raw = crate::hostile::raw::Raw::dial(anonymous.local_addr()).await;
+    let raw = crate::common::hostile::raw::Raw::dial(anonymous.local_addr()).await;
     raw.write_stream(&forged_frame(other)).await;
     let transfer = with_step_timeout(puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().peer, None);
@@ -126,7 +127,7 @@ async fn header_fields_do_not_set_the_peer() {
 #[tokio::test]
 async fn client_frames_carry_no_identity() {
     let server = RawServer::bind();
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
     // Use a pinned address and a client key, so that both identities are available.
     let tls =
         weida::ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
@@ -178,7 +179,7 @@ async fn client_frames_carry_no_identity() {
 
 #[tokio::test]
 async fn server_frames_carry_no_identity() {
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let publisher = listener.publisher("/md").unwrap();
     let replier = listener.replier("/echo").unwrap();

@@ -1,9 +1,11 @@
 //! Tests that a malformed reply fails only its own request.
 
-use crate::hostile::fixture::{ReplyFixture, reply_frame};
-use crate::hostile::implementation::{Implementation, Tuning};
-use crate::hostile::raw::{assert_stopped, data, error, frame, subscription, with_step_timeout};
-use crate::hostile::test_both_runtimes;
+use crate::common::hostile::fixture::{ReplyFixture, reply_frame};
+use crate::common::hostile::implementation::{Implementation, Tuning};
+use crate::common::hostile::raw::{
+    assert_stopped, data, error, frame, subscription, with_step_timeout,
+};
+use crate::common::hostile::test_both_runtimes;
 
 test_both_runtimes! {
     malformed_reply_fails_only_its_request
@@ -20,7 +22,7 @@ async fn malformed_reply_fails_only_its_request(implementation: Implementation) 
     for bad in [
         // Another kind.
         subscription(3, "/echo", ""),
-        crate::hostile::raw::HELLO.to_vec(),
+        crate::common::hostile::raw::HELLO.to_vec(),
         frame(6, &[0xA1, 0x00, 0x01]),
         frame(8, &[0xA0]),
         frame(9, &[0xA0]),
@@ -123,8 +125,9 @@ async fn reply_stream_carries_exactly_one_frame(implementation: Implementation) 
 }
 
 async fn request_to_a_publisher_is_unsupported(implementation: Implementation) {
-    let server = crate::hostile::implementation::serve(implementation, &Tuning::default()).await;
-    let raw = crate::hostile::raw::Raw::dial(server.addr).await;
+    let server =
+        crate::common::hostile::implementation::serve(implementation, &Tuning::default()).await;
+    let raw = crate::common::hostile::raw::Raw::dial(server.addr).await;
     let echo = [data("/echo"), b"ping".to_vec()].concat();
     assert!(raw.request(&echo).await.ends_with(b"ping"));
     let (request, mut reply) = raw.open_bi(&data("/md")).await;

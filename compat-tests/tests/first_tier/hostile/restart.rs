@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use weida_core::codes;
 
-use crate::hostile::implementation::Implementation;
-use crate::hostile::raw::{RawServer, with_step_timeout};
-use crate::hostile::test_both_runtimes;
+use crate::common::hostile::implementation::Implementation;
+use crate::common::hostile::raw::{RawServer, with_step_timeout};
+use crate::common::hostile::test_both_runtimes;
 
 test_both_runtimes! {
     restarting_triggers_one_immediate_reconnect

@@ -3,16 +3,18 @@
 use std::net::SocketAddr;
 
 use weida::{Admission, Identity, Listener, Runtime, RuntimeConfig};
+use weida_core::codes;
 use weida_testkit::wait_until;
 
-use crate::hostile::fixture::{Case, Fixture};
-use crate::hostile::implementation::{self, Implementation, Tuning};
-use crate::hostile::raw::{
+use crate::common::config::TestConfig as _;
+use crate::common::hostile::fixture::{Case, Fixture};
+use crate::common::hostile::implementation::{self, Implementation, Tuning};
+use crate::common::hostile::raw::{
     DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, loopback, subscription,
     with_step_timeout,
 };
-use crate::hostile::relay::Relay;
-use crate::hostile::{test_both_runtimes, test_both_runtimes_and_roles};
+use crate::common::hostile::relay::Relay;
+use crate::common::hostile::{test_both_runtimes, test_both_runtimes_and_roles};
 
 test_both_runtimes_and_roles! {
     subscribe_gets_no_response
@@ -68,7 +70,7 @@ async fn observe(server: SocketAddr, publish: impl FnOnce()) -> Vec<String> {
 /// Compares a subscription without a match, one without a publisher, and a declined one.
 #[tokio::test]
 async fn subscription_outcomes_are_indistinguishable() {
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
 
     let listener = runtime.listener();
     let publisher = listener.publisher("/md").unwrap();
@@ -113,6 +115,8 @@ async fn draining_runtime_rejects_new_streams(implementation: Implementation) {
     send.finish().unwrap();
     // Wait for the reply and its retransmissions.
     relay.wait_for_packets(3).await;
+    // Those may have been other packets. The server answers requests in order.
+    raw.request(&data("/echo")).await;
 
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(server.drain);
@@ -146,7 +150,7 @@ async fn draining_runtime_rejects_new_streams(implementation: Implementation) {
 /// Positive control for the tests above: a matching subscription does receive something.
 #[tokio::test]
 async fn matching_subscriber_receives_only_the_message() {
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let publisher = listener.publisher("/md").unwrap();
     let (server, _binding) = bind(&listener).await;
@@ -154,7 +158,43 @@ async fn matching_subscriber_receives_only_the_message() {
     raw.write_stream(&subscription(3, "/md", "a.*")).await;
     wait_until(|| publisher.subscriber_count() == 1).await;
     assert_eq!(publisher.publish("a.b", "x").unwrap(), 1);
-    let copy = crate::hostile::raw::data_with("/md", 2, b"\x01\x01\x05\x63a.b");
+    let copy = crate::common::hostile::raw::data_with("/md", 2, b"\x01\x01\x05\x63a.b");
     assert_eq!(raw.read_stream().await, [&copy[..], b"x"].concat());
     raw.assert_idle().await;
+}
+
+#[tokio::test]
+async fn subscriptions_are_removed_with_their_connection() {
+    let config = RuntimeConfig::for_test();
+    assert_eq!(config.limits.max_subscriptions, 256);
+    let runtime = Runtime::new(config).unwrap();
+    let listener = runtime.listener();
+    let publisher = listener.publisher("/md").unwrap();
+    let identity = Identity::generate().unwrap();
+    let binding = listener.bind_quic(loopback(), identity).await.unwrap();
+
+    let modest = Raw::dial(binding.local_addr()).await;
+    modest.write_stream(&subscription(3, "/md", "a.b")).await;
+    let greedy = Raw::dial(binding.local_addr()).await;
+    for index in 0..256 {
+        greedy
+            .write_stream(&subscription(3, "/md", &format!("a.{index}")))
+            .await;
+    }
+    wait_until(|| publisher.filter_count() == 257).await;
+    assert_eq!(publisher.subscriber_count(), 2);
+    greedy.assert_open();
+
+    greedy
+        .write_stream(&subscription(3, "/md", "one more"))
+        .await;
+    greedy.assert_closed_with(codes::LIMIT_EXCEEDED).await;
+    wait_until(|| publisher.filter_count() == 1).await;
+    assert_eq!(publisher.subscriber_count(), 1);
+    modest.assert_open();
+
+    // A close by the peer also removes its subscriptions.
+    modest.connection.close(0_u32.into(), b"");
+    wait_until(|| publisher.filter_count() == 0).await;
+    assert_eq!(publisher.subscriber_count(), 0);
 }

@@ -3,10 +3,10 @@
 use weida_core::codes;
 use weida_protocol::{CreditHeader, CursorHeader, DataHeader, Hello, SubscriptionHeader};
 
-use crate::hostile::fixture::{Case, Fixture, ReplyFixture};
-use crate::hostile::implementation::{Implementation, Tuning};
-use crate::hostile::raw::{Raw, assert_stopped, data, frame};
-use crate::hostile::{test_both_runtimes, test_both_runtimes_and_roles};
+use crate::common::hostile::fixture::{Case, Fixture, ReplyFixture};
+use crate::common::hostile::implementation::{Implementation, Tuning};
+use crate::common::hostile::raw::{Raw, assert_stopped, data, frame};
+use crate::common::hostile::{test_both_runtimes, test_both_runtimes_and_roles};
 
 test_both_runtimes_and_roles! {
     rejected_vectors_close_the_connection

@@ -11,9 +11,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use weida_testkit::TIMEOUT;
 
 use super::{client, server};
-use crate::interop::timeouts::{TEST_TIMEOUT, with_timeout};
+use crate::common::config::TestConfig as _;
+use crate::common::interop::with_timeout;
 
 /// Environment variable with the directory that holds the successor's identity and handover state.
 const SUCCESSOR_DIR_ENV: &str = "WEIDA_INTEROP_SUCCESSOR";
@@ -48,7 +50,7 @@ async fn request_once(requester: &client::Requester) -> Vec<u8> {
 
 /// Creates a client whose backoff is one hour, so that only RESTARTING causes a reconnect.
 fn long_backoff_client() -> client::Runtime {
-    let mut config = client::RuntimeConfig::default();
+    let mut config = client::RuntimeConfig::for_test();
     config.reconnect.initial = Duration::from_secs(3600);
     config.reconnect.max = Duration::from_secs(3600);
     client::Runtime::new(config).unwrap()
@@ -60,7 +62,7 @@ async fn clients_move_to_a_successor_process() {
         run_successor(dir.as_ref()).await;
         return;
     }
-    let runtime = server::Runtime::new(server::RuntimeConfig::default()).unwrap();
+    let runtime = server::Runtime::new(server::RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let old = listener.replier("/x").unwrap();
     let identity = server::Identity::generate().unwrap();
@@ -126,7 +128,7 @@ async fn clients_move_to_a_successor_process() {
 async fn run_successor(dir: &Path) {
     let socket = std::io::stdin().as_fd().try_clone_to_owned().unwrap();
     let identity = server::Identity::from_pem_file(dir.join("identity.pem"));
-    let runtime = server::Runtime::new(server::RuntimeConfig::default()).unwrap();
+    let runtime = server::Runtime::new(server::RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let replier = listener.replier("/x").unwrap();
     let binding = listener.bind_quic_socket(UdpSocket::from(socket), identity);
@@ -139,5 +141,5 @@ async fn run_successor(dir: &Path) {
         }
     };
     // Serve until killed, with a timeout as a safeguard.
-    let _: Result<(), _> = tokio::time::timeout(TEST_TIMEOUT, serve).await;
+    let _: Result<(), _> = tokio::time::timeout(TIMEOUT, serve).await;
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use weida_testkit::wait_until;
 
 use super::{client, server};
-use crate::interop::timeouts::with_timeout;
+use crate::common::config::TestConfig as _;
+use crate::common::interop::with_timeout;
 
 /// A guarantee set, independent of the implementation's types.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,7 +52,7 @@ impl Server {
     ) -> Self {
         let mut config = server::RuntimeConfig {
             guarantees: guarantees!(server, guarantees),
-            ..Default::default()
+            ..server::RuntimeConfig::for_test()
         };
         adjust(&mut config);
         let runtime = server::Runtime::new(config).unwrap();
@@ -85,7 +86,7 @@ fn client_runtime(
 ) -> client::Runtime {
     let mut config = client::RuntimeConfig {
         guarantees: guarantees!(client, guarantees),
-        ..Default::default()
+        ..client::RuntimeConfig::for_test()
     };
     adjust(&mut config);
     client::Runtime::new(config).unwrap()
@@ -325,7 +326,7 @@ async fn pushes_are_numbered_over_a_unix_socket() {
     ] {
         let config = server::RuntimeConfig {
             guarantees: guarantees!(server, guarantees),
-            ..Default::default()
+            ..server::RuntimeConfig::for_test()
         };
         let runtime = server::Runtime::new(config).unwrap();
         let listener = runtime.listener();

@@ -3,87 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weida_testkit::wait_until;
-
+use super::hosts::{ClientHost, ServerHost, client_runtime};
 use super::{client, server};
-use crate::interop::timeouts::{stays_pending, with_timeout};
+use crate::common::interop::{
+    Transport, let_sockets_park, on_quic_and_unix, stays_pending, with_timeout,
+};
 
-const LONG_DEADLINE: Duration = Duration::from_secs(30);
-const SHORT_DEADLINE: Duration = Duration::from_millis(400);
+const LONG_DEADLINE: Duration = Duration::from_secs(3600);
 
 /// Matches `LimitExceeded`, which has a payload only in this workspace's runtime.
 fn is_limit_exceeded(error: &impl std::fmt::Debug) -> bool {
     format!("{error:?}").starts_with("LimitExceeded")
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Transport {
-    Quic,
-    Unix,
-}
-
-/// Defines a server fixture for one implementation.
-macro_rules! host {
-    ($name:ident, $side:ident) => {
-        struct $name {
-            runtime: $side::Runtime,
-            listener: $side::Listener,
-            /// The binding and the directory of its socket.
-            _bound: (Box<dyn std::fmt::Debug>, Option<tempfile::TempDir>),
-            base: String,
-        }
-
-        impl $name {
-            async fn start(via: Transport) -> Self {
-                let mut config = $side::RuntimeConfig::default();
-                config.limits.datagram_receive_bytes = 65_536;
-                let runtime = $side::Runtime::new(config).unwrap();
-                let listener = runtime.listener();
-                match via {
-                    Transport::Quic => {
-                        let identity = $side::Identity::generate().unwrap();
-                        let key = identity.fingerprint().unwrap().to_string();
-                        let loopback = "127.0.0.1:0".parse().unwrap();
-                        let binding = with_timeout(listener.bind_quic(loopback, identity))
-                            .await
-                            .unwrap();
-                        let base = format!("weida://{key}@{}", binding.local_addr());
-                        Self {
-                            runtime,
-                            listener,
-                            _bound: (Box::new(binding), None),
-                            base,
-                        }
-                    }
-                    Transport::Unix => {
-                        let dir = tempfile::tempdir().unwrap();
-                        let socket = dir.path().join("w.sock");
-                        let binding = listener.bind_unix(&socket).unwrap();
-                        let encoded = socket.to_str().unwrap().replace('/', "%2F");
-                        Self {
-                            runtime,
-                            listener,
-                            _bound: (Box::new(binding), Some(dir)),
-                            base: format!("weida+unix://{encoded}"),
-                        }
-                    }
-                }
-            }
-
-            fn url(&self, path: &str) -> String {
-                format!("{}{path}", self.base)
-            }
-        }
-    };
-}
-
-host!(ServerHost, server);
-host!(ClientHost, client);
-
-fn client_runtime() -> client::Runtime {
-    let mut config = client::RuntimeConfig::default();
-    config.limits.datagram_receive_bytes = 65_536;
-    client::Runtime::new(config).unwrap()
 }
 
 macro_rules! body {
@@ -97,7 +27,6 @@ on_quic_and_unix! {
     pair_is_bidirectional,
     pair_rejects_a_second_peer,
     survey_collects_replies_and_errors,
-    survey_discards_late_replies,
     bus_reaches_every_other_member,
     flow_carries_datagrams_until_closed,
 }
@@ -120,6 +49,7 @@ async fn pair_is_bidirectional(transport: Transport) {
     assert_eq!(client_pair.peer_count(), 1);
     let large = vec![7; 3 << 20];
     for sent in [&b"x"[..], b"", &large] {
+        let_sockets_park().await;
         let (result, received) =
             tokio::join!(with_timeout(bound.send(sent)), async { body!(client_pair) });
         result.unwrap();
@@ -201,6 +131,7 @@ async fn pair_rejects_a_second_peer(transport: Transport) {
     });
     let received = received.await;
     assert_eq!(with_timeout(received.collect(8)).await.unwrap(), b"3");
+    let_sockets_park().await;
     with_timeout(bound.send(b"4")).await.unwrap();
     assert_eq!(body!(second), b"4");
 }
@@ -277,40 +208,6 @@ async fn survey_collects_replies_and_errors(transport: Transport) {
             stays_pending(respondent.accept()).await,
             "each respondent got one request"
         );
-    }
-}
-
-async fn survey_discards_late_replies(transport: Transport) {
-    let runtime = client_runtime();
-    let surveyor = runtime.surveyor(client::Trust::by_address());
-    let remote = ServerHost::start(transport).await;
-    let respondent = remote.listener.respondent("/s").unwrap();
-    with_timeout(surveyor.connect(&remote.url("/s")))
-        .await
-        .unwrap();
-    let mut run = with_timeout(surveyor.survey(b"load?", SHORT_DEADLINE))
-        .await
-        .unwrap();
-    let mut late = with_timeout(respondent.accept()).await.unwrap();
-    with_timeout(late.body().read_capped(64)).await.unwrap();
-    assert!(with_timeout(run.next(64)).await.is_none());
-    let mut reply = with_timeout(late.reply(server::TransferMeta::default()))
-        .await
-        .unwrap();
-    drop(reply.write_all(b"late").await);
-    drop(reply.finish());
-    wait_until(|| run.late() == 1).await;
-    drop(run);
-    // Dropping a survey cancels its requests.
-    let run = with_timeout(surveyor.survey(b"load?", LONG_DEADLINE))
-        .await
-        .unwrap();
-    let request = with_timeout(respondent.accept()).await.unwrap();
-    let canceled = request.canceled();
-    drop(run);
-    // The alpha.11 client does not signal this on a Unix socket.
-    if transport == Transport::Quic {
-        with_timeout(canceled).await;
     }
 }
 

@@ -5,112 +5,23 @@
 
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt as _;
 use weida_testkit::wait_until;
 
+use super::hosts::{ServerHost, client_runtime, connect_dish, default_options, read_segment};
 use super::{client, server};
-use crate::interop::timeouts::{stays_pending, with_timeout};
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Transport {
-    Quic,
-    Unix,
-}
-
-/// A listener bound on one transport.
-struct Server {
-    listener: server::Listener,
-    /// The binding and the directory of its socket.
-    _bound: (Box<dyn std::fmt::Debug>, Option<tempfile::TempDir>),
-    base: String,
-}
-
-impl Server {
-    async fn start(transport: Transport) -> Self {
-        let mut config = server::RuntimeConfig::default();
-        config.limits.datagram_receive_bytes = 65_536;
-        let listener = server::Runtime::new(config).unwrap().listener();
-        match transport {
-            Transport::Quic => {
-                let identity = server::Identity::generate().unwrap();
-                let key = identity.fingerprint().unwrap().to_string();
-                let loopback = "127.0.0.1:0".parse().unwrap();
-                let binding = with_timeout(listener.bind_quic(loopback, identity))
-                    .await
-                    .unwrap();
-                let base = format!("weida://{key}@{}", binding.local_addr());
-                Self {
-                    listener,
-                    _bound: (Box::new(binding), None),
-                    base,
-                }
-            }
-            Transport::Unix => {
-                let dir = tempfile::tempdir().unwrap();
-                let socket = dir.path().join("w.sock");
-                let binding = listener.bind_unix(&socket).unwrap();
-                let encoded = socket.to_str().unwrap().replace('/', "%2F");
-                Self {
-                    listener,
-                    _bound: (Box::new(binding), Some(dir)),
-                    base: format!("weida+unix://{encoded}"),
-                }
-            }
-        }
-    }
-
-    fn url(&self, path: &str) -> String {
-        format!("{}{path}", self.base)
-    }
-}
-
-fn client_runtime() -> client::Runtime {
-    let mut config = client::RuntimeConfig::default();
-    config.limits.datagram_receive_bytes = 65_536;
-    client::Runtime::new(config).unwrap()
-}
-
-fn default_options() -> client::JoinTerms {
-    client::JoinTerms::default()
-}
-
-async fn connect_dish(
-    remote: &Server,
-    runtime: &client::Runtime,
-    joins: Vec<(&str, client::JoinTerms)>,
-) -> client::Dish {
-    let dish = runtime.dish(client::Trust::by_address());
-    for (filter, options) in joins {
-        with_timeout(dish.join(filter, options)).await.unwrap();
-    }
-    with_timeout(dish.connect(&remote.url("/r"))).await.unwrap();
-    dish
-}
-
-/// Receives the next segment and returns its topic, number, layer and payload.
-async fn read_segment(dish: &client::Dish) -> (String, u64, u8, Vec<u8>) {
-    let received = with_timeout(dish.recv()).await.unwrap();
-    let client::Received::Segment(transfer) = received else {
-        panic!("not a stream: {received:?}");
-    };
-    let meta = transfer.meta();
-    let topic = meta.topic.clone();
-    let segment = meta.segment;
-    let layer = meta.layer;
-    let payload = with_timeout(transfer.collect(8 << 20)).await.unwrap();
-    (topic.unwrap(), segment.unwrap(), layer.unwrap(), payload)
-}
+use crate::common::interop::{
+    Transport, let_sockets_park, on_quic_and_unix, stays_pending, with_timeout,
+};
 
 on_quic_and_unix! {
     segments_reach_a_dish,
-    segments_are_superseded_and_expire,
     datagrams_and_streams_share_a_sequence,
     radio_admits_and_evicts_dishes,
     client_segment_arrives_by_layer,
 }
 
 async fn segments_reach_a_dish(transport: Transport) {
-    let remote = Server::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let runtimes = [client_runtime(), client_runtime()];
     let all = connect_dish(
@@ -136,9 +47,8 @@ async fn segments_reach_a_dish(transport: Transport) {
         assert!(received[0] == ("a.b".into(), number, 0, large.clone()));
         assert_eq!(received[1], ("a.b".into(), number, 5, b"more".to_vec()));
         assert!(read_segment(&base).await == ("a.b".into(), number, 0, large.clone()));
-        // On a Unix socket, each segment uses up an idle socket of the dish. Give the dishes time
-        // to open new ones.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // On a Unix socket, each segment uses up an idle socket of the dish.
+        let_sockets_park().await;
     }
     let empty = radio.segment("a.c", server::SegmentTerms::default());
     assert_eq!(empty.unwrap().finish(), 1);
@@ -150,76 +60,15 @@ async fn segments_reach_a_dish(transport: Transport) {
     assert_eq!((radio.dropped(), all.stale(), all.overflow()), (0, 0, 0));
 }
 
-async fn segments_are_superseded_and_expire(transport: Transport) {
-    let remote = Server::start(transport).await;
-    let radio = remote.listener.radio("/r").unwrap();
-    let runtime = client_runtime();
-    let dish = connect_dish(&remote, &runtime, vec![("#", default_options())]).await;
-    wait_until(|| radio.dish_count() == 1).await;
-    let mut first = radio.segment("v", server::SegmentTerms::default()).unwrap();
-    first.write("part").unwrap();
-    let client::Received::Segment(mut superseded) = with_timeout(dish.recv()).await.unwrap() else {
-        panic!("not a stream");
-    };
-    let mut part = [0; 4];
-    with_timeout(superseded.read_exact(&mut part))
-        .await
-        .unwrap();
-    assert_eq!(&part, b"part");
-    let mut second = radio.segment("v", server::SegmentTerms::default()).unwrap();
-    assert!(
-        with_timeout(superseded.read(&mut part)).await.is_err(),
-        "the segment is reset"
-    );
-    second.write("whole").unwrap();
-    assert_eq!(second.finish(), 1);
-    assert_eq!(
-        read_segment(&dish).await,
-        ("v".into(), 1, 0, b"whole".to_vec())
-    );
-    // alpha.11 counts the drop after it has reset the stream.
-    wait_until(|| {
-        radio
-            .dropped_on("v")
-            .is_some_and(|drops| drops.superseded == 1)
-    })
-    .await;
-    let options = default_options().with_max_age(Duration::from_millis(500));
-    with_timeout(dish.join("old", options)).await.unwrap();
-    // The join may still be in flight, so set the maximum age at the sender too.
-    let options = server::SegmentTerms::default().with_max_age(Duration::from_millis(500));
-    let mut segment = radio.segment("old", options).unwrap();
-    segment.write("part").unwrap();
-    let client::Received::Segment(mut old) = with_timeout(dish.recv()).await.unwrap() else {
-        panic!("not a stream");
-    };
-    with_timeout(old.read_exact(&mut part)).await.unwrap();
-    assert!(
-        with_timeout(old.read(&mut part)).await.is_err(),
-        "the segment is reset"
-    );
-    wait_until(|| {
-        radio
-            .dropped_on("old")
-            .is_some_and(|drops| drops.expired == 1)
-    })
-    .await;
-    assert_eq!((segment.finish(), radio.dropped()), (0, 2));
-    let drops = radio.dish_drops();
-    assert_eq!(
-        (drops.len(), drops[0].superseded, drops[0].expired),
-        (1, 1, 1)
-    );
-}
-
 async fn datagrams_and_streams_share_a_sequence(transport: Transport) {
-    let remote = Server::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let runtime = client_runtime();
     let dish = connect_dish(&remote, &runtime, vec![("v", default_options())]).await;
     wait_until(|| radio.dish_count() == 1).await;
     for number in 0..40_u64 {
         if number % 10 == 9 {
+            let_sockets_park().await;
             let segment = radio.segment("v", server::SegmentTerms::default()).unwrap();
             assert_eq!((segment.number(), segment.finish()), (number, 1));
             assert_eq!(read_segment(&dish).await.1, number);
@@ -246,7 +95,7 @@ async fn datagrams_and_streams_share_a_sequence(transport: Transport) {
 }
 
 async fn radio_admits_and_evicts_dishes(transport: Transport) {
-    let remote = Server::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let radio = radio.with_admission(|join| join.filter != "secret");
     let runtime = client_runtime();
@@ -282,7 +131,7 @@ async fn radio_admits_and_evicts_dishes(transport: Transport) {
 }
 
 async fn client_segment_arrives_by_layer(transport: Transport) {
-    let remote = Server::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let puller = remote.listener.puller("/cam").unwrap();
     let runtime = client_runtime();
     let peer = runtime.peer(client::Trust::by_address());

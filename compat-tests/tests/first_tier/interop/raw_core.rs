@@ -6,16 +6,11 @@
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{TIMEOUT, wait_until};
 
 use super::{client, server};
-use crate::interop::timeouts::{TEST_TIMEOUT, with_timeout};
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Transport {
-    Quic,
-    Unix,
-}
+use crate::common::config::TestConfig as _;
+use crate::common::interop::{Transport, let_sockets_park, on_quic_and_unix, with_timeout};
 
 /// A runtime with a listener bound on one transport.
 struct Server {
@@ -28,7 +23,7 @@ struct Server {
 
 impl Server {
     async fn start(transport: Transport) -> Self {
-        let runtime = server::Runtime::new(server::RuntimeConfig::default()).unwrap();
+        let runtime = server::Runtime::new(server::RuntimeConfig::for_test()).unwrap();
         let listener = runtime.listener();
         let (bound, base): ((Box<dyn std::fmt::Debug>, _), _) = match transport {
             Transport::Quic => {
@@ -64,7 +59,7 @@ impl Server {
 }
 
 fn client_runtime() -> client::Runtime {
-    client::Runtime::new(client::RuntimeConfig::default()).unwrap()
+    client::Runtime::new(client::RuntimeConfig::for_test()).unwrap()
 }
 
 fn trust() -> client::Trust {
@@ -139,10 +134,11 @@ async fn streaming_publish_arrives_complete(transport: Transport) {
         .await
         .unwrap();
     wait_until(|| publisher.filter_count() == 1).await;
+    let_sockets_park().await;
     let sending = async {
         let mut fan_out = publisher.open("big");
         for n in 0..30u8 {
-            let recipients = fan_out.write_within(vec![n; 100_000], TEST_TIMEOUT).await;
+            let recipients = fan_out.write_within(vec![n; 100_000], TIMEOUT).await;
             assert_eq!(recipients.unwrap(), 1);
         }
         assert_eq!(fan_out.finish(), 1);
@@ -157,6 +153,10 @@ async fn streaming_publish_arrives_complete(transport: Transport) {
 }
 
 async fn messages_for_a_stalled_subscriber_are_dropped(transport: Transport) {
+    // With other tests, its sockets could exceed the limit on open files.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let remote = Server::start(transport).await;
     let publisher = remote.listener.publisher("/md").unwrap();
     let runtime = client_runtime();
@@ -166,6 +166,7 @@ async fn messages_for_a_stalled_subscriber_are_dropped(transport: Transport) {
         .await
         .unwrap();
     wait_until(|| publisher.filter_count() == 1).await;
+    let_sockets_park().await;
     let mut published: u64 = 0;
     wait_until(|| {
         for _ in 0..100 {
@@ -219,6 +220,7 @@ async fn request_and_reply_are_reported(transport: Transport) {
     with_timeout(requester.connect(&remote.url("/ask")))
         .await
         .unwrap();
+    let_sockets_park().await;
     let client_level = client::CursorLevel::from_wire(2).unwrap();
     let server_level = server::CursorLevel::from_wire(2).unwrap();
     let replying = async {
@@ -288,7 +290,7 @@ async fn drain_delivers_sent_messages(transport: Transport) {
         received.sort_unstable();
         received
     };
-    let (drained, received) = tokio::join!(with_timeout(runtime.drain(TEST_TIMEOUT)), receiving);
+    let (drained, received) = tokio::join!(with_timeout(runtime.drain(TIMEOUT)), receiving);
     assert_eq!(drained.outstanding, 0);
     assert_eq!(received, (0..50).collect::<Vec<u8>>());
 }

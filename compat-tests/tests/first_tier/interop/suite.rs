@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{client, server};
-use crate::interop::timeouts::named::with_timeout;
+use crate::common::config::TestConfig as _;
+use crate::common::interop::named::with_timeout;
+use crate::common::interop::test_payload;
 
 mod closing;
 mod cursors;
@@ -28,7 +30,7 @@ struct Server {
 impl Server {
     async fn start() -> Self {
         Self::start_with(
-            server::RuntimeConfig::default(),
+            server::RuntimeConfig::for_test(),
             server::Identity::generate().unwrap(),
             |identity| identity.into(),
             loopback(),
@@ -68,15 +70,8 @@ fn client_runtime() -> client::Runtime {
 }
 
 fn client_runtime_with(adjust: impl FnOnce(&mut client::RuntimeConfig)) -> client::Runtime {
-    let mut config = client::RuntimeConfig::default();
+    let mut config = client::RuntimeConfig::for_test();
     config.reconnect.initial = Duration::from_millis(20);
     adjust(&mut config);
     client::Runtime::new(config).unwrap()
-}
-
-/// Returns `len` deterministic pseudo-random bytes.
-fn test_payload(len: usize) -> Vec<u8> {
-    (0..len)
-        .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)
-        .collect()
 }

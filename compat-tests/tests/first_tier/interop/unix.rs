@@ -7,10 +7,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weida_testkit::wait_for;
+use weida_testkit::{TIMEOUT, wait_for};
 
 use super::{SERVER_IS_OURS, client, server};
-use crate::interop::timeouts::named::with_timeout;
+use crate::common::interop::named::with_timeout;
+use crate::common::interop::{let_sockets_park, test_payload};
 
 /// A server runtime with one socket.
 struct Server {
@@ -50,13 +51,6 @@ fn trust() -> client::Trust {
     client::Trust::by_address()
 }
 
-/// Returns `len` deterministic pseudo-random bytes.
-fn test_payload(len: usize) -> Vec<u8> {
-    (0..len)
-        .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)
-        .collect()
-}
-
 async fn echo(replier: server::Replier) {
     let mut running = tokio::task::JoinSet::new();
     loop {
@@ -78,6 +72,10 @@ async fn echo(replier: server::Replier) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_of_any_size_are_echoed() {
+    // With other tests, its sockets could exceed the limit on open files.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let _serving =
@@ -195,6 +193,10 @@ async fn each_rejection_maps_to_its_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pushes_arrive_once_with_the_senders_identity() {
+    // With other tests, its sockets could exceed the limit on open files.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
@@ -295,6 +297,10 @@ async fn canceled_push_fails_the_reader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pushes_are_delivered_after_the_pusher_exits() {
+    // With other tests, its sockets could exceed the limit on open files.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
@@ -306,7 +312,7 @@ async fn pushes_are_delivered_after_the_pusher_exits() {
     for n in 0..100u8 {
         with_timeout("push", pusher.send(&[n])).await.unwrap();
     }
-    let drained = with_timeout("drain", client.drain(Duration::from_secs(5))).await;
+    let drained = with_timeout("drain", client.drain(TIMEOUT)).await;
     assert_eq!(drained.outstanding, 0);
     let mut seen = Vec::new();
     for _ in 0..100 {
@@ -374,7 +380,7 @@ async fn messages_are_delivered_by_filter() {
     wait_for("no filter", || publisher.filter_count() == 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn client_reconnects_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
@@ -403,6 +409,7 @@ async fn client_reconnects_after_a_restart() {
     let server = Server::start(dir.path());
     let publisher = server.listener.publisher("/md").unwrap();
     wait_for("the filters again", || publisher.filter_count() > 0).await;
+    let_sockets_park().await;
     wait_for("a copy", || {
         publisher
             .publish("a", "again")
@@ -417,7 +424,7 @@ async fn client_reconnects_after_a_restart() {
 }
 
 /// The report needs a parked connection, which the alpha.11 pusher does not provide.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn push_over_a_socket_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
@@ -440,9 +447,7 @@ async fn push_over_a_socket_is_reported() {
         };
         let receiving = async {
             let incoming = with_timeout("the push", puller.recv()).await.unwrap();
-            // Nothing confirms a parked socket, and the published server gives up on a report if it has
-            // not registered one yet.
-            tokio::time::sleep(Duration::from_millis(250)).await;
+            let_sockets_park().await;
             let mut reporter = incoming.reporter().unwrap();
             let body = with_timeout("the body", incoming.collect(1 << 20))
                 .await
@@ -469,6 +474,10 @@ async fn push_over_a_socket_is_reported() {
 /// Each push uses its own socket, so the order comes from reassembly.
 #[tokio::test(flavor = "multi_thread")]
 async fn order_is_kept_over_sockets() {
+    // With other tests, its sockets could exceed the limit on open files.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut config = server::RuntimeConfig::default();
     config.guarantees.ordering = server::OrderingMode::PerProducerReassemble;

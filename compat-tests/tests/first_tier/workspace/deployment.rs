@@ -83,7 +83,11 @@ fn workflow_runs_every_module_of_the_second_tier() {
     let script = read("compat-tests/run");
     let runs: String = script.lines().filter(|line| line.ends_with(";;")).collect();
     let modules = read("compat-tests/tests/second_tier/main.rs");
-    for module in modules.lines().filter_map(|line| line.strip_prefix("mod ")) {
-        assert!(has_word(&runs, module.trim_end_matches(';')), "{module}");
+    // The inline module has only fixtures.
+    let modules = modules
+        .lines()
+        .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
+    for module in modules {
+        assert!(has_word(&runs, module), "{module}");
     }
 }

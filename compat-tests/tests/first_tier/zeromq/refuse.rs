@@ -1,9 +1,8 @@
 //! The behavior of a `zeromq` crate subscriber that an XPUB socket refuses.
 
 use tokio::time::timeout;
+use weida_testkit::TIMEOUT;
 use weida_zmq::{Context, RefuseOutcome, SocketOptions, XPubEvent, XPubSocket};
-
-use crate::zeromq::TIMEOUT;
 
 /// The `zeromq` crate announces ZMTP 3.0, so it receives no ERROR. It reconnects automatically.
 #[tokio::test]

@@ -1,14 +1,10 @@
 //! Clients of two MQTT listeners.
 
-#[expect(dead_code, reason = "other tests use the rest")]
-#[path = "../../first_tier/gateway/mqtt5_client.rs"]
-mod client;
-
 use weida_mqtt::codec::{MessageProperties, Publish, TopicName, UserProperties, Utf8Bytes};
 use weida_testkit::free_address;
 
-use self::client::Client;
 use super::{Message, Peer, Places, Plan, Side, TIME, decode, encode, listener};
+use crate::common::mqtt5_client::{self, Client};
 
 const RETAIN: &str = "empty retained message";
 const RESPONSE_TOPIC: &str = "Response Topic";
@@ -63,7 +59,7 @@ pub(super) fn peer(plan: Plan<'_>) -> Peer<'_> {
 }
 
 fn write(message: &Message) -> Publish {
-    let mut publish = client::message(&message.route(), "", message.get(RETAIN).is_some());
+    let mut publish = mqtt5_client::message(&message.route(), "", message.get(RETAIN).is_some());
     publish.payload = message.payload.clone().into();
     let string = |text: &str| Utf8Bytes::parse(text).unwrap();
     let mut user_properties = UserProperties::default();

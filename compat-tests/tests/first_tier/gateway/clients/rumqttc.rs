@@ -83,9 +83,9 @@ macro_rules! peer {
                     let mut options = library::MqttOptions::new(id, host, port);
                     options.set_transport(transport);
                     options.set_keep_alive(Duration::from_secs(30));
-                    let configure: fn(&mut library::MqttOptions, &Connect) = $configure;
-                    configure(&mut options, connect);
-                    let (requests, connection) = library::AsyncClient::new(options, 10);
+                    let (requests, mut connection) = library::AsyncClient::new(options, 10);
+                    let configure: fn(&mut library::EventLoop, &Connect) = $configure;
+                    configure(&mut connection, connect);
                     let mut client = Self {
                         requests,
                         connection,
@@ -225,11 +225,16 @@ mod v5_codec {
     pub(super) use rumqttc::v5::mqttbytes::{QoS, qos};
 }
 
-peer!(V4, v4, v4_library, v4_codec, |options, connect| {
-    options.set_clean_session(connect.clean);
+peer!(V4, v4, v4_library, v4_codec, |connection, connect| {
+    connection.mqtt_options.set_clean_session(connect.clean);
+    connection
+        .network_options
+        .set_connection_timeout(STEP_TIMEOUT.as_secs());
 });
 
-peer!(V5, v5, v5_library, v5_codec, |options, connect| {
+peer!(V5, v5, v5_library, v5_codec, |connection, connect| {
+    let options = &mut connection.options;
+    options.set_connection_timeout(STEP_TIMEOUT.as_secs());
     options.set_clean_start(connect.clean);
     options.set_session_expiry_interval(Some(connect.expiry_secs));
 });

@@ -3,6 +3,7 @@
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::{AsyncClient, Event, EventLoop, Incoming as Packet, MqttOptions};
 use weida_compat_tests::peers::rumqttd;
+use weida_testkit::TIMEOUT;
 
 use super::{Incoming, Outgoing, RouteEndFixture};
 
@@ -10,7 +11,9 @@ async fn start_broker(name: &str) -> (String, AsyncClient, EventLoop) {
     let (_, port) = rumqttd::start().await;
     let tables =
         format!("[[broker]]\nname = '{name}'\nprotocol = 'mqtt'\nurl = 'mqtt://127.0.0.1:{port}'");
-    let (client, events) = AsyncClient::new(MqttOptions::new("peer", "127.0.0.1", port), 16);
+    let mut options = MqttOptions::new("peer", "127.0.0.1", port);
+    options.set_connection_timeout(TIMEOUT.as_secs());
+    let (client, events) = AsyncClient::new(options, 16);
     (tables, client, events)
 }
 

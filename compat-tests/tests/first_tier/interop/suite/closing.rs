@@ -1,10 +1,10 @@
 //! Interoperability of drains, shutdowns and disconnects.
 
-use weida_testkit::wait_for;
+use weida_testkit::{TIMEOUT, wait_for};
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn drain_delivers_finished_pushes() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
@@ -18,14 +18,14 @@ async fn drain_delivers_finished_pushes() {
     }
     drop(pusher);
     // Receive during the drain: alpha.11 delivers only the streams that it has accepted before the
-    // close.
+    // close. On a single thread, the server cannot fall behind the client.
     let receiving = async {
         for _ in 0..100 {
             let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
             transfer.collect(8).await.unwrap();
         }
     };
-    let drain = with_timeout("the drain", client.drain(Duration::from_secs(10)));
+    let drain = with_timeout("the drain", client.drain(TIMEOUT));
     let (drained, ()) = tokio::join!(drain, receiving);
     assert_eq!(drained.outstanding, 0);
 }
@@ -89,7 +89,7 @@ async fn server_close_during_a_request_is_indeterminate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnected_client_reconnects() {
     let server = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
         loopback(),

@@ -1,9 +1,8 @@
 //! Interoperability of publish/subscribe.
 
-use weida_testkit::wait_for;
+use weida_testkit::{TIMEOUT, wait_for};
 
 use super::*;
-use crate::interop::timeouts::TEST_TIMEOUT;
 
 async fn next_message(subscriber: &client::Subscriber) -> (String, Vec<u8>) {
     let transfer = with_timeout("a copy", subscriber.recv()).await.unwrap();
@@ -80,10 +79,7 @@ async fn streaming_publish_arrives_complete() {
     let sending = async {
         let mut fan_out = publisher.open("big");
         for chunk in body.chunks(100_000) {
-            fan_out
-                .write_within(chunk.to_vec(), TEST_TIMEOUT)
-                .await
-                .unwrap();
+            fan_out.write_within(chunk.to_vec(), TIMEOUT).await.unwrap();
         }
         assert_eq!(fan_out.finish(), 1);
     };
@@ -98,12 +94,16 @@ async fn streaming_publish_arrives_complete() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reconnect_resubscribes() {
+    // A process that another test is spawning would hold the first socket until it calls exec.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let identity = server::Identity::generate().unwrap();
     let first = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         identity.clone(),
         |identity| identity.into(),
-        loopback(),
+        weida_testkit::free_address(),
     )
     .await;
     let publisher = first.listener.publisher("/md").unwrap();
@@ -119,7 +119,7 @@ async fn reconnect_resubscribes() {
     with_timeout("shutdown", first.runtime.shutdown()).await;
 
     let second = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         identity,
         |identity| identity.into(),
         bind,
@@ -136,7 +136,7 @@ async fn reconnect_resubscribes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drops_for_a_stalled_subscriber_are_counted() {
-    let mut config = server::RuntimeConfig::default();
+    let mut config = server::RuntimeConfig::for_test();
     config.limits.subscriber_buffer_bytes = 256 * 1024;
     let server = Server::start_with(
         config,

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn any_key_binding_reports_the_clients_key() {
     let server = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
         loopback(),
@@ -32,7 +32,7 @@ async fn any_key_binding_reports_the_clients_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn anonymous_client_is_rejected_if_a_key_is_required() {
     let server = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::ClientTrust::AnyKey),
         loopback(),
@@ -58,7 +58,7 @@ async fn pinned_client_trust_accepts_only_that_key() {
         .parse::<server::Fingerprint>()
         .unwrap();
     let server = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         server::Identity::generate().unwrap(),
         |identity| server::ServerTls::new(identity).require_client(server::Trust::pin(pin)),
         loopback(),
@@ -96,14 +96,20 @@ async fn anchor_verifies_the_host_name() {
     let identity = server::Identity::generate_for(["localhost", "127.0.0.1"]).unwrap();
     let pem = identity.certificate_pem().unwrap();
     let server = Server::start_with(
-        server::RuntimeConfig::default(),
+        server::RuntimeConfig::for_test(),
         identity,
         |identity| identity.into(),
         "0.0.0.0:0".parse().unwrap(),
     )
     .await;
     let _puller = server.listener.puller("/jobs").unwrap();
-    let client = client_runtime();
+    // The client must not give up on a slow IPv4 handshake to try `::1`, where nothing listens.
+    let mut addresses = tokio::net::lookup_host("localhost:0").await.unwrap();
+    let client = client_runtime_with(|config| {
+        if addresses.next().unwrap().is_ipv4() {
+            config.connect_attempt_timeout = weida_testkit::TIMEOUT;
+        }
+    });
     let port = server.binding.local_addr().port();
     let dial = async |host: &str| {
         let pusher = client.pusher(client::Trust::anchor(pem.clone()));

@@ -9,14 +9,14 @@ use tokio::task::JoinSet;
 use weida::{Binding, Identity, Listener, Publisher, Runtime, RuntimeConfig};
 use weida_testkit::wait_until;
 
-use crate::hostile::fixture::{Case, Role};
-use crate::hostile::frames::{connect_with_capabilities, flow};
-use crate::hostile::memory::settled_allocations;
-use crate::hostile::raw::{
-    DialOptions, Raw, assert_stopped, loopback, socket, subscription, with_step_timeout,
+use super::memory::settled_allocations;
+use crate::common::config::TestConfig as _;
+use crate::common::hostile::fixture::{Case, Role, connect_with_capabilities};
+use crate::common::hostile::raw::{
+    DialOptions, Raw, assert_stopped, flow, loopback, socket, subscription, with_step_timeout,
 };
-use crate::hostile::relay::Relay;
-use crate::hostile::test_our_runtime;
+use crate::common::hostile::relay::Relay;
+use crate::common::hostile::test_our_runtime;
 
 test_our_runtime! {
     datagram_flood_leaks_no_memory
@@ -113,7 +113,7 @@ async fn connection_flood_leaks_no_memory() {
     }
     let server = Server::with(RuntimeConfig {
         max_connections: MAX_CONNECTIONS,
-        ..RuntimeConfig::default()
+        ..RuntimeConfig::for_test()
     })
     .await;
     let other_peer = server.connect_other_peer().await;
@@ -161,7 +161,7 @@ async fn handshake_flood_leaks_no_memory() {
         // Accept every handshake without a Retry.
         retry_above_handshakes: usize::MAX,
         max_handshakes: FLOOD + 1,
-        ..RuntimeConfig::default()
+        ..RuntimeConfig::for_test()
     };
     config.limits.idle_timeout = Duration::from_secs(1);
     let server = Server::with(config).await;
@@ -195,7 +195,7 @@ async fn subscription_flood_leaks_no_memory() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let server = Server::with(RuntimeConfig::default()).await;
+    let server = Server::with(RuntimeConfig::for_test()).await;
     let binding = &server.binding;
     let publisher = &server.publisher;
     let other_peer = server.connect_other_peer().await;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode, Version};
+use weida_mqtt::testing::{Client, ConnectOptions, message};
 use weida_testkit::{Gateway, NatsServer, NatsVersion};
 
 pub(crate) struct TestGateway {
@@ -15,7 +16,7 @@ impl TestGateway {
     /// Starts a gateway with `conformance.toml`, overriding only its ports and data directory.
     /// `WEIDA_CLUSTER` makes it the active gateway of a cluster.
     pub(crate) async fn start() -> Self {
-        let mut config = include_str!("../../../conformance.toml").to_owned();
+        let mut config = include_str!("../../conformance.toml").to_owned();
         let mut nats = None;
         if std::env::var_os("WEIDA_CLUSTER").is_some() {
             let url = nats
@@ -128,12 +129,12 @@ macro_rules! run_cases {
     ($gateway:expr, $version:expr, $($module:ident: [$($case:ident),* $(,)?]),*) => {{
         let mut running = Vec::new();
         $($(running.push({
-            let context = $crate::conformance::harness::TestCase {
+            let context = $crate::common::conformance::TestCase {
                 gateway: &$gateway,
                 version: $version,
                 name: stringify!($case),
             };
-            let case = async move { $crate::conformance::$module::$case(&context).await };
+            let case = async move { $module::$case(&context).await };
             let caught = std::panic::AssertUnwindSafe(case);
             let caught = futures_util::FutureExt::catch_unwind(caught);
             let named = async move { caught.await.is_err().then_some(stringify!($case)) };
@@ -145,4 +146,22 @@ macro_rules! run_cases {
     }};
 }
 pub(crate) use run_cases;
-use weida_mqtt::testing::{Client, ConnectOptions, message};
+
+/// Returns options for a session that outlives its connection by at least an hour.
+pub(crate) fn persistent(case: &TestCase<'_>, name: &str) -> ConnectOptions {
+    let options = case.options(name).not_clean();
+    match case.version {
+        Version::V5 => options.expiry(3600),
+        Version::V311 => options,
+    }
+}
+
+pub(crate) fn resumed(client: &Client) -> bool {
+    client.connack.as_ref().unwrap().session_present
+}
+
+pub(crate) fn retained(topic: &str, payload: &str) -> Publish {
+    let mut publish = message(topic, payload.as_bytes(), QoS::AtLeastOnce);
+    publish.retain = true;
+    publish
+}

@@ -90,3 +90,9 @@ pub(crate) async fn assert_reset(stream: &mut RecvStream, code: u32) {
         }
     }
 }
+
+/// Encodes a FLOW frame for `/raw`.
+pub(crate) fn flow(id: u8) -> Vec<u8> {
+    let header = [&[0xA2, 0x00][..], &text("/raw"), &[0x01, id]].concat();
+    frame(7, &header)
+}

@@ -13,8 +13,9 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::hostile::memory::settled_allocations;
-use crate::hostile::raw::{
+use super::memory::settled_allocations;
+use crate::common::config::TestConfig as _;
+use crate::common::hostile::raw::{
     DialOptions, Raw, data, data_with, loopback, socket, text, with_step_timeout,
 };
 
@@ -65,7 +66,7 @@ impl OrderedServer {
         };
         let runtime = Runtime::new(RuntimeConfig {
             guarantees,
-            ..RuntimeConfig::default()
+            ..RuntimeConfig::for_test()
         })
         .unwrap();
         let listener = runtime.listener();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{client, server};
-use crate::interop::timeouts::with_timeout;
+use crate::common::interop::with_timeout;
 
 /// A connected pusher and puller, each with path reports enabled or disabled.
 struct Fixture {

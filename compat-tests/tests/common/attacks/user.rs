@@ -34,32 +34,32 @@ const HASHES: [(&str, &str); 4] = [
     ),
 ];
 /// The key of the tokens, which has the size of a SHA-256 block.
-pub(super) const TOKEN_KEY: [u8; 64] = [b'k'; 64];
+pub(crate) const TOKEN_KEY: [u8; 64] = [b'k'; 64];
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A user, and what the gateway's configuration says about them.
-pub(super) struct User {
-    pub(super) name: &'static str,
+pub(crate) struct User {
+    pub(crate) name: &'static str,
     /// Whether the configuration accepts the user's credential.
-    pub(super) is_known: bool,
-    pub(super) has_permission: bool,
-    pub(super) password: String,
-    pub(super) authority_pem: String,
+    pub(crate) is_known: bool,
+    pub(crate) has_permission: bool,
+    pub(crate) password: String,
+    pub(crate) authority_pem: String,
     authority: Issuer<'static, KeyPair>,
     key: KeyPair,
 }
 
 /// Everything that a client may present. The listener decides which part it uses.
-pub(super) struct Credential {
-    pub(super) user: &'static str,
+pub(crate) struct Credential {
+    pub(crate) user: &'static str,
     password: String,
     token: String,
-    pub(super) cert_pem: String,
-    pub(super) key_pem: String,
+    pub(crate) cert_pem: String,
+    pub(crate) key_pem: String,
 }
 
 impl User {
-    pub(super) fn new(name: &'static str, has_permission: bool) -> Self {
+    pub(crate) fn new(name: &'static str, has_permission: bool) -> Self {
         let mut params = CertificateParams::default();
         params
             .distinguished_name
@@ -77,7 +77,7 @@ impl User {
         }
     }
 
-    pub(super) fn password_hash(&self) -> &'static str {
+    pub(crate) fn password_hash(&self) -> &'static str {
         let entry = HASHES
             .iter()
             .find(|(password, _)| *password == self.password);
@@ -85,26 +85,26 @@ impl User {
     }
 
     /// Replaces the password and the key.
-    pub(super) fn change_secret(&mut self) {
+    pub(crate) fn change_secret(&mut self) {
         self.password = format!("{}-2", self.name);
         self.key = KeyPair::generate().unwrap();
     }
 
-    pub(super) fn credential(&self) -> Credential {
+    pub(crate) fn credential(&self) -> Credential {
         self.credential_for(DAY)
     }
 
     /// Returns a credential whose certificate and token expire after `lifetime`.
-    pub(super) fn credential_for(&self, lifetime: Duration) -> Credential {
+    pub(crate) fn credential_for(&self, lifetime: Duration) -> Credential {
         self.issue(&self.key, lifetime)
     }
 
-    pub(super) fn credential_with_new_key(&self) -> Credential {
+    pub(crate) fn credential_with_new_key(&self) -> Credential {
         self.issue(&KeyPair::generate().unwrap(), DAY)
     }
 
     /// Returns a credential with the user's name, and a wrong password, signature and key.
-    pub(super) fn guess(&self, number: usize) -> Credential {
+    pub(crate) fn guess(&self, number: usize) -> Credential {
         let credential = self.credential_with_new_key();
         let (signed, _) = credential.token.rsplit_once('.').unwrap();
         let signature = BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(number.to_string()));
@@ -150,14 +150,14 @@ fn token(subject: &str, expiry: Duration) -> String {
 
 impl Credential {
     /// Returns what the client sends as its password.
-    pub(super) fn password(&self, login: Login) -> &str {
+    pub(crate) fn password(&self, login: Login) -> &str {
         match login {
             Login::Token => &self.token,
             Login::Secret | Login::Certificate => &self.password,
         }
     }
 
-    pub(super) fn identity(&self) -> weida::Identity {
+    pub(crate) fn identity(&self) -> weida::Identity {
         weida::Identity::from_pem(self.cert_pem.clone(), self.key_pem.clone())
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::hostile::raw::Key;
+use crate::common::hostile::raw::Key;
 
 /// The implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +42,10 @@ pub(crate) struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
-            hello_timeout_ms: 10_000,
-            header_timeout_ms: 10_000,
+            // These timers end a stream or connection with the codes that many tests expect for
+            // another reason, so they must outlast the test.
+            hello_timeout_ms: 3_600_000,
+            header_timeout_ms: 3_600_000,
             idle_timeout: Duration::from_secs(30),
             max_header_bytes: 16_384,
             max_header_streams: 64,
@@ -126,7 +128,8 @@ macro_rules! implementation {
                 ReconnectingRequester, RequestCommand, TestRequester, TestServer, TestSubscriber,
                 Tuning, variant_name,
             };
-            use crate::hostile::raw::{Key, loopback};
+            use crate::common::config::TestConfig as _;
+            use crate::common::hostile::raw::{Key, loopback};
 
             const BODY_BYTES: usize = 4 << 20;
 
@@ -150,7 +153,7 @@ macro_rules! implementation {
                     retry_above_handshakes: tuning.retry_above_handshakes,
                     reconnect: ReconnectPolicy::never(),
                     shutdown_timeout: Duration::from_millis(200),
-                    ..RuntimeConfig::default()
+                    ..RuntimeConfig::for_test()
                 };
                 Runtime::new(config).unwrap()
             }
@@ -210,7 +213,7 @@ macro_rules! implementation {
                     addr,
                     arrivals,
                     drain: Box::pin(async move {
-                        let _drained = draining.drain(Duration::from_millis(1500)).await;
+                        let _drained = draining.drain(Duration::from_secs(3600)).await;
                     }),
                     guard: Box::new((binding, publisher, listener, tasks, runtime)),
                 }
@@ -260,7 +263,7 @@ macro_rules! implementation {
             pub(super) fn redial(url: String) -> ReconnectingRequester {
                 let config = RuntimeConfig {
                     reconnect: ReconnectPolicy::never(),
-                    ..RuntimeConfig::default()
+                    ..RuntimeConfig::for_test()
                 };
                 let runtime = Runtime::new(config).unwrap();
                 let (results, connected) = mpsc::channel(8);

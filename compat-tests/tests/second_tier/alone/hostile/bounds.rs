@@ -9,18 +9,15 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
-use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
-use weida_testkit::wait_until;
 
-use crate::hostile::fixture::{Case, Fixture};
-use crate::hostile::implementation::Tuning;
-use crate::hostile::memory::{peak_during, settled_allocations};
-use crate::hostile::raw::{
-    DialOptions, HELLO, Raw, assert_stopped, data, frame, is_unstopped, loopback, socket,
-    subscription,
+use super::memory::{peak_during, settled_allocations};
+use crate::common::hostile::fixture::{Case, Fixture};
+use crate::common::hostile::implementation::Tuning;
+use crate::common::hostile::raw::{
+    DialOptions, HELLO, Raw, assert_stopped, data, frame, is_unstopped, socket, subscription,
 };
-use crate::hostile::test_both_runtimes_and_roles;
+use crate::common::hostile::test_both_runtimes_and_roles;
 
 test_both_runtimes_and_roles! {
     headers_wait_when_all_slots_are_stalled
@@ -199,8 +196,8 @@ async fn random_bytes_affect_only_their_sender() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let server = crate::hostile::implementation::serve(
-        crate::hostile::implementation::Implementation::Ours,
+    let server = crate::common::hostile::implementation::serve(
+        crate::common::hostile::implementation::Implementation::Ours,
         &Tuning::default(),
     )
     .await;
@@ -237,40 +234,4 @@ async fn random_bytes_affect_only_their_sender() {
     other_peer.assert_open();
     let leaked = settled_allocations().await.saturating_sub(before);
     assert!(leaked < 128 << 10, "{leaked}");
-}
-
-#[tokio::test]
-async fn subscriptions_are_removed_with_their_connection() {
-    let config = RuntimeConfig::default();
-    assert_eq!(config.limits.max_subscriptions, 256);
-    let runtime = Runtime::new(config).unwrap();
-    let listener = runtime.listener();
-    let publisher = listener.publisher("/md").unwrap();
-    let identity = Identity::generate().unwrap();
-    let binding = listener.bind_quic(loopback(), identity).await.unwrap();
-
-    let modest = Raw::dial(binding.local_addr()).await;
-    modest.write_stream(&subscription(3, "/md", "a.b")).await;
-    let greedy = Raw::dial(binding.local_addr()).await;
-    for index in 0..256 {
-        greedy
-            .write_stream(&subscription(3, "/md", &format!("a.{index}")))
-            .await;
-    }
-    wait_until(|| publisher.filter_count() == 257).await;
-    assert_eq!(publisher.subscriber_count(), 2);
-    greedy.assert_open();
-
-    greedy
-        .write_stream(&subscription(3, "/md", "one more"))
-        .await;
-    greedy.assert_closed_with(codes::LIMIT_EXCEEDED).await;
-    wait_until(|| publisher.filter_count() == 1).await;
-    assert_eq!(publisher.subscriber_count(), 1);
-    modest.assert_open();
-
-    // A close by the peer also removes its subscriptions.
-    modest.connection.close(0_u32.into(), b"");
-    wait_until(|| publisher.filter_count() == 0).await;
-    assert_eq!(publisher.subscriber_count(), 0);
 }

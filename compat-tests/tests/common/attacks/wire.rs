@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use regex::bytes::Regex;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -18,12 +19,12 @@ trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
 /// A connection that keeps what it has received. Methods return `None` once it is closed.
-pub(super) struct Wire {
+pub(crate) struct Wire {
     stream: Box<dyn Stream>,
     received: Vec<u8>,
 }
 
-pub(super) fn tls_builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVerifier> {
+pub(crate) fn tls_builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVerifier> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider);
     builder
@@ -33,7 +34,7 @@ pub(super) fn tls_builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustl
 
 impl Wire {
     /// Connects, with TLS if given the server's authority and the client's certificate.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         address: SocketAddr,
         tls: Option<(&TestCa, &Credential)>,
     ) -> Option<Self> {
@@ -56,7 +57,7 @@ impl Wire {
         Some(Self { stream, received })
     }
 
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> Option<()> {
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Option<()> {
         self.stream.write_all(bytes).await.ok()?;
         self.stream.flush().await.ok()
     }
@@ -67,7 +68,7 @@ impl Wire {
     }
 
     /// Removes and returns the next `count` bytes.
-    pub(super) async fn read(&mut self, count: usize) -> Option<Vec<u8>> {
+    pub(crate) async fn read(&mut self, count: usize) -> Option<Vec<u8>> {
         while self.received.len() < count {
             timeout(TIMEOUT, self.fill()).await.expect("a response")?;
         }
@@ -75,27 +76,28 @@ impl Wire {
     }
 
     /// Removes and returns the bytes up to the end of `pattern`.
-    pub(super) async fn read_through(&mut self, pattern: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn read_through(&mut self, pattern: &[u8]) -> Option<Vec<u8>> {
         let end = timeout(TIMEOUT, self.find(pattern)).await;
         self.read(end.expect("a response")?).await
     }
 
     /// Returns whether `pattern` has arrived, or does so `within` this time.
-    pub(super) async fn receives(&mut self, pattern: &[u8], within: Duration) -> bool {
+    pub(crate) async fn receives(&mut self, pattern: &[u8], within: Duration) -> bool {
         matches!(timeout(within, self.find(pattern)).await, Ok(Some(_)))
     }
 
     async fn find(&mut self, pattern: &[u8]) -> Option<usize> {
+        // Unoptimized, a search with `windows` takes seconds after a large message.
+        let pattern = Regex::new(&regex::escape(str::from_utf8(pattern).unwrap())).unwrap();
         loop {
-            let mut windows = self.received.windows(pattern.len());
-            if let Some(start) = windows.position(|window| window == pattern) {
-                return Some(start + pattern.len());
+            if let Some(found) = pattern.find(&self.received) {
+                return Some(found.end());
             }
             self.fill().await?;
         }
     }
 
-    pub(super) async fn is_closed(&mut self, within: Duration) -> bool {
+    pub(crate) async fn is_closed(&mut self, within: Duration) -> bool {
         let closed = async { while self.fill().await.is_some() {} };
         timeout(within, closed).await.is_ok()
     }

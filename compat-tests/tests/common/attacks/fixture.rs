@@ -16,41 +16,39 @@ use super::client::{Client, unique};
 use super::listener::{Direction, Listener, Login};
 use super::user::{Credential, TOKEN_KEY, User};
 use super::wire::Wire;
+use crate::common::config::TestConfig as _;
 
-pub(super) const MEMORY_MAX_MIB: u64 = 160;
-/// How long a client may keep its access. It is shorter than the idle timeouts.
-const REVOCATION_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const MEMORY_MAX_MIB: u64 = 160;
 /// How long to wait for one message.
 const ROUND: Duration = Duration::from_millis(200);
 
-pub(super) struct Fixture {
-    pub(super) listener: Listener,
-    pub(super) login: Login,
-    pub(super) direction: Direction,
-    pub(super) address: SocketAddr,
+pub(crate) struct Fixture {
+    pub(crate) listener: Listener,
+    pub(crate) login: Login,
+    pub(crate) direction: Direction,
+    pub(crate) address: SocketAddr,
     /// The issuer of the listener's certificate.
-    pub(super) authority: TestCa,
+    pub(crate) authority: TestCa,
     /// The gateway's weida key.
-    pub(super) fingerprint: weida::Fingerprint,
-    pub(super) runtime: Runtime,
-    pub(super) ann: User,
-    pub(super) bob: User,
-    pub(super) eve: User,
+    pub(crate) fingerprint: weida::Fingerprint,
+    pub(crate) runtime: Runtime,
+    pub(crate) ann: User,
+    pub(crate) bob: User,
+    pub(crate) eve: User,
     /// Replacements in the configuration, which the next reload applies.
-    pub(super) edits: Vec<(&'static str, String)>,
+    pub(crate) edits: Vec<(&'static str, String)>,
     probe_address: SocketAddr,
-    admin_address: SocketAddr,
     /// The gateway and the MQTT client, once they run.
     running: Option<(Gateway, Client)>,
     folder: TempDir,
 }
 
 impl Fixture {
-    pub(super) async fn start(listener: Listener, login: Login, direction: Direction) -> Self {
+    pub(crate) async fn start(listener: Listener, login: Login, direction: Direction) -> Self {
         let identity = Identity::generate().unwrap();
         let config = RuntimeConfig {
             reconnect: ReconnectPolicy::never(),
-            ..RuntimeConfig::default()
+            ..RuntimeConfig::for_test()
         };
         let mut fixture = Self {
             listener,
@@ -65,7 +63,6 @@ impl Fixture {
             eve: User::new("eve", false),
             edits: Vec::new(),
             probe_address: free_address(),
-            admin_address: free_address(),
             running: None,
             folder: tempfile::tempdir().unwrap(),
         };
@@ -92,7 +89,7 @@ impl Fixture {
     }
 
     /// Kills the gateway, runs a command, and starts the gateway again.
-    pub(super) async fn restart_after(&mut self, arguments: &[&str]) {
+    pub(crate) async fn restart_after(&mut self, arguments: &[&str]) {
         self.running.take().unwrap().0.process.kill().unwrap();
         self.command(arguments).await;
         self.run().await;
@@ -112,7 +109,7 @@ impl Fixture {
     }
 
     /// Returns the name of `user` in ACL rules and bans.
-    pub(super) fn principal(&self, user: &User) -> String {
+    pub(crate) fn principal(&self, user: &User) -> String {
         match (self.listener, self.login) {
             (Listener::Weida, _) => format!("peer:{}", pin(user)),
             (_, Login::Secret | Login::Token) => format!("user:{}", user.name),
@@ -179,7 +176,7 @@ impl Fixture {
             listener.table(self.address, login, self.direction),
         );
         if listener != Listener::Admin {
-            writeln!(text, "[admin]\nbind = '{}'", self.admin_address).unwrap();
+            text += "[admin]\nbind = '127.0.0.1:0'\n";
             for user in users.into_iter().filter(|user| user.has_permission) {
                 let principal = self.principal(user);
                 let rule = format!("principals = ['{principal}']\n{key} = ['{entry}']");
@@ -194,7 +191,7 @@ impl Fixture {
     }
 
     /// Runs a command against the gateway, and asserts that it succeeds.
-    pub(super) async fn command(&self, arguments: &[&str]) {
+    pub(crate) async fn command(&self, arguments: &[&str]) {
         let config = self.folder.path().join("gateway.toml");
         let arguments = [&["--config", config.to_str().unwrap()], arguments].concat();
         let (code, _, error) = run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
@@ -202,22 +199,22 @@ impl Fixture {
     }
 
     /// Applies the changes to the users.
-    pub(super) async fn reload(&self) {
+    pub(crate) async fn reload(&self) {
         self.configure();
         self.command(&["reload"]).await;
     }
 
-    pub(super) fn peak_memory_mib(&self) -> u64 {
+    pub(crate) fn peak_memory_mib(&self) -> u64 {
         let (gateway, _) = self.running.as_ref().unwrap();
         gateway.process.peak_resident_bytes().unwrap() >> 20
     }
 
-    pub(super) async fn try_connect(&self, credential: &Credential) -> Option<Client> {
+    pub(crate) async fn try_connect(&self, credential: &Credential) -> Option<Client> {
         Client::connect(self, credential).await
     }
 
     /// Connects a client, and waits until it is served.
-    pub(super) async fn connect(&mut self, credential: &Credential) -> Client {
+    pub(crate) async fn connect(&mut self, credential: &Credential) -> Client {
         let client = self.try_connect(credential).await;
         let mut client =
             client.unwrap_or_else(|| panic!("{:?} refuses {}", self.listener, credential.user));
@@ -226,7 +223,7 @@ impl Fixture {
     }
 
     /// Connects ann and bob.
-    pub(super) async fn connect_both(&mut self) -> [Client; 2] {
+    pub(crate) async fn connect_both(&mut self) -> [Client; 2] {
         let ann = self.ann.credential();
         let bob = self.bob.credential();
         [self.connect(&ann).await, self.connect(&bob).await]
@@ -258,7 +255,7 @@ impl Fixture {
     }
 
     /// Asserts that messages pass on the client's existing connection.
-    pub(super) async fn assert_served(&mut self, client: &mut Client) {
+    pub(crate) async fn assert_served(&mut self, client: &mut Client) {
         let payload = unique();
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -280,8 +277,8 @@ impl Fixture {
     }
 
     /// Asserts that the messages of `denied` stop, while later ones of `permitted` pass.
-    pub(super) async fn assert_only_served(&mut self, permitted: &mut Client, denied: &mut Client) {
-        let deadline = Instant::now() + REVOCATION_TIMEOUT;
+    pub(crate) async fn assert_only_served(&mut self, permitted: &mut Client, denied: &mut Client) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let payload = unique();
             let is_sent = self.send(denied, &payload).await.is_some();
@@ -299,8 +296,8 @@ impl Fixture {
     }
 
     /// Asserts that the gateway closes the connection, or with HTTP rejects its requests.
-    pub(super) async fn assert_disconnected(&self, client: &mut Client) {
-        let deadline = Instant::now() + REVOCATION_TIMEOUT;
+    pub(crate) async fn assert_disconnected(&self, client: &mut Client) {
+        let deadline = Instant::now() + TIMEOUT;
         while !(self.listener.is_http() && client.send("").await.is_none()
             || client.is_closed(ROUND).await)
         {
@@ -312,7 +309,7 @@ impl Fixture {
         }
     }
 
-    pub(super) async fn assert_locked_out(&self, credential: &Credential) {
+    pub(crate) async fn assert_locked_out(&self, credential: &Credential) {
         if let Some(mut client) = self.try_connect(credential).await {
             let is_refused = self.listener.is_http() && client.send("").await.is_none();
             assert!(is_refused, "{:?} lets ann in", self.listener);

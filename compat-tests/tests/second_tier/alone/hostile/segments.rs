@@ -3,8 +3,9 @@
 
 use weida::{Runtime, RuntimeConfig};
 
-use crate::hostile::memory::settled_allocations;
-use crate::hostile::raw::{Raw, assert_stopped, data_with, loopback, with_step_timeout};
+use super::memory::settled_allocations;
+use crate::common::config::TestConfig as _;
+use crate::common::hostile::raw::{Raw, assert_stopped, data_with, loopback, with_step_timeout};
 
 /// Encodes a segment for `/jobs` with a 200-byte topic derived from `topic`. `number` must be
 /// below 24.
@@ -22,7 +23,7 @@ async fn segment_topic_flood_uses_bounded_memory() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(RuntimeConfig::for_test()).unwrap();
     let listener = runtime.listener();
     let puller = listener.puller("/jobs").unwrap();
     let identity = weida::Identity::generate().unwrap();

@@ -20,7 +20,7 @@ use super::listener::{Direction, Listener, Login};
 use super::user::Credential;
 use super::wire::{Wire, tls_builder};
 
-pub(super) enum Client {
+pub(crate) enum Client {
     Mqtt(Wire),
     /// A connection and the next delivery ID.
     Amqp(Wire, u32),
@@ -32,7 +32,7 @@ pub(super) enum Client {
 }
 
 /// Returns a text that no other call returns, and that is not part of one.
-pub(super) fn unique() -> String {
+pub(crate) fn unique() -> String {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     format!("x{}x", NEXT.fetch_add(1, Ordering::Relaxed))
 }
@@ -40,7 +40,7 @@ pub(super) fn unique() -> String {
 impl Client {
     /// Logs in, and subscribes if that is the fixture's direction. Returns `None` if the login is
     /// refused.
-    pub(super) async fn connect(fixture: &Fixture, credential: &Credential) -> Option<Self> {
+    pub(crate) async fn connect(fixture: &Fixture, credential: &Credential) -> Option<Self> {
         let login = fixture.login;
         let direction = fixture.direction;
         let tls = (login == Login::Certificate).then_some((&fixture.authority, credential));
@@ -70,7 +70,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn mqtt(
+    pub(crate) async fn mqtt(
         mut wire: Wire,
         login: Option<(&str, &str)>,
         direction: Direction,
@@ -140,7 +140,7 @@ impl Client {
     }
 
     /// Sends a message or a request. Returns `None` if that fails visibly.
-    pub(super) async fn send(&mut self, payload: &str) -> Option<()> {
+    pub(crate) async fn send(&mut self, payload: &str) -> Option<()> {
         let payload = payload.as_bytes();
         match self {
             Self::Mqtt(wire) => {
@@ -165,7 +165,7 @@ impl Client {
 
     /// Sends the first `bytes` of a message of a million bytes. The gateway may stop reading them,
     /// or close the connection.
-    pub(super) async fn stall(&mut self, bytes: usize) {
+    pub(crate) async fn stall(&mut self, bytes: usize) {
         let body = vec![b'x'; 1_000_000];
         let (wire, mut message) = match self {
             Self::Mqtt(wire) => (wire, packet(0x30, &[encode_string("data"), body].concat())),
@@ -185,7 +185,7 @@ impl Client {
     }
 
     /// Returns whether a message with this payload arrives `within` this time.
-    pub(super) async fn receives(&mut self, payload: &str, within: Duration) -> bool {
+    pub(crate) async fn receives(&mut self, payload: &str, within: Duration) -> bool {
         match self {
             Self::Mqtt(wire) | Self::Amqp(wire, _) | Self::Zmq(wire) => {
                 wire.receives(payload.as_bytes(), within).await
@@ -201,7 +201,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn is_closed(&mut self, within: Duration) -> bool {
+    pub(crate) async fn is_closed(&mut self, within: Duration) -> bool {
         match self {
             Self::Mqtt(wire) | Self::Amqp(wire, _) | Self::Zmq(wire) | Self::Http(wire, _) => {
                 wire.is_closed(within).await
@@ -230,7 +230,7 @@ async fn http_status(wire: &mut Wire, request: &str) -> Option<u16> {
 }
 
 /// Opens connections that never log in. They stay open until the result is dropped.
-pub(super) async fn silent_flood(
+pub(crate) async fn silent_flood(
     listener: Listener,
     address: SocketAddr,
     count: usize,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Listener {
+pub(crate) enum Listener {
     Mqtt,
     Amqp,
     Zmq,
@@ -14,7 +14,7 @@ pub(super) enum Listener {
 
 /// How clients log in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Login {
+pub(crate) enum Login {
     /// With a password, an admin token or a pinned key.
     Secret,
     /// With a certificate from a trusted authority.
@@ -25,13 +25,13 @@ pub(super) enum Login {
 
 /// What clients do at the listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(crate) enum Direction {
     Publish,
     Subscribe,
 }
 
 impl Listener {
-    pub(super) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::Mqtt,
         Self::Amqp,
         Self::Zmq,
@@ -41,7 +41,7 @@ impl Listener {
     ];
 
     /// Returns the value of the `protocol` key.
-    pub(super) const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Mqtt => "mqtt",
             Self::Amqp => "amqp10",
@@ -52,7 +52,7 @@ impl Listener {
         }
     }
 
-    pub(super) const fn supports(self, login: Login) -> bool {
+    pub(crate) const fn supports(self, login: Login) -> bool {
         match login {
             Login::Secret => true,
             Login::Certificate => !matches!(self, Self::Zmq),
@@ -61,12 +61,12 @@ impl Listener {
     }
 
     /// Returns whether each request has a login of its own, and there are no subscribers.
-    pub(super) const fn is_http(self) -> bool {
+    pub(crate) const fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Admin)
     }
 
     /// Returns the table of a listener named `tested`, or of the admin API.
-    pub(super) fn table(self, address: SocketAddr, login: Login, direction: Direction) -> String {
+    pub(crate) fn table(self, address: SocketAddr, login: Login, direction: Direction) -> String {
         const TLS: &str =
             "cert_file = 'server.pem', key_file = 'server.key', client_ca_file = 'clients.pem'";
         let mut keys = match (self, login) {
@@ -83,6 +83,10 @@ impl Listener {
                 Direction::Subscribe => "\npattern = 'pub'",
             };
         }
+        if self == Self::Amqp {
+            // The clients send no heartbeats, and an idle close would pass for a revocation.
+            keys += "\namqp.idle_timeout = '1h'";
+        }
         let protocol = self.name();
         let scheme = if self == Self::Zmq { "tcp://" } else { "" };
         let head = match self {
@@ -93,7 +97,7 @@ impl Listener {
     }
 
     /// Returns the keys of the route's end at this listener, and the ACL entry that allows its use.
-    pub(super) const fn route_end(self, direction: Direction) -> (&'static str, &'static str) {
+    pub(crate) const fn route_end(self, direction: Direction) -> (&'static str, &'static str) {
         match (self, direction) {
             (Self::Mqtt, Direction::Publish) => ("listener = 'tested', topic = 'data'", "data"),
             (Self::Mqtt, Direction::Subscribe) => ("listener = 'tested', topic = 'data'", "data"),

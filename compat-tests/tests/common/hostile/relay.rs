@@ -9,7 +9,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use weida_testkit::wait_until;
 
-use crate::hostile::raw::{DialOptions, loopback};
+use crate::common::hostile::raw::{DialOptions, loopback};
 
 /// A relay that forwards all client packets, and server packets only after `set_open(true)`.
 pub(crate) struct Relay {

@@ -4,11 +4,14 @@ use std::any::Any;
 use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
+use weida_protocol::Hello;
 
-use crate::hostile::implementation::{
+use crate::common::hostile::implementation::{
     self, ErrorVariant, Implementation, ReceiveResult, RequestCommand, TestRequester, Tuning,
 };
-use crate::hostile::raw::{DialOptions, HELLO, Raw, RawServer, data, with_step_timeout};
+use crate::common::hostile::raw::{
+    DialOptions, HELLO, Raw, RawServer, data, frame, with_step_timeout,
+};
 
 /// The role of the runtime under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -253,5 +256,38 @@ impl ReplyFixture {
 
 /// Encodes the smallest DATA frame that can start a reply.
 pub(crate) fn reply_frame() -> Vec<u8> {
-    crate::hostile::raw::frame(1, &[0xA0])
+    frame(1, &[0xA0])
+}
+
+/// Connects with flows (capability 1) and path reports (capability 2) negotiated.
+pub(crate) async fn connect_with_capabilities(case: Case) -> Fixture {
+    let tuning = Tuning {
+        flows_and_reports: true,
+        ..Tuning::default()
+    };
+    let mut fixture = Fixture::without_hello(case, &tuning).await;
+    let all = [
+        0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x01, 0x03, 0x82, 0x01, 0x02, 0x04,
+        0x80,
+    ];
+    fixture.raw.write_stream(&frame(0, &all)).await;
+    // The REPORT stream may be opened before HELLO, and stays open.
+    let runtime_hello = loop {
+        let mut stream = with_step_timeout(fixture.raw.connection.accept_uni())
+            .await
+            .unwrap();
+        let mut preamble = [0; 3];
+        with_step_timeout(stream.read_exact(&mut preamble))
+            .await
+            .unwrap();
+        if preamble[1] == 0 {
+            break with_step_timeout(stream.read_to_end(1024)).await.unwrap();
+        }
+    };
+    if let Some(outcome) = fixture.connect_result().await {
+        assert_eq!(outcome, Ok(()));
+    }
+    fixture.assert_alive().await;
+    assert_eq!(Hello::decode(&runtime_hello).unwrap().capabilities, [1, 2]);
+    fixture
 }

@@ -44,7 +44,7 @@ async fn read_until(wire: &mut Wire, codes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Logs in and attaches a link to `data`. A refused link leaves the connection open.
-pub(super) async fn log_in(
+pub(crate) async fn log_in(
     wire: &mut Wire,
     credential: &Credential,
     (login, direction): (Login, Direction),
@@ -100,7 +100,7 @@ pub(super) async fn log_in(
 }
 
 /// Encodes the settled transfer with this delivery ID.
-pub(super) fn transfer(id: u32, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn transfer(id: u32, payload: &[u8]) -> Vec<u8> {
     let tag = short(0xA0, &id.to_be_bytes());
     let id = [&[0x70][..], &id.to_be_bytes()].concat();
     let transfer = described(0x14, &[ZERO, &id, &tag, ZERO, TRUE]);
@@ -111,7 +111,7 @@ pub(super) fn transfer(id: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes `payload` as the frames of a delivery that has more.
-pub(super) fn unfinished_transfer(id: u32, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn unfinished_transfer(id: u32, payload: &[u8]) -> Vec<u8> {
     let id = [&[0x70][..], &id.to_be_bytes()].concat();
     let transfer = described(0x14, &[ZERO, &id, &short(0xA0, b"t"), ZERO, TRUE, TRUE]);
     let size = u32::try_from(payload.len()).unwrap().to_be_bytes();
@@ -121,6 +121,6 @@ pub(super) fn unfinished_transfer(id: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes the frame that ends an [`unfinished_transfer`].
-pub(super) fn last_transfer() -> Vec<u8> {
+pub(crate) fn last_transfer() -> Vec<u8> {
     frame(0, &described(0x14, &[ZERO]))
 }

@@ -1,0 +1,36 @@
+//! Routes between MQTT listeners, and their retained messages.
+
+use crate::common::mqtt5_client::{Client, message};
+
+/// A weida listener that any gateway may push to.
+pub(crate) const WEIDA: &str = "
+[[listener]]
+name = 'weida'
+protocol = 'weida'
+bind = '127.0.0.1:0'
+[[acl]]
+principals = ['peer:*']
+listener = 'weida'
+publish = ['/in']
+";
+
+pub(crate) const PULL: &str = "weida = '/in', pattern = 'pull'";
+
+pub(crate) const LISTENER: &str = "listener = 'mqtt'";
+
+pub(crate) const ALL_OF_LISTENER: &str = "listener = 'mqtt', topic = '#'";
+
+pub(crate) fn route(name: &str, from: &str, to: &str) -> String {
+    format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
+}
+
+pub(crate) async fn retain(port: u16, topic: &str, payload: &'static str) {
+    let mut client = Client::connect(port).await;
+    client.publish(message(topic, payload, true)).await;
+}
+
+pub(crate) async fn converge(port: u16, expected: &[(&str, &str)]) -> Client {
+    let mut client = Client::subscribe(port, "#").await;
+    assert_eq!(client.converge(expected).await, expected.len());
+    client
+}

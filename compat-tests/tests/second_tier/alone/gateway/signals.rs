@@ -1,0 +1,26 @@
+//! How quickly a signal ends the gateway process.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_testkit::{Gateway, Signal, TIMEOUT, eventually};
+
+/// The dump has one log line for the process and one for each route.
+#[tokio::test(flavor = "multi_thread")]
+async fn sigquit_dumps_the_state_and_exits_immediately() {
+    let mut gateway = Gateway::quickstart(&[]).await;
+    let start = Instant::now();
+    gateway.process.signal(Signal::Quit).unwrap();
+    assert_eq!(gateway.wait_for_exit(Duration::from_secs(5)).await, Some(4));
+    assert!(start.elapsed() < Duration::from_secs(3), "no drain");
+    let dumped = |text: &str| {
+        gateway
+            .process
+            .stderr()
+            .iter()
+            .any(|line| line.contains("state dump") && line.contains(text))
+    };
+    assert!(eventually(|| dumped("fingerprint"), TIMEOUT).await);
+    let has_route = || dumped("conservation") || dumped("difference");
+    assert!(eventually(has_route, TIMEOUT).await, "a route");
+}

@@ -1,0 +1,153 @@
+//! Sites that are gone, cloned or without UDP, which only the link's timers reveal.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufStream, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{TIMEOUT, TcpRelay, UdpRelay};
+
+use crate::common::sites::{
+    enroll, expect_both_directions, expect_status, start_hub, start_site, subscriber,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_that_is_gone_raises_an_alarm_and_an_event_after_a_restart_of_the_hub() {
+    let (mut hub, address) = start_hub().await;
+    let mut site = start_site(&hub, address, "").await;
+    let mut events = subscriber(&hub, "presence/#").await;
+    enroll(&hub, &site).await;
+    assert!(
+        events
+            .acknowledge_next("presence/s7")
+            .await
+            .contains(r#""online":true"#)
+    );
+    site.stop().await;
+    hub.stop().await;
+    hub.restart().await;
+    hub.wait_for_page("/api/v1/status", "site_offline", Duration::from_secs(90))
+        .await;
+    assert!(hub.has_alarm("site_offline", "s7").await);
+    assert!(!hub.has_alarm("site_offline", "absent").await);
+    let status = hub.command("status").output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&status).contains("backlog 0 here"));
+    let mut events = subscriber(&hub, "presence/#").await;
+    while !events
+        .acknowledge_next("presence/s7")
+        .await
+        .contains(r#""online":false"#)
+    {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reconnection_over_tcp_resends_no_retained_values() {
+    let (hub, address) = start_hub().await;
+    let relay = TcpRelay::start(address, 1).await.unwrap();
+    let site = start_site(&hub, relay.addr(), "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    expect_status(&site, r#""transport":"tcp""#).await;
+
+    let mut states = subscriber(&hub, "s7/plant/state").await;
+    let mut device = Client::connect(site.mqtt_port, "device").await;
+    let mut retained = publish("plant/state", 1, b"on");
+    retained[0] |= 1;
+    device.send(&retained).await;
+    assert_eq!(states.acknowledge_next("s7/plant/state").await, "on");
+    expect_both_directions(&hub, &site).await;
+    let series = r#"route_received_total{route="up""#;
+    let before = site.sum_matching(series).await as u64;
+    relay.cut();
+    weida_testkit::wait_until(|| relay.accepted() > 1).await;
+    expect_both_directions(&hub, &site).await;
+    states.expect_silence(Duration::from_secs(2)).await;
+    assert_eq!(site.sum_matching(series).await as u64, before + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_uses_its_proxy_until_udp_works_and_misses_nothing() {
+    let (hub, address) = start_hub().await;
+    let relay = UdpRelay::start(address, 1).await.unwrap();
+    relay.cut();
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let link = format!("[link]\nproxy = 'http://{}'", proxy.local_addr().unwrap());
+    let mut tunnel = tokio::task::JoinSet::new();
+    tunnel.spawn(async move {
+        let mut client = BufStream::new(proxy.accept().await.unwrap().0);
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert!(client.read_line(&mut head).await.unwrap() > 0);
+        }
+        let mut client = client.into_inner();
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        let mut server = TcpStream::connect(address).await.unwrap();
+        let _: Result<_, _> = copy_bidirectional(&mut client, &mut server).await;
+        head
+    });
+    let subscription = "[[route]]\nname = 'news'\nfrom.weida = 'HUB/news'\nto.listener = 'mqtt'\n";
+    let site = start_site(&hub, relay.addr(), &[subscription, &link].concat()).await;
+    let mut news = subscriber(&site, "news").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    expect_status(&hub, r#""transport":"tcp""#).await;
+    hub.wait_for_page("/api/v1/peers", r#""subscriptions":1"#, TIMEOUT)
+        .await;
+
+    // Each round trip over UDP is long enough for several messages to be published.
+    relay.faults(|faults| faults.delay = Duration::from_millis(50));
+    relay.restore();
+    let mut published = 0;
+    let publishing = async {
+        let mut publisher = Client::connect(hub.mqtt_port, "publisher").await;
+        loop {
+            published += 1;
+            publisher
+                .send(&publish("news", 1, published.to_string().as_bytes()))
+                .await;
+            publisher.expect_bytes(&puback(1)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let receiving = async {
+        let mut expected = 1..;
+        let mut next = async || {
+            let expected = expected.next().unwrap().to_string();
+            assert_eq!(news.acknowledge_next("news").await, expected);
+        };
+        while !hub
+            .get("status")
+            .await
+            .to_string()
+            .contains(r#""transport":"udp""#)
+        {
+            next().await;
+        }
+        for _ in 0..50 {
+            next().await;
+        }
+    };
+    tokio::select! {
+        () = publishing => {}
+        () = receiving => {}
+    }
+    expect_both_directions(&hub, &site).await;
+    let head = tokio::time::timeout(TIMEOUT, tunnel.join_all())
+        .await
+        .unwrap()
+        .concat();
+    assert!(head.starts_with(&format!("CONNECT {} ", relay.addr())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_running_sites_with_one_key_raise_an_alarm() {
+    let (hub, address) = start_hub().await;
+    let site = start_site(&hub, address, "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    let key_file = site.path("data/identity.key");
+    let identity = format!("[identity]\nkey_file = '{}'", key_file.display());
+    let _clone = start_site(&hub, address, &identity).await;
+    expect_status(&hub, "site_key_shared").await;
+    assert!(hub.has_alarm("site_key_shared", "s7").await);
+}
