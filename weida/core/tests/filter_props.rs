@@ -16,13 +16,18 @@ fn naive(topic: &[&str], filter: &[&str]) -> bool {
     }
 }
 
+/// Compiles `pattern` once. A plain string as a strategy compiles it for every value.
+fn regex(pattern: &str) -> impl Strategy<Value = String> + use<> {
+    proptest::string::string_regex(pattern).expect("the pattern is valid")
+}
+
 fn segments() -> impl Strategy<Value = String> {
-    proptest::collection::vec("(a|b|ab||Ä)", 1..6).prop_map(|segments| segments.join("."))
+    proptest::collection::vec(regex("(a|b|ab||Ä)"), 1..6).prop_map(|segments| segments.join("."))
 }
 
 fn filters() -> impl Strategy<Value = String> {
     (
-        proptest::collection::vec("(a|b|ab||\\*)", 0..6),
+        proptest::collection::vec(regex("(a|b|ab||\\*)"), 0..6),
         any::<bool>(),
     )
         .prop_map(|(mut segments, rest)| {
@@ -52,7 +57,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_input_never_panics(topic in ".{0,40}", filter in "[*#.a-c]{0,40}") {
+    fn arbitrary_input_never_panics(topic in regex(".{0,40}"), filter in regex("[*#.a-c]{0,40}")) {
         let is_valid = filter.split('.').enumerate().all(|(index, segment)| {
             segment == "*"
                 || (segment == "#" && index + 1 == filter.split('.').count())
