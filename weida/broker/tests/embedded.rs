@@ -2,86 +2,24 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
-use std::net::SocketAddr;
+mod common;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use weida::extension_keys::SUBSCRIPTION_TAG;
 use weida::{
-    Acknowledgement, ClientTls, ClientTrust, ConsumerOptions, Identity, Incoming, PeerEvent,
-    QueueConsumer, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
+    Acknowledgement, ClientTls, ConsumerOptions, Identity, Incoming, PeerEvent, QueueConsumer,
+    Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
 };
 use weida_broker::{
     DeadLetterCause, MemoryStore, Message, OfferError, Queue, QueueKind, QueueLimits, QueueStore,
 };
-use weida_testkit::eventually;
+use weida_testkit::{TIMEOUT, eventually};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Serves a queue on `store` while `test` runs, and passes it the queue and its URL.
-async fn with_queue(
-    kind: QueueKind,
-    store: &Arc<MemoryStore>,
-    test: impl AsyncFnOnce(&Queue, &str),
-) {
-    with_store(kind, Arc::<MemoryStore>::clone(store), test).await;
-}
-
-async fn with_store(
-    kind: QueueKind,
-    store: Arc<dyn QueueStore<Message>>,
-    test: impl AsyncFnOnce(&Queue, &str),
-) {
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-    let listener = runtime.listener();
-    let identity = Identity::generate().unwrap();
-    let key = identity.fingerprint().unwrap();
-    let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
-    let binding = listener
-        .bind_quic(([127, 0, 0, 1], 0).into(), tls)
-        .await
-        .unwrap();
-    let url = format!("weida://{key}@{}/jobs", binding.local_addr());
-
-    let queue = Queue::new("/jobs", kind, QueueLimits::default(), store);
-    let test = async {
-        timeout(TIMEOUT, Box::pin(test(&queue, &url)))
-            .await
-            .unwrap();
-    };
-    queue.run_on(&listener, test).await.unwrap();
-
-    let late = queue.enqueue(Message::new("a", "late")).await;
-    assert_eq!(late, Err(OfferError::StoreFull));
-}
-
-/// A peer that keeps its key across restarts of the queue.
-struct Client {
-    runtime: Runtime,
-    tls: ClientTls,
-}
-
-impl Client {
-    fn new() -> Self {
-        Self {
-            runtime: Runtime::new(RuntimeConfig::default()).unwrap(),
-            tls: ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap()),
-        }
-    }
-
-    async fn consume(&self, url: &str, durable_name: Option<&str>) -> QueueConsumer {
-        let options = ConsumerOptions {
-            durable_name: durable_name.map(str::to_owned),
-            ..ConsumerOptions::default()
-        };
-        let consumer = self.runtime.queue_consumer(self.tls.clone(), options);
-        consumer.connect(url).await.unwrap();
-        consumer
-    }
-}
+use crate::common::{Client, bind_relay, lossy_relay, with_queue};
 
 async fn receive(consumer: &QueueConsumer, payload: &str) -> weida::Message {
     let message = consumer.recv().await.unwrap();
@@ -289,33 +227,6 @@ async fn replaced_consumer_waits_as_a_standby_and_can_delete_its_subscription() 
     .await;
 }
 
-/// Forwards the datagrams of one client, and drops every 20th of the server's.
-async fn lossy_relay(socket: UdpSocket, server: SocketAddr) {
-    let mut buffer = vec![0; 1 << 16];
-    let mut client = server;
-    let mut count = 0;
-    loop {
-        let (len, from) = socket.recv_from(&mut buffer).await.unwrap();
-        if from != server {
-            client = from;
-            socket.send_to(&buffer[..len], server).await.unwrap();
-            continue;
-        }
-        count += 1;
-        if count % 20 != 0 {
-            socket.send_to(&buffer[..len], client).await.unwrap();
-        }
-    }
-}
-
-/// Returns a socket for [`lossy_relay`], the address in `url`, and the URL through that socket.
-async fn bind_relay(url: &str) -> (UdpSocket, SocketAddr, String) {
-    let server = url.split(['@', '/']).nth(3).unwrap();
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let url = url.replace(server, &socket.local_addr().unwrap().to_string());
-    (socket, server.parse().unwrap(), url)
-}
-
 #[tokio::test]
 async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
     let client = Client::new();
@@ -338,39 +249,6 @@ async fn only_consumer_gets_messages_in_order_despite_packet_loss() {
         }
         assert!(eventually(|| queue.stats().messages == 0, TIMEOUT).await);
     })
-    .await;
-}
-
-/// A lost packet delays deliveries until the next consumer has subscribed.
-#[tokio::test]
-async fn consumers_that_follow_each_other_on_one_connection_keep_the_order() {
-    let client = Client::new();
-    with_queue(
-        QueueKind::Subscriptions,
-        &Arc::default(),
-        async |queue, url| {
-            let (socket, server, url) = bind_relay(url).await;
-            let consume = async {
-                // This keeps the connection open.
-                let _other = client.consume(&url, Some("other")).await;
-                client.consume(&url, Some("audit")).await.close().await;
-                let payloads = Vec::from_iter((0..100).map(|number| format!("{number:3000}")));
-                for payload in payloads.clone() {
-                    queue.enqueue(Message::new("t", payload)).await.unwrap();
-                }
-                for payload in &payloads[..30] {
-                    let consumer = client.consume(&url, Some("audit")).await;
-                    let message = consumer.recv().await.unwrap();
-                    assert_eq!(message.payload().trim_ascii(), payload.trim().as_bytes());
-                    message.ack_pipelined();
-                }
-            };
-            tokio::select! {
-                () = lossy_relay(socket, server) => {}
-                () = Box::pin(consume) => {}
-            }
-        },
-    )
     .await;
 }
 
@@ -577,6 +455,8 @@ async fn failing_job_is_dead_lettered_only_while_others_succeed() {
 #[tokio::test]
 async fn disk_store_keeps_messages_subscriptions_and_dead_letters_across_restarts() {
     use weida_broker::DiskStore;
+
+    use crate::common::with_store;
 
     let folder = tempfile::tempdir().unwrap();
     let open = |name: &str| DiskStore::open(folder.path().join(name));
