@@ -362,7 +362,7 @@ mod tests {
         let (dropped, was_dropped) = mpsc::channel();
         let guard = SpawnOnDrop(Arc::clone(&tasks), dropped);
         std::thread::spawn(move || tasks.spawn(async move { drop(guard) }));
-        let waited = was_dropped.recv_timeout(Duration::from_secs(20));
+        let waited = was_dropped.recv_timeout(weida_testkit::TIMEOUT);
         waited.expect("reentrant spawn deadlocked");
     }
 

@@ -1,6 +1,7 @@
 //! Tests that inspect both ends of a connection on every transport.
 
 use std::any::Any;
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use quinn::congestion::{Bbr, Controller, NewReno};
@@ -29,6 +30,8 @@ impl RuntimePair {
             Runtime::new(config).unwrap()
         });
         let dir = tempfile::tempdir().unwrap();
+        // A umask of 002 lets the group write, which `bind_unix` rejects.
+        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).unwrap();
         let socket = dir.path().join("s");
         let identity = Identity::generate().unwrap();
         let key = identity.fingerprint().unwrap();
@@ -67,7 +70,7 @@ impl RuntimePair {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let ends = tokio::time::timeout(Duration::from_secs(20), ends).await;
+        let ends = tokio::time::timeout(weida_testkit::TIMEOUT, ends).await;
         ends.expect("timed out waiting for HELLO on all connections")
     }
 }

@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use sha2::Digest;
@@ -78,7 +77,7 @@ impl Server {
             let peer_seen = peer_info(&connection);
             Ok((connection, peer_seen))
         };
-        let within = Duration::from_secs(20);
+        let within = weida_testkit::TIMEOUT;
         let (client, server) = tokio::time::timeout(within, async { tokio::join!(client, server) })
             .await
             .expect("handshake timed out");
