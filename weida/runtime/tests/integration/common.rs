@@ -1,19 +1,22 @@
 //! Shared test fixtures: a loopback server, a client runtime and timeout helpers.
 
+pub(crate) mod clock;
 pub(crate) mod raw;
 pub(crate) mod relay;
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use weida::{
     Binding, Error, Fingerprint, Identity, Listener, OutgoingTransfer, Puller, Pusher, Runtime,
     RuntimeConfig, Trust,
 };
+use weida_testkit::free_address;
 
 /// Timeout for operations that are expected to succeed.
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TEST_TIMEOUT: Duration = weida_testkit::TIMEOUT;
 
 /// A runtime with a QUIC listener on loopback.
 pub(crate) struct Server {
@@ -26,12 +29,18 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start() -> Self {
-        Self::with_config(RuntimeConfig::default()).await
+        Self::with_config(test_config()).await
     }
 
     pub(crate) async fn with_config(config: RuntimeConfig) -> Self {
         let identity = Identity::generate().unwrap();
         Self::bind(config, identity, loopback()).await
+    }
+
+    /// Starts a server on a port that no other test takes while the server is stopped.
+    pub(crate) async fn restartable() -> Self {
+        let identity = Identity::generate().unwrap();
+        Self::bind(test_config(), identity, free_address()).await
     }
 
     pub(crate) async fn bind(config: RuntimeConfig, identity: Identity, addr: SocketAddr) -> Self {
@@ -74,8 +83,26 @@ pub(crate) fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
+/// Creates a temporary directory that `bind_unix` accepts, whatever the umask is.
+pub(crate) fn private_dir() -> tempfile::TempDir {
+    let owner_only = std::fs::Permissions::from_mode(0o700);
+    tempfile::Builder::new()
+        .permissions(owner_only)
+        .tempdir()
+        .unwrap()
+}
+
+/// Returns the default configuration without lingering, which would delay the end of every test
+/// that leaves a message unacknowledged by five seconds. `quic/ending.rs` tests lingering.
+pub(crate) fn test_config() -> RuntimeConfig {
+    RuntimeConfig {
+        linger: Duration::ZERO,
+        ..RuntimeConfig::default()
+    }
+}
+
 pub(crate) fn client() -> Runtime {
-    Runtime::new(RuntimeConfig::default()).unwrap()
+    Runtime::new(test_config()).unwrap()
 }
 
 /// Awaits `future`, and panics if it exceeds the test timeout.
@@ -85,11 +112,23 @@ pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
         .expect("took too long")
 }
 
-/// Returns `true` if `future` is still pending after 200 ms.
+/// Returns `true` if `future` is still pending after at least 200 ms.
 pub(crate) async fn stays_pending<F: Future>(future: F) -> bool {
-    tokio::time::timeout(Duration::from_millis(200), future)
-        .await
-        .is_err()
+    tokio::select! {
+        biased;
+        _ = future => false,
+        () = let_tasks_run() => true,
+    }
+}
+
+/// Waits for 200 ms in many steps. A single timer could expire while the thread is not scheduled,
+/// before its other tasks have run.
+async fn let_tasks_run() {
+    let mut steps = tokio::time::interval(Duration::from_millis(5));
+    steps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for _ in 0..=40 {
+        steps.tick().await;
+    }
 }
 
 /// Writes to `transfer` until a write fails, and returns the error.

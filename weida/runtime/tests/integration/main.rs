@@ -4,7 +4,6 @@
 
 mod cli;
 mod common;
-mod memory;
 mod quic;
 #[cfg(feature = "test-util")]
 mod simulated;

@@ -5,10 +5,10 @@ use std::process::Stdio;
 
 use tokio::io::{AsyncBufReadExt, BufReader};
 use weida::{Identity, Incoming, Runtime, RuntimeConfig, TransferMeta, codes};
-use weida_testkit::wait_until;
+use weida_testkit::{free_address, wait_until};
 
 use crate::cli::process::{ServerProcess, run, run_with_stdin, stderr, weida};
-use crate::common::with_timeout;
+use crate::common::{private_dir, with_timeout};
 
 #[tokio::test]
 async fn send_exits_0_and_prints_the_receipt() {
@@ -72,7 +72,7 @@ async fn usage_errors_exit_2() {
 /// connection attempt, which exits with 7.
 #[tokio::test]
 async fn invalid_filter_or_ca_file_exits_2() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let file = dir.path().join("ca.pem");
     std::fs::write(&file, "no certificate\n").unwrap();
     let file = file.to_str().unwrap();
@@ -117,38 +117,6 @@ async fn mqtt_style_topics_get_a_hint() {
         diagnostics.contains("did you mean 'plant.#'?"),
         "{diagnostics}"
     );
-}
-
-/// Subscriptions are not acknowledged, so the subscriber prints a hint and the server logs the
-/// path.
-#[tokio::test]
-async fn unknown_subscription_path_is_reported_on_both_sides() {
-    let mut server = ServerProcess::start_with(&["-v", "--pub"], "/md", Stdio::piped()).await;
-    let mut subscriber = weida(&["sub", &server.url_for_path("/dm")])
-        .spawn()
-        .unwrap();
-    let mut diagnostics = BufReader::new(subscriber.stderr.take().unwrap()).lines();
-    let mut log = BufReader::new(server.child.stderr.take().unwrap()).lines();
-    let both = async {
-        assert_eq!(
-            diagnostics.next_line().await.unwrap().unwrap(),
-            "subscribed"
-        );
-        let hint = diagnostics.next_line().await.unwrap().unwrap();
-        assert!(hint.starts_with("no messages yet; "), "{hint}");
-        loop {
-            let line = log
-                .next_line()
-                .await
-                .unwrap()
-                .expect("a line names the path");
-            if line.contains("without a publisher") {
-                assert!(line.contains("\"/dm\""), "{line}");
-                break;
-            }
-        }
-    };
-    with_timeout(both).await;
 }
 
 #[tokio::test]
@@ -211,7 +179,7 @@ async fn indeterminate_outcome_exits_1() {
 #[tokio::test]
 async fn request_echoes_a_file_unchanged() {
     let server = ServerProcess::start(&["--echo"], "/echo").await;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let path = dir.path().join("body");
     let body: Vec<u8> = (0..5_000_000u32)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
@@ -261,7 +229,7 @@ async fn sub_prints_payloads_on_stdout_and_escaped_topics_on_stderr() {
 
 #[tokio::test]
 async fn identity_file_keeps_the_fingerprint_stable() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let key = dir.path().join("key.pem");
     let key = key.to_str().unwrap();
     let fingerprint =
@@ -314,7 +282,7 @@ async fn address_without_fingerprint_or_ca_exits_2() {
 #[tokio::test]
 async fn world_readable_key_file_is_rejected() {
     use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let key = dir.path().join("key.pem");
     let path = key.to_str().unwrap();
     let server = ServerProcess::start(&["--echo", "--identity", path], "/echo").await;
@@ -332,15 +300,16 @@ async fn world_readable_key_file_is_rejected() {
 
 #[tokio::test]
 async fn changed_publisher_key_exits_6() {
+    // A child process that another test is starting would hold the closed socket open.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let listener = runtime.listener();
     let publisher = listener.publisher("/md").unwrap();
     let identity = Identity::generate().unwrap();
     let fingerprint = identity.fingerprint().unwrap();
-    let binding = listener
-        .bind_quic("127.0.0.1:0".parse().unwrap(), identity)
-        .await
-        .unwrap();
+    let binding = listener.bind_quic(free_address(), identity).await.unwrap();
     let addr = binding.local_addr();
     let address = format!("weida://{fingerprint}@{addr}/md");
     let subscriber = weida(&["sub", &address]).spawn().unwrap();
@@ -426,7 +395,7 @@ async fn length_framing_writes_an_8_byte_big_endian_prefix() {
 
 #[tokio::test]
 async fn every_command_works_on_a_local_socket() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let socket = dir.path().join("w.sock");
     let encoded = socket.to_str().unwrap().replace('/', "%2F");
     let url = |path: &str| format!("weida+unix://{encoded}{path}");

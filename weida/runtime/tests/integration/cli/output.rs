@@ -1,30 +1,17 @@
-//! Tests of the `weida` command's output: `--json`, the progress bar, and the exit code for a
-//! missing reply.
+//! Tests of the `weida` command's output: `--json`, and the exit code for a missing reply.
 
 use serde_json::{Value, json};
 use weida::{Acknowledgement, TransferMeta};
 use weida_testkit::wait_until;
 
-use crate::cli::process::{WEIDA, command, run};
+use crate::cli::process::{run, temp_file, text};
 use crate::common::{Server, with_timeout};
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
 
 /// Parses `bytes`, which must be a single line of JSON.
 fn parse_json_line(bytes: &[u8]) -> Value {
     let text = text(bytes);
     assert_eq!(text.lines().count(), 1, "{text}");
     serde_json::from_str(&text).unwrap()
-}
-
-/// Creates a temporary file of `bytes` bytes.
-fn temp_file(bytes: usize) -> (tempfile::NamedTempFile, String) {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), vec![b'x'; bytes]).unwrap();
-    let path = file.path().to_str().unwrap().to_owned();
-    (file, path)
 }
 
 #[tokio::test]
@@ -147,52 +134,4 @@ async fn dropped_request_exits_5() {
     assert_eq!(output.status.code(), Some(5), "{}", text(&output.stderr));
     assert!(output.stdout.is_empty());
     assert!(!output.stderr.is_empty(), "an error message is printed");
-}
-
-/// Runs `send` on a pseudo-terminal and returns its exit code and output.
-async fn send_on_terminal(url: &str, path: &str) -> (Option<i32>, String) {
-    let line = format!("{WEIDA} send '{url}' {path}");
-    let child = command("script", &["-qec", &line, "/dev/null"])
-        .env("TERM", "xterm")
-        .spawn();
-    let output = with_timeout(child.unwrap().wait_with_output())
-        .await
-        .unwrap();
-    (output.status.code(), text(&output.stdout))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn progress_bar_appears_only_for_large_bodies_on_a_terminal() {
-    const LARGE: usize = 48 << 20;
-    let server = Server::start().await;
-    let puller = server.listener.puller("/jobs").unwrap();
-    let mut receiving = tokio::task::JoinSet::new();
-    receiving.spawn(async move {
-        while let Ok(transfer) = puller.recv().await {
-            transfer.collect(LARGE).await.unwrap();
-        }
-    });
-    let url = server.url("/jobs");
-    let (_large, large) = temp_file(LARGE);
-    let (_small, small) = temp_file(1000);
-
-    let (code, screen) = send_on_terminal(&url, &large).await;
-    assert_eq!(code, Some(0), "{screen}");
-    assert!(screen.contains("/48.00 MiB "), "{screen}");
-    assert!(screen.contains("MiB/s"), "{screen}");
-    let (_, last) = screen.rsplit_once('\u{1b}').unwrap();
-    assert!(last.contains("receipt: "), "the bar is gone: {last:?}");
-
-    let (code, screen) = send_on_terminal(&url, &small).await;
-    assert_eq!(code, Some(0), "{screen}");
-    assert_eq!(
-        screen.trim_end(),
-        "receipt: the peer's transport holds 1000 bytes"
-    );
-    let output = run(&["send", &url, &large]).await;
-    assert_eq!(
-        text(&output.stderr).trim_end(),
-        format!("receipt: the peer's transport holds {LARGE} bytes")
-    );
-    drop(server.runtime);
 }

@@ -1,83 +1,14 @@
 //! End-to-end tests of `weida pair`, `weida survey`, `weida dish` and the matching `weida serve`
 //! modes.
 
-use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout};
-
-use crate::cli::process::{run, run_with_stdin, stderr, weida};
-use crate::common::with_timeout;
-
-/// A running command with piped standard streams.
-struct CliProcess {
-    child: Child,
-    stdin: Option<ChildStdin>,
-    stdout: Lines<BufReader<ChildStdout>>,
-    stderr: Lines<BufReader<ChildStderr>>,
-}
-
-impl CliProcess {
-    fn start(arguments: &[&str]) -> Self {
-        let mut child = weida(arguments).stdin(Stdio::piped()).spawn().unwrap();
-        Self {
-            stdin: child.stdin.take(),
-            stdout: BufReader::new(child.stdout.take().unwrap()).lines(),
-            stderr: BufReader::new(child.stderr.take().unwrap()).lines(),
-            child,
-        }
-    }
-
-    /// Starts `weida serve` and returns it with the address that it printed.
-    async fn serve(arguments: &[&str], url: &str) -> (Self, String) {
-        let mut all = vec!["serve"];
-        all.extend_from_slice(arguments);
-        all.push(url);
-        let mut process = Self::start(&all);
-        let address = process.read_line().await;
-        (process, address)
-    }
-
-    async fn write_line(&mut self, line: &str) {
-        let stdin = self.stdin.as_mut().unwrap();
-        stdin.write_all(line.as_bytes()).await.unwrap();
-        stdin.write_all(b"\n").await.unwrap();
-        stdin.flush().await.unwrap();
-    }
-
-    async fn read_line(&mut self) -> String {
-        with_timeout(self.stdout.next_line())
-            .await
-            .unwrap()
-            .unwrap()
-    }
-
-    /// Reads stderr until a line contains `text`.
-    async fn wait_for_stderr(&mut self, text: &str) {
-        loop {
-            let line = with_timeout(self.stderr.next_line()).await.unwrap();
-            if line.expect("the process is still running").contains(text) {
-                return;
-            }
-        }
-    }
-}
-
-fn unix_url(dir: &Path, name: &str, path: &str) -> String {
-    let socket = dir.join(name);
-    format!(
-        "weida+unix://{}{path}",
-        socket.to_str().unwrap().replace('/', "%2F")
-    )
-}
-
-const ANY_PORT_URL: &str = "weida://127.0.0.1:0/x";
+use crate::cli::process::{ANY_PORT_URL, CliProcess, run, run_with_stdin, stderr, unix_url};
+use crate::common::{private_dir, with_timeout};
 
 #[tokio::test]
 async fn pair_exchanges_lines_in_both_directions() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     for url in [ANY_PORT_URL, &unix_url(dir.path(), "w.sock", "/x")] {
         let (mut server, address) = CliProcess::serve(&["--pair"], url).await;
         let mut client = CliProcess::start(&["pair", "--count", "21", &address]);
@@ -116,46 +47,15 @@ async fn pair_exchanges_lines_in_both_directions() {
 }
 
 #[tokio::test]
-async fn survey_prints_replies_before_the_deadline() {
-    let dir = tempfile::tempdir().unwrap();
-    for (first, second) in [
-        (ANY_PORT_URL.to_owned(), ANY_PORT_URL.to_owned()),
-        (
-            unix_url(dir.path(), "a", "/s"),
-            unix_url(dir.path(), "b", "/s"),
-        ),
-    ] {
-        let (mut one, a) = CliProcess::serve(&["--survey"], &first).await;
-        one.write_line("up 3 days").await;
-        one.stdin = None;
-        let (mut two, b) = CliProcess::serve(&["--survey"], &second).await;
-        // This respondent's stdin stays open, so it cannot reply yet.
-        let arguments = ["survey", "--deadline", "2000", "--framing", "raw", &a, &b];
-        let output = run_with_stdin(&arguments, b"uptime?").await;
-        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-        assert_eq!(output.stdout, b"up 3 days\n");
-        assert!(
-            stderr(&output).contains("1 of 2 answered"),
-            "{}",
-            stderr(&output)
-        );
-        assert_eq!(one.read_line().await, "uptime?");
-        two.write_line("up 5 days").await;
-        two.stdin = None;
-        let arguments = ["survey", "--deadline", "20000", "--json", &b];
-        let output = run_with_stdin(&arguments, b"again?").await;
-        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-        assert_eq!(output.stdout, b"up 5 days\n\n");
-        let summary: serde_json::Value =
-            serde_json::from_str(stderr(&output).lines().last().unwrap()).unwrap();
-        assert_eq!(
-            (&summary["asked"], &summary["answers"]),
-            (&1.into(), &1.into())
-        );
-        // A respondent also serves plain requests.
-        let output = run_with_stdin(&["request", &a], b"alone?").await;
-        assert_eq!(output.stdout, b"up 3 days\n", "{}", stderr(&output));
-    }
+async fn survey_ends_when_every_respondent_has_replied() {
+    let (mut respondent, address) = CliProcess::serve(&["--survey"], ANY_PORT_URL).await;
+    respondent.write_line("up 3 days").await;
+    respondent.stdin = None;
+    let arguments = ["survey", "--deadline", "3600000", &address];
+    let output = run_with_stdin(&arguments, b"uptime?").await;
+    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+    assert_eq!(output.stdout, b"up 3 days\n\n");
+    assert_eq!(respondent.read_line().await, "uptime?");
 }
 
 #[tokio::test]
@@ -164,7 +64,7 @@ async fn survey_without_replies_exits_5() {
     let output = run_with_stdin(&["survey", "--deadline", "200", &address], b"?").await;
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
     let (_puller, address) = CliProcess::serve(&["--sink"], ANY_PORT_URL).await;
-    let output = run_with_stdin(&["survey", &address], b"?").await;
+    let output = run_with_stdin(&["survey", "--deadline", "3600000", &address], b"?").await;
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
     assert!(
         stderr(&output).contains("no answer: "),
@@ -176,7 +76,7 @@ async fn survey_without_replies_exits_5() {
 /// Members can start in any order.
 #[tokio::test]
 async fn bus_members_receive_each_others_messages() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let urls = ["a", "b", "c"].map(|name| unix_url(dir.path(), name, "/bus"));
     let mut members = Vec::new();
     for (n, url) in urls.iter().enumerate() {

@@ -1,12 +1,14 @@
 //! Helpers that run the `weida` command.
 
 use std::io::{Seek, Write};
-use std::process::{Output, Stdio};
+use std::path::Path;
+use std::process::{ExitStatus, Output, Stdio};
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout, Command};
+use serde_json::Value;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
-use crate::common::with_timeout;
+use crate::common::{private_dir, with_timeout};
 
 pub(crate) const WEIDA: &str = env!("CARGO_BIN_EXE_weida");
 
@@ -75,7 +77,7 @@ impl ServerProcess {
 
     /// Serves `path` on a Unix socket.
     pub(crate) async fn unix(arguments: &[&str], path: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = private_dir();
         let addr = weida::UnixAddr {
             socket: dir.path().join("w.sock").to_str().unwrap().into(),
             path: path.into(),
@@ -120,15 +122,129 @@ impl ServerProcess {
         address.replace_range(index..=index, digit);
         address
     }
+}
 
-    /// Stops the server with SIGTERM and returns its stderr.
-    pub(crate) async fn stop(mut self) -> String {
-        signal(&self.child, "TERM").await;
-        let mut output = String::new();
-        let mut stderr = self.child.stderr.take().unwrap();
-        with_timeout(stderr.read_to_string(&mut output))
-            .await
-            .unwrap();
-        output
+/// A running command with piped standard streams.
+pub(crate) struct CliProcess {
+    pub(crate) child: Child,
+    pub(crate) stdin: Option<ChildStdin>,
+    pub(crate) stdout: Lines<BufReader<ChildStdout>>,
+    stderr: Lines<BufReader<ChildStderr>>,
+}
+
+impl CliProcess {
+    pub(crate) fn start(arguments: &[&str]) -> Self {
+        let mut child = weida(arguments).stdin(Stdio::piped()).spawn().unwrap();
+        Self {
+            stdin: child.stdin.take(),
+            stdout: BufReader::new(child.stdout.take().unwrap()).lines(),
+            stderr: BufReader::new(child.stderr.take().unwrap()).lines(),
+            child,
+        }
     }
+
+    /// Starts `weida serve` and returns it with the address that it printed.
+    pub(crate) async fn serve(arguments: &[&str], url: &str) -> (Self, String) {
+        let mut all = vec!["serve"];
+        all.extend_from_slice(arguments);
+        all.push(url);
+        let mut process = Self::start(&all);
+        let address = process.read_line().await;
+        (process, address)
+    }
+
+    pub(crate) async fn write_line(&mut self, line: &str) {
+        let stdin = self.stdin.as_mut().unwrap();
+        stdin.write_all(line.as_bytes()).await.unwrap();
+        stdin.write_all(b"\n").await.unwrap();
+        stdin.flush().await.unwrap();
+    }
+
+    pub(crate) async fn read_line(&mut self) -> String {
+        with_timeout(self.stdout.next_line())
+            .await
+            .unwrap()
+            .unwrap()
+    }
+
+    /// Reads stderr until a line contains `text`.
+    pub(crate) async fn wait_for_stderr(&mut self, text: &str) {
+        loop {
+            let line = with_timeout(self.stderr.next_line()).await.unwrap();
+            if line.expect("the process is still running").contains(text) {
+                return;
+            }
+        }
+    }
+}
+
+pub(crate) fn unix_url(dir: &Path, name: &str, path: &str) -> String {
+    let socket = dir.join(name);
+    format!(
+        "weida+unix://{}{path}",
+        socket.to_str().unwrap().replace('/', "%2F")
+    )
+}
+
+pub(crate) const ANY_PORT_URL: &str = "weida://127.0.0.1:0/x";
+
+/// Parses stdout, which must be a single line of JSON.
+#[track_caller]
+pub(crate) fn stdout_json(output: &Output) -> Value {
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(text.lines().count(), 1, "{text}{}", stderr(output));
+    serde_json::from_str(&text).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn assert_percentiles_ordered(latencies: &Value) {
+    let value = |key: &str| {
+        latencies[key]
+            .as_f64()
+            .unwrap_or_else(|| panic!("{key}: {latencies}"))
+    };
+    assert!(value("min") > 0.0, "{latencies}");
+    let keys = ["min", "p50", "p90", "p99", "max"];
+    assert!(keys.map(value).is_sorted(), "{latencies}");
+    assert!(
+        value("min") <= value("avg") && value("avg") <= value("max"),
+        "{latencies}"
+    );
+}
+
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Creates a temporary file of `bytes` bytes.
+pub(crate) fn temp_file(bytes: usize) -> (tempfile::NamedTempFile, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), vec![b'x'; bytes]).unwrap();
+    let path = file.path().to_str().unwrap().to_owned();
+    (file, path)
+}
+
+/// Returns a command that runs `weida` from a shell, after the shell commands in `setup`.
+pub(crate) fn weida_after(setup: &str) -> Command {
+    let line = format!("{setup}; exec \"$0\" \"$@\"");
+    command("sh", &["-c", &line, WEIDA])
+}
+
+pub(crate) async fn next_line(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> String {
+    with_timeout(lines.next_line()).await.unwrap().unwrap()
+}
+
+/// Starts a server and returns its process, its address and its remaining stdout.
+pub(crate) async fn start_server(
+    mut command: Command,
+) -> (Child, String, Lines<impl AsyncBufRead + Unpin>) {
+    let mut child = command.spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let address = next_line(&mut lines).await;
+    (child, address, lines)
+}
+
+pub(crate) async fn stop(mut child: Child) -> ExitStatus {
+    signal(&child, "TERM").await;
+    with_timeout(child.wait()).await.unwrap()
 }

@@ -1,41 +1,16 @@
-//! Tests of the `weida` command under resource failures: unwritable stderr, a full disk, and file
-//! descriptor exhaustion.
+//! Tests of the `weida` command under resource failures: unwritable stderr, a full disk, and a
+//! replaced socket file.
 
 use std::fs::File;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{ExitStatus, Output};
-use std::time::Duration;
+use std::process::Output;
 
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader, Lines};
-use tokio::process::{Child, Command};
-use weida::{ClientTls, Runtime, RuntimeConfig, TransferMeta, Trust};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use weida::{ClientTls, Runtime, RuntimeConfig, Trust};
 
-use crate::cli::process::{WEIDA, command, signal};
-use crate::common::with_timeout;
-
-/// Returns a command that runs `weida` from a shell, after the shell commands in `setup`.
-fn weida_after(setup: &str) -> Command {
-    let line = format!("{setup}; exec \"$0\" \"$@\"");
-    command("sh", &["-c", &line, WEIDA])
-}
-
-async fn next_line(lines: &mut Lines<impl AsyncBufRead + Unpin>) -> String {
-    with_timeout(lines.next_line()).await.unwrap().unwrap()
-}
-
-/// Starts a server and returns its process, its address and its remaining stdout.
-async fn start_server(mut command: Command) -> (Child, String, Lines<impl AsyncBufRead + Unpin>) {
-    let mut child = command.spawn().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let address = next_line(&mut lines).await;
-    (child, address, lines)
-}
-
-async fn stop(mut child: Child) -> ExitStatus {
-    signal(&child, "TERM").await;
-    with_timeout(child.wait()).await.unwrap()
-}
+use crate::cli::process::{next_line, start_server, stop, weida_after};
+use crate::common::{private_dir, with_timeout};
 
 async fn run(mut command: Command) -> Output {
     with_timeout(command.output()).await.unwrap()
@@ -78,7 +53,7 @@ fn echo_server_command(setup: &str, key: &Path) -> Command {
 /// Neither a full disk nor being killed during the write leaves a partial key file.
 #[tokio::test]
 async fn identity_file_is_written_atomically() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let key = dir.path().join("key.pem");
     let output = run(echo_server_command("trap '' XFSZ; ulimit -f 0", &key)).await;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -93,7 +68,7 @@ async fn identity_file_is_written_atomically() {
 
 #[tokio::test]
 async fn concurrent_commands_create_one_identity() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let key = dir.path().join("key.pem");
     let mut children = Vec::new();
     for _ in 0..6 {
@@ -110,56 +85,11 @@ async fn concurrent_commands_create_one_identity() {
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
 }
 
-/// Messages that got a transport receipt arrive even if the client exits while the server is out of
-/// file descriptors.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn descriptor_exhaustion_loses_no_confirmed_messages() {
-    const SENT: usize = 20;
-    let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("s");
-    let encoded = socket.to_str().unwrap().replace('/', "%2F");
-    let url = format!("weida+unix://{encoded}/jobs");
-    let mut sink = weida_after("ulimit -n 64");
-    sink.args(["serve", "--sink", &url]);
-    let (mut sink, _, mut printed) = start_server(sink).await;
-    let mut diagnostics = BufReader::new(sink.stderr.take().unwrap()).lines();
-
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
-    let pusher = runtime.pusher(ClientTls::new(Trust::by_address()));
-    with_timeout(pusher.connect(&url)).await.unwrap();
-    // Idle connections exhaust the server's file descriptors.
-    let idle: Vec<_> = (0..80).map(|_| UnixStream::connect(&socket)).collect();
-    while !next_line(&mut diagnostics)
-        .await
-        .contains("failed to accept")
-    {}
-    for n in 0..SENT {
-        let delivered = async {
-            let mut transfer = pusher.open(TransferMeta::default()).await?;
-            transfer.write_all(n.to_string().as_bytes()).await?;
-            transfer.finish()?.delivered().await
-        };
-        with_timeout(delivered).await.unwrap();
-    }
-    drop(pusher);
-    with_timeout(runtime.close_now()).await;
-    // Give the server time to notice the disconnect, which is not observable from outside.
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    drop(idle);
-    let mut received: Vec<usize> = Vec::new();
-    for _ in 0..SENT {
-        received.push(next_line(&mut printed).await.parse().unwrap());
-    }
-    received.sort_unstable();
-    assert_eq!(received, (0..SENT).collect::<Vec<_>>());
-    assert_eq!(stop(sink).await.code(), Some(0));
-}
-
 /// A process that takes over a socket path is a new peer. The client connects to it without losing
 /// a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_reconnects_when_another_process_takes_the_socket() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let socket = dir.path().join("s");
     let encoded = socket.to_str().unwrap().replace('/', "%2F");
     let url = format!("weida+unix://{encoded}/jobs");

@@ -11,7 +11,7 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{Server, loopback, with_timeout};
+use crate::common::{Server, loopback, test_config, with_timeout};
 
 /// A policy that leaves its connections restricted, for the test to permit.
 #[derive(Default)]
@@ -44,8 +44,8 @@ async fn start(config: RuntimeConfig) -> (Server, Arc<ManualPolicy>) {
 #[tokio::test]
 async fn connection_has_few_streams_and_a_small_window_until_it_is_permitted() {
     const BLOCKED: Duration = Duration::from_millis(200);
-    let (server, policy) = start(RuntimeConfig::default()).await;
-    let client = Runtime::new(RuntimeConfig::default()).unwrap();
+    let (server, policy) = start(test_config()).await;
+    let client = Runtime::new(test_config()).unwrap();
     let (pusher, _unread) = server.push_pull(&client, "/in").await;
     let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
         .await
@@ -68,8 +68,8 @@ async fn connection_has_few_streams_and_a_small_window_until_it_is_permitted() {
 
 #[tokio::test]
 async fn subscriber_over_the_restricted_limit_keeps_reconnecting() {
-    let (server, policy) = start(RuntimeConfig::default()).await;
-    let client = Runtime::new(RuntimeConfig::default()).unwrap();
+    let (server, policy) = start(test_config()).await;
+    let client = Runtime::new(test_config()).unwrap();
     let subscriber = client.subscriber(Trust::by_address());
     subscriber.connect(&server.url("/out")).await.unwrap();
     for number in 0..17 {
@@ -82,12 +82,12 @@ async fn subscriber_over_the_restricted_limit_keeps_reconnecting() {
 async fn only_permitted_connections_count_against_the_limit() {
     let config = RuntimeConfig {
         max_connections: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let (server, policy) = start(config).await;
     let mut clients = Vec::new();
     for _ in 0..3 {
-        let client = Runtime::new(RuntimeConfig::default()).unwrap();
+        let client = Runtime::new(test_config()).unwrap();
         let pusher = client.pusher(Trust::by_address());
         with_timeout(pusher.connect(&server.url("/in")))
             .await
@@ -105,7 +105,7 @@ async fn only_permitted_connections_count_against_the_limit() {
 #[tokio::test]
 async fn dialed_connection_ends_with_its_trust_unless_the_address_has_the_key() {
     let server = Server::start().await;
-    let client = Runtime::new(RuntimeConfig::default()).unwrap();
+    let client = Runtime::new(test_config()).unwrap();
     let trust = TrustSource::external(Trust::pin(server.fingerprint));
     let [by_trust, by_key] = [(); 2].map(|()| client.pusher(ClientTls::new(trust.clone())));
     let url = format!("weida://{}/in", server.binding.local_addr());

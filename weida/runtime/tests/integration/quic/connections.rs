@@ -11,9 +11,10 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{HELLO, RawClient, RawServer, close_code, send_uni};
 use crate::common::relay::Relay;
-use crate::common::{Server, client, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 
 #[tokio::test]
 async fn transports_do_not_fall_back() {
@@ -37,7 +38,7 @@ async fn transports_do_not_fall_back() {
 async fn single_discovery_rejects_addresses_without_port() {
     let config = RuntimeConfig {
         discovery: Discovery::Single,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let fingerprint = Identity::generate().unwrap().fingerprint().unwrap();
@@ -61,6 +62,7 @@ impl Resolver for StaticResolver {
 /// timeout.
 #[tokio::test]
 async fn unresponsive_first_address_is_skipped() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let silent = tokio::net::UdpSocket::bind(crate::common::loopback())
         .await
@@ -70,7 +72,7 @@ async fn unresponsive_first_address_is_skipped() {
             silent.local_addr().unwrap(),
             server.binding.local_addr(),
         ])),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
@@ -185,7 +187,7 @@ async fn different_key_for_the_same_authority_is_rejected() {
     ];
     let config = RuntimeConfig {
         resolver: SharedResolver::new(Balancer(std::sync::Mutex::new(addresses))),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let trust = Trust::pin(one.fingerprint).and_pin(two.fingerprint);
@@ -210,6 +212,7 @@ async fn different_key_for_the_same_authority_is_rejected() {
 /// An unused pooled connection is reused during the linger period and closed after it.
 #[tokio::test]
 async fn unused_connection_closes_after_lingering() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let acceptor = server.listener.acceptor("/x").unwrap();
     let config = RuntimeConfig {
@@ -218,7 +221,7 @@ async fn unused_connection_closes_after_lingering() {
             keep_alive: Duration::from_millis(100),
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let url = server.url("/x");
@@ -250,7 +253,7 @@ async fn unused_connection_closes_after_lingering() {
 async fn binding_rejects_connections_above_max_connections() {
     let config = RuntimeConfig {
         max_connections: 2,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let addr = server.binding.local_addr();
@@ -284,7 +287,7 @@ async fn binding_rejects_connections_above_max_connections() {
 async fn connections_are_limited_per_authenticated_key() {
     let config = RuntimeConfig {
         max_connections_per_peer: 2,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let mtls_binding = server
@@ -331,7 +334,7 @@ async fn connections_are_limited_per_authenticated_key() {
 async fn client_follows_retry_and_handshakes_are_limited() {
     let config = RuntimeConfig {
         retry_above_handshakes: 0,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();
@@ -340,7 +343,7 @@ async fn client_follows_retry_and_handshakes_are_limited() {
 
     let config = RuntimeConfig {
         max_handshakes: 0,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let closed = Server::with_config(config).await;
     let error = with_timeout(peer.connect(&closed.url("/x")))
@@ -351,12 +354,13 @@ async fn client_follows_retry_and_handshakes_are_limited() {
 
 #[tokio::test]
 async fn hello_timeout_closes_the_connection_in_both_roles() {
+    let _clock = SteppedClock::start();
     let config = || RuntimeConfig {
         limits: Limits {
             hello_timeout_ms: 200,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config()).await;
     let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
@@ -489,13 +493,14 @@ async fn same_key_yields_the_same_peer_identity() {
 /// The server aborts an incomplete handshake long before the client gives up.
 #[tokio::test]
 async fn incomplete_handshake_times_out() {
+    let _clock = SteppedClock::start();
     let limits = Limits {
         hello_timeout_ms: 200,
         ..Limits::default()
     };
     let server = Server::with_config(RuntimeConfig {
         limits,
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .await;
     let relay = Relay::start(server.binding.local_addr()).await;
@@ -514,9 +519,10 @@ async fn incomplete_handshake_times_out() {
 /// When all handshake slots are in use, the oldest handshake is evicted.
 #[tokio::test]
 async fn stalled_handshake_is_evicted_for_a_new_client() {
+    let _clock = SteppedClock::start();
     let mut config = RuntimeConfig {
         max_handshakes: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     config.limits.hello_timeout_ms = 600_000;
     let server = Server::with_config(config).await;

@@ -11,8 +11,9 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer, stop_code};
-use crate::common::{Server, client, raw, stays_pending, with_timeout};
+use crate::common::{Server, client, raw, stays_pending, test_config, with_timeout};
 
 const RECEIPT: CursorLevel = CursorLevel::Known(Acknowledgement::TransportReceipt);
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
@@ -358,12 +359,13 @@ async fn reporter_writes_the_expected_bytes() {
 /// connection stays open.
 #[tokio::test]
 async fn reporter_times_out_without_stream_credit() {
+    let _clock = SteppedClock::start();
     let config = RuntimeConfig {
         limits: Limits {
             header_timeout_ms: 300,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let puller = server.listener.puller("/x").unwrap();

@@ -10,7 +10,7 @@ use weida::{ClientTls, Identity, Limits, Puller, Pusher, Runtime, RuntimeConfig,
 use weida_testkit::{free_address, wait_until};
 
 use crate::common::relay::Relay;
-use crate::common::{Server, TEST_TIMEOUT, with_timeout};
+use crate::common::{Server, TEST_TIMEOUT, private_dir, with_timeout};
 
 #[derive(Clone, Copy, Debug)]
 enum Executor {
@@ -34,6 +34,7 @@ const MESSAGE_BYTES: usize = 10_000;
 fn patient_config() -> RuntimeConfig {
     RuntimeConfig {
         linger: TEST_TIMEOUT,
+        shutdown_timeout: TEST_TIMEOUT,
         ..RuntimeConfig::default()
     }
 }
@@ -116,6 +117,7 @@ async fn program_that_ends_delivers_what_it_has_sent() {
         }
     }
     wait_until(|| server.binding.connection_count() == 0).await;
+    assert_eq!(server.binding.stats().closed_idle, 0);
 }
 
 /// Retransmitting needs timers, and incoming packets, after the Tokio runtime has shut down.
@@ -166,7 +168,7 @@ async fn write_to_a_unix_socket_continues_after_main_has_returned() {
     const BYTES: usize = 4 << 20;
 
     let server = Server::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let folder = private_dir();
     let socket = folder.path().join("s");
     let _binding = server.listener.bind_unix(&socket).unwrap();
     let puller = server.listener.puller("/x").unwrap();
@@ -245,13 +247,16 @@ async fn drop_does_not_block_the_executor() {
     let server = Server::start().await;
     let puller = server.listener.puller("/x").unwrap();
     let relay = Relay::start(server.binding.local_addr()).await;
-    let pusher = crate::common::client().pusher(Trust::by_address());
+    let pusher = Runtime::new(patient_config())
+        .unwrap()
+        .pusher(Trust::by_address());
     let url = server.url_via(relay.addr(), "/x");
     with_timeout(pusher.connect(&url)).await.unwrap();
     send_all(&pusher).await;
     drop(pusher);
     receive_all(&puller).await;
     wait_until(|| server.binding.connection_count() == 0).await;
+    assert_eq!(server.binding.stats().closed_idle, 0);
 }
 
 #[tokio::test]

@@ -10,11 +10,12 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer};
-use crate::common::{Server, raw, stays_pending, with_timeout};
+use crate::common::{Server, raw, stays_pending, test_config, with_timeout};
 
 pub(crate) fn datagram_config(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
-    let mut config = RuntimeConfig::default();
+    let mut config = test_config();
     config.limits.datagram_receive_bytes = weida::DEFAULT_DATAGRAM_RECEIVE_BYTES;
     adjust(&mut config.limits);
     config
@@ -132,6 +133,7 @@ async fn flow_has_the_expected_wire_format() {
 
 #[tokio::test]
 async fn datagrams_that_overtake_their_header_are_delivered() {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::start(datagram_config(|_| {})).await;
     for datagram in [&b"\x05first"[..], b"\x05second", b"\x06other"] {
         fixture.send_datagram(datagram);
@@ -240,6 +242,7 @@ async fn unaccepted_flows_count_against_the_limit() {
 
 #[tokio::test]
 async fn flows_are_rejected_by_path_and_limit() {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::start(datagram_config(|limits| limits.max_flows = 1)).await;
     let listener = &fixture.server.listener;
     let _replier = listener.replier("/r").unwrap();
@@ -300,6 +303,7 @@ async fn flows_are_rejected_by_path_and_limit() {
 /// same ID.
 #[tokio::test]
 async fn flow_id_can_be_reused_after_the_flow_ends() {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::start(datagram_config(|_| {})).await;
     let mut first = fixture.open(&flow_frame(0)).await;
     let incoming = fixture.accept_flow().await;

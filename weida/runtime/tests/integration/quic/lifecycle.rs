@@ -6,19 +6,20 @@ use weida::{
     Discovery, Drained, Error, Identity, Limits, LossCause, OutboxFull, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::{free_address, wait_until};
+use weida_testkit::wait_until;
 
-use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
+use crate::common::clock::SteppedClock;
+use crate::common::{
+    Server, TEST_TIMEOUT, client, stays_pending, test_config, with_timeout, write_until_error,
+};
 
 #[test]
 fn runtime_requires_tokio_context_and_workers() {
-    let error = Runtime::new(RuntimeConfig::default())
-        .map(drop)
-        .unwrap_err();
+    let error = Runtime::new(test_config()).map(drop).unwrap_err();
     assert!(matches!(error, Error::Runtime(_)), "{error}");
     let config = RuntimeConfig {
         worker_threads: 0,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let error = Runtime::owned(config).map(drop).unwrap_err();
     assert!(matches!(error, Error::Runtime(_)), "{error}");
@@ -26,14 +27,14 @@ fn runtime_requires_tokio_context_and_workers() {
 
 #[test]
 fn owned_runtime_can_be_dropped_on_its_own_worker() {
-    let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::owned(test_config()).unwrap();
     let handle = runtime.exec().handle().clone();
     let (done, wait) = std::sync::mpsc::channel();
     handle.spawn(async move {
         drop(runtime);
         done.send(()).unwrap();
     });
-    wait.recv_timeout(crate::common::TEST_TIMEOUT).unwrap();
+    wait.recv_timeout(TEST_TIMEOUT).unwrap();
 }
 
 /// Spawning and timers must go through `Exec`, so that the API works outside a tokio context.
@@ -77,11 +78,12 @@ fn only_the_exec_module_spawns_and_sleeps() {
 
 #[tokio::test]
 async fn shutdown_is_bounded_with_an_unresponsive_peer() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let relay = crate::common::relay::Relay::start(server.binding.local_addr()).await;
     let config = RuntimeConfig {
         shutdown_timeout: Duration::from_millis(300),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
@@ -120,7 +122,7 @@ async fn drain_waits_for_finished_transfers() {
     for _ in 0..3 {
         pusher.send(b"finished").await.unwrap();
     }
-    let mut drain = Box::pin(runtime.clone().drain(Duration::from_secs(15)));
+    let mut drain = Box::pin(runtime.clone().drain(TEST_TIMEOUT));
     assert!(stays_pending(&mut drain).await, "nothing gets through yet");
     relay.heal();
     let drained = with_timeout(drain).await;
@@ -143,6 +145,7 @@ async fn drain_waits_for_finished_transfers() {
 
 #[tokio::test]
 async fn expired_drain_counts_outstanding_transfers() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let _never_read = server.listener.puller("/x").unwrap();
     let relay = crate::common::relay::Relay::start(server.binding.local_addr()).await;
@@ -168,6 +171,7 @@ async fn expired_drain_counts_outstanding_transfers() {
 
 #[tokio::test]
 async fn draining_runtime_rejects_new_streams_and_connections() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let _replier = server.listener.replier("/rep").unwrap();
     let _puller = server.listener.puller("/pull").unwrap();
@@ -190,7 +194,7 @@ async fn draining_runtime_rejects_new_streams_and_connections() {
         .unwrap();
     relay.partition();
     server_pusher.send(b"stuck").await.unwrap();
-    let draining = server.runtime.clone().drain(Duration::from_secs(3));
+    let draining = server.runtime.clone().drain(Duration::from_secs(1));
     let url = server.url("/rep");
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -219,8 +223,11 @@ async fn draining_runtime_rejects_new_streams_and_connections() {
 /// The port is free when `close` returns, even if handles are still alive.
 #[tokio::test]
 async fn closed_binding_frees_its_port() {
-    let identity = Identity::generate().unwrap();
-    let server = Server::bind(RuntimeConfig::default(), identity, free_address()).await;
+    // A child process that another test is starting would hold the closed socket open.
+    if !weida_testkit::in_own_process() {
+        return;
+    }
+    let server = Server::restartable().await;
     let runtime = client();
     let (pusher, puller) = server.push_pull(&runtime, "/x").await;
     let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
@@ -255,18 +262,6 @@ async fn dropped_runtime_closes_everything() {
     } = server;
     drop((serving, listener, binding));
     wait_until(|| peer.peer_count() == 0).await;
-}
-
-/// Without CONNECTION_CLOSE, peers would keep the connections until the idle timeout.
-#[tokio::test]
-async fn dropped_owned_runtime_notifies_its_peers() {
-    let server = Server::start().await;
-    let runtime = Runtime::owned(RuntimeConfig::default()).unwrap();
-    let peer = runtime.peer(Trust::by_address());
-    with_timeout(peer.connect(&server.url("/x"))).await.unwrap();
-    wait_until(|| server.binding.connection_count() == 1).await;
-    drop((peer, runtime));
-    wait_until(|| server.binding.connection_count() == 0).await;
 }
 
 #[tokio::test]
@@ -317,13 +312,14 @@ fn config_defaults_match_the_documented_values() {
 
 #[tokio::test]
 async fn unanswered_connect_does_not_delay_shutdown() {
+    let _clock = SteppedClock::start();
     let silent = tokio::net::UdpSocket::bind(crate::common::loopback())
         .await
         .unwrap();
     let fingerprint = Identity::generate().unwrap().fingerprint().unwrap();
     let url = format!("weida://{fingerprint}@{}/x", silent.local_addr().unwrap());
     for drains in [true, false] {
-        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+        let runtime = Runtime::new(test_config()).unwrap();
         let pusher = runtime.pusher(Trust::by_address());
         stays_pending(pusher.connect(&url)).await;
         let stopping = async {

@@ -9,15 +9,16 @@ use weida::{
 };
 use weida_testkit::UdpRelay;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
-use crate::common::with_timeout;
+use crate::common::{test_config, with_timeout};
 
 /// Creates a runtime that never reconnects.
 fn runtime_without_reconnect(limits: Limits) -> Runtime {
     let config = RuntimeConfig {
         limits,
         reconnect: ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     Runtime::new(config).unwrap()
 }
@@ -32,6 +33,7 @@ async fn next_loss(events: &mut PeerEvents) -> LossCause {
 
 #[tokio::test]
 async fn each_loss_cause_is_reported() {
+    let _clock = SteppedClock::start();
     // The peer closes the connection: first with code 6 and a reason, then with code 10, which
     // announces a restart.
     for (code, text) in [(6_u32, "bye"), (10, "successor")] {

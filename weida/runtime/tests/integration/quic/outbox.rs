@@ -8,7 +8,7 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{Server, stays_pending, with_timeout};
+use crate::common::{Server, TEST_TIMEOUT, stays_pending, test_config, with_timeout};
 
 fn config() -> RuntimeConfig {
     RuntimeConfig {
@@ -17,7 +17,7 @@ fn config() -> RuntimeConfig {
             max: Duration::from_millis(100),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     }
 }
 
@@ -26,7 +26,7 @@ async fn stop(server: Server) -> impl AsyncFn() -> Server {
     let identity = server.identity.clone();
     let addr = server.binding.local_addr();
     with_timeout(server.runtime.close_now()).await;
-    async move || Server::bind(RuntimeConfig::default(), identity.clone(), addr).await
+    async move || Server::bind(test_config(), identity.clone(), addr).await
 }
 
 async fn wait_for_connected(events: &mut PeerEvents) {
@@ -68,7 +68,7 @@ async fn outbox_is_bypassed_while_connected() {
 
 #[tokio::test]
 async fn outbox_is_not_persisted() {
-    let server = Server::start().await;
+    let server = Server::restartable().await;
     let url = server.url("/x");
     let runtime = Runtime::new(config()).unwrap();
     let pusher = runtime.pusher(Trust::by_address());
@@ -94,7 +94,7 @@ const MESSAGE_COUNT: u8 = 50;
 
 /// Returns a pusher that has just reconnected and is slowly flushing its outbox.
 async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
-    let server = Server::start().await;
+    let server = Server::restartable().await;
     let identity = server.identity.clone();
     let addr = server.binding.local_addr();
     let runtime = Runtime::new(config()).unwrap();
@@ -107,7 +107,7 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
     for n in 0..MESSAGE_COUNT {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
-    let mut few_streams = RuntimeConfig::default();
+    let mut few_streams = test_config();
     few_streams.limits.max_concurrent_uni_streams = 4;
     let server = Server::bind(few_streams, identity, addr).await;
     let puller = server.listener.puller("/x").unwrap();
@@ -137,7 +137,7 @@ async fn dropped_pusher_still_flushes_its_outbox() {
 #[tokio::test]
 async fn drain_flushes_the_outbox_to_a_connected_peer() {
     let (runtime, pusher, _server, puller) = flushing_pusher().await;
-    let draining = with_timeout(runtime.clone().drain(Duration::from_secs(15)));
+    let draining = with_timeout(runtime.clone().drain(TEST_TIMEOUT));
     let (drained, ()) = tokio::join!(draining, assert_all_arrive(&puller));
     assert_eq!((drained.outstanding, pusher.dropped()), (0, 0));
 }
@@ -166,7 +166,7 @@ async fn drain_counts_messages_for_a_disconnected_peer() {
 /// Only `send` uses the outbox; `open` and `request` wait for a reconnect and then fail.
 #[tokio::test]
 async fn open_and_request_are_not_buffered() {
-    let server = Server::start().await;
+    let server = Server::restartable().await;
     let url = server.url("/x");
     let config = RuntimeConfig {
         send_timeout: Some(Duration::from_millis(100)),

@@ -4,7 +4,7 @@
 use weida::{Limits, RuntimeConfig};
 
 use crate::common::raw::{RawClient, close_code, is_alive, open_uni, send_uni};
-use crate::common::{Server, with_timeout};
+use crate::common::{Server, test_config, with_timeout};
 
 /// The default HELLO with the path report capability.
 const REPORTING_HELLO: &[u8] = &[
@@ -20,7 +20,7 @@ async fn connect_with_reports() -> (Server, RawClient) {
             path_report: true,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .await;
     let raw = with_timeout(RawClient::dial(server.binding.local_addr()))

@@ -9,17 +9,18 @@ mod survey;
 use weida::{Limits, RuntimeConfig};
 use weida_protocol::{DataHeader, FrameKind};
 
+use crate::common::test_config;
 use crate::quic::ordering::fixture::{DETECT, frame};
 
 fn detect_config() -> RuntimeConfig {
     RuntimeConfig {
         guarantees: DETECT,
-        ..RuntimeConfig::default()
+        ..test_config()
     }
 }
 
 fn config_with_limits(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
-    let mut config = RuntimeConfig::default();
+    let mut config = test_config();
     adjust(&mut config.limits);
     config
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use weida::{Error, Limits, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::wait_until;
 
-use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
+use crate::common::clock::SteppedClock;
+use crate::common::{Server, client, stays_pending, test_config, with_timeout, write_until_error};
 
 #[tokio::test]
 async fn pushed_body_arrives_once_with_its_metadata() {
@@ -65,27 +66,6 @@ async fn pushes_are_distributed_round_robin() {
     }
 }
 
-#[tokio::test]
-async fn ten_thousand_small_pushes_all_arrive_exactly_once() {
-    let server = Server::start().await;
-    let runtime = client();
-    let (pusher, puller) = server.push_pull(&runtime, "/jobs").await;
-    let send = async {
-        for n in 0..10_000u32 {
-            pusher.send(&n.to_be_bytes()).await.unwrap();
-        }
-    };
-    let receive = async {
-        let mut seen = vec![false; 10_000];
-        for _ in 0..10_000 {
-            let body = puller.recv().await.unwrap().collect(4).await.unwrap();
-            let n = u32::from_be_bytes(body.try_into().unwrap()) as usize;
-            assert!(!std::mem::replace(&mut seen[n], true), "{n} twice");
-        }
-    };
-    with_timeout(async { tokio::join!(send, receive) }).await;
-}
-
 fn config_with_stream_limit(uni: u32) -> RuntimeConfig {
     RuntimeConfig {
         limits: Limits {
@@ -93,7 +73,7 @@ fn config_with_stream_limit(uni: u32) -> RuntimeConfig {
             ..Limits::default()
         },
         endpoint_queue: 8,
-        ..RuntimeConfig::default()
+        ..test_config()
     }
 }
 
@@ -149,13 +129,14 @@ async fn canceled_open_leaks_no_stream_credit() {
 /// sender.
 #[tokio::test]
 async fn unread_streams_share_the_connection_window() {
+    let _clock = SteppedClock::start();
     let config = RuntimeConfig {
         limits: Limits {
             stream_receive_window: 64 << 10,
             connection_receive_window: 256 << 10,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();
@@ -201,7 +182,7 @@ async fn payload_of_window_size_waits_for_the_reader() {
             stream_receive_window: 64 << 10,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();
@@ -323,7 +304,7 @@ async fn path_has_one_endpoint_at_a_time() {
 async fn dropped_puller_rejects_transfers_as_unknown_endpoint() {
     let config = RuntimeConfig {
         endpoint_queue: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();

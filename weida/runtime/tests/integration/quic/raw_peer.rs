@@ -6,7 +6,7 @@ use std::time::Duration;
 use weida::{Error, Limits, Puller, Replier, Runtime, RuntimeConfig, TransferMeta, Trust};
 
 use crate::common::raw::{HELLO, RawClient, RawServer, is_alive, open_uni, send_uni, stop_code};
-use crate::common::{Server, client, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 
 /// A server with a puller, and a replier for checking that a connection is still alive.
 struct Fixture {
@@ -31,7 +31,7 @@ impl Fixture {
     async fn with_limits(limits: Limits) -> Self {
         let config = RuntimeConfig {
             limits,
-            ..RuntimeConfig::default()
+            ..test_config()
         };
         let server = Server::with_config(config).await;
         let replier = server.listener.replier("/e").unwrap();
@@ -70,7 +70,7 @@ async fn large_headers_are_subject_to_backpressure() {
     const SENT: usize = 64;
     let mut config = RuntimeConfig {
         endpoint_queue: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     config.limits.max_header_streams = 4;
     config.limits.connection_receive_window = 256 << 10;
@@ -196,7 +196,7 @@ async fn peer_close_maps_to_an_error_with_its_reason() {
         let server = RawServer::start("/x");
         let config = RuntimeConfig {
             reconnect: weida::ReconnectPolicy::never(),
-            ..RuntimeConfig::default()
+            ..test_config()
         };
         let runtime = Runtime::new(config).unwrap();
         let peer = runtime.peer(Trust::by_address());
@@ -237,7 +237,7 @@ async fn unread_payload_is_bounded_by_the_windows() {
             connection_receive_window: WINDOW_BYTES as u64,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let _puller = server.listener.puller("/x").unwrap();

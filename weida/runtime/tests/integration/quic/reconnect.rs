@@ -6,11 +6,12 @@ use weida::{
     ClientTls, Error, GiveUp, Identity, LossCause, OutboxFull, PeerEvent, PeerEvents,
     ReconnectPolicy, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, TrustSource,
 };
-use weida_testkit::{free_address, wait_until};
+use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
 use crate::common::relay::Relay;
-use crate::common::{Server, client, stays_pending, with_timeout};
+use crate::common::{Server, client, private_dir, stays_pending, test_config, with_timeout};
 
 fn fast_reconnect() -> RuntimeConfig {
     RuntimeConfig {
@@ -19,7 +20,7 @@ fn fast_reconnect() -> RuntimeConfig {
             max: Duration::from_millis(200),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     }
 }
 
@@ -48,8 +49,7 @@ struct RestartableServer {
 
 impl RestartableServer {
     async fn start() -> Self {
-        let identity = Identity::generate().unwrap();
-        let server = Server::bind(RuntimeConfig::default(), identity, free_address()).await;
+        let server = Server::restartable().await;
         Self {
             identity: server.identity.clone(),
             addr: server.binding.local_addr(),
@@ -71,7 +71,7 @@ impl RestartableServer {
     }
 
     async fn start_as(&mut self, identity: Identity) {
-        let config = RuntimeConfig::default();
+        let config = test_config();
         self.server = Some(Server::bind(config, identity, self.addr).await);
     }
 }
@@ -136,6 +136,7 @@ async fn operation_waits_for_the_reconnect() {
 /// idle timeout.
 #[tokio::test]
 async fn crashed_server_is_detected_when_it_restarts() {
+    let _clock = SteppedClock::start();
     let mut host = RestartableServer::start().await;
     let puller = host.server().listener.puller("/x").unwrap();
     let relay = Relay::start(host.addr).await;
@@ -206,7 +207,7 @@ async fn reconnect_rejects_a_changed_key() {
 #[tokio::test]
 async fn unreadable_ca_file_is_retried() {
     let mut host = RestartableServer::start().await;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let file = dir.path().join("ca.pem");
     let anchor = Identity::generate().unwrap().certificate_pem().unwrap();
     std::fs::write(&file, &anchor).unwrap();
@@ -240,7 +241,7 @@ async fn unreadable_ca_file_is_retried() {
 #[tokio::test]
 async fn unreadable_ca_file_at_the_server_is_retried() {
     let server = Server::start().await;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let file = dir.path().join("ca.pem");
     let client_identity = Identity::generate().unwrap();
     let key = client_identity.fingerprint().unwrap();
@@ -355,7 +356,7 @@ async fn never_policy_gives_up_immediately() {
     let server = Server::start().await;
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
@@ -389,7 +390,7 @@ async fn exhausted_policy_reports_its_attempts() {
             max_attempts: Some(3),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
@@ -431,7 +432,7 @@ async fn stop_on_peer_closed_still_reconnects_after_a_restart() {
             stop_on_peer_closed: true,
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
@@ -553,7 +554,7 @@ async fn send_fails_after_reconnecting_is_abandoned() {
     let server = Server::start().await;
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let pusher = runtime.pusher(Trust::by_address());

@@ -9,6 +9,8 @@ use weida::{
     SystemResolver, TransferMeta, Trust, TrustSource,
 };
 
+use crate::common::{TEST_TIMEOUT, private_dir};
+
 /// The first example in the documentation of the released crate.
 async fn send_request(url: &str) -> Result<()> {
     let runtime = Runtime::new(RuntimeConfig::default())?;
@@ -44,9 +46,7 @@ async fn the_documented_request_works() {
         Result::<()>::Ok(())
     };
     let both = async { tokio::join!(send_request(&url), serve) };
-    let (requested, served) = tokio::time::timeout(Duration::from_secs(20), both)
-        .await
-        .unwrap();
+    let (requested, served) = tokio::time::timeout(TEST_TIMEOUT, both).await.unwrap();
     requested.unwrap();
     served.unwrap();
 }
@@ -93,7 +93,7 @@ async fn local_binding_api_is_compatible() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let bus: weida::LocalBinding = runtime.listener().bind_inproc("names").unwrap();
     assert_eq!(bus.bus(), "names");
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let path = dir.path().join("s");
     let socket: weida::UnixBinding = runtime.listener().bind_unix(&path).unwrap();
     assert_eq!(socket.path(), path);

@@ -7,13 +7,12 @@
 use std::time::Duration;
 
 use quinn::{Connection, RecvStream};
-use weida::{
-    Dish, Error, JoinTerms, Peer, Radio, Received, Runtime, RuntimeConfig, SegmentTerms, Trust,
-};
+use weida::{Dish, Error, JoinTerms, Peer, Radio, Received, Runtime, SegmentTerms, Trust};
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer, next_frame};
-use crate::common::{Server, raw, stays_pending, with_timeout};
+use crate::common::{Server, raw, stays_pending, test_config, with_timeout};
 use crate::quic::flows::datagram_config;
 
 /// Encodes a segment for `/v` with topic `t` and payload `x`. `number` and `layer` must be
@@ -112,7 +111,7 @@ async fn radio_and_dish_have_the_expected_wire_format() {
     wait_until(|| radio.dish_count() == 0).await;
     // A join with both options.
     let raw_server = RawServer::start("/radio");
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(test_config()).unwrap();
     let dish = runtime.dish(Trust::by_address());
     let (connected, connection) = tokio::join!(
         with_timeout(dish.connect(&raw_server.url)),
@@ -130,7 +129,7 @@ async fn radio_and_dish_have_the_expected_wire_format() {
 #[tokio::test]
 async fn peer_segment_has_the_expected_wire_format() {
     let server = RawServer::start("/cam");
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(test_config()).unwrap();
     let peer: Peer = runtime.peer(Trust::by_address());
     let (connected, connection) = tokio::join!(
         with_timeout(peer.connect(&server.url)),
@@ -261,6 +260,7 @@ async fn dish_drops_stale_datagrams() {
 
 #[tokio::test]
 async fn radio_retries_a_rejected_flow_with_backoff() {
+    let _clock = SteppedClock::start();
     let server = Server::with_config(datagram_config(|_| {})).await;
     let radio = server.listener.radio("/v").unwrap();
     let raw = with_timeout(RawClient::dial(server.binding.local_addr()))
@@ -329,11 +329,11 @@ async fn new_segment_resets_a_blocked_predecessor() {
 
 #[tokio::test]
 async fn dish_above_max_subscriptions_gets_the_close_reason() {
-    let mut config = RuntimeConfig::default();
+    let mut config = test_config();
     config.limits.max_subscriptions = 2;
     let server = Server::with_config(config).await;
     let _radio = server.listener.radio("/v").unwrap();
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(test_config()).unwrap();
     let dish = runtime.dish(Trust::by_address());
     with_timeout(dish.connect(&server.url("/v"))).await.unwrap();
     for filter in ["a", "b", "c"] {

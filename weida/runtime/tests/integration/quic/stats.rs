@@ -3,7 +3,7 @@
 use weida::{ClientTrust, OutboxFull, Runtime, RuntimeConfig, ServerTls, Trust};
 use weida_testkit::wait_until;
 
-use crate::common::{Server, client, loopback, with_timeout};
+use crate::common::{Server, client, loopback, test_config, with_timeout};
 
 #[tokio::test]
 async fn totals_include_closed_connections() {
@@ -58,7 +58,7 @@ async fn totals_include_closed_connections() {
 async fn binding_counts_rejected_connections() {
     let config = RuntimeConfig {
         max_connections: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();
@@ -70,7 +70,7 @@ async fn binding_counts_rejected_connections() {
     assert!(result.is_err());
     assert!(server.binding.stats().refused_at_limit >= 1);
 
-    let strict = Runtime::new(RuntimeConfig::default()).unwrap();
+    let strict = Runtime::new(test_config()).unwrap();
     let tls = ServerTls::new(server.identity.clone()).require_client(ClientTrust::AnyKey);
     let binding = strict.listener().bind_quic(loopback(), tls).await.unwrap();
     let url = format!("weida://{}@{}/x", server.fingerprint, binding.local_addr());
@@ -87,7 +87,7 @@ async fn outbox_reports_its_depth() {
     let runtime = Runtime::new(RuntimeConfig {
         outbox_messages: 3,
         outbox_full: OutboxFull::Drop,
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let pusher = runtime.pusher(Trust::by_address());

@@ -5,8 +5,9 @@ use std::time::Duration;
 use weida::{Error, Limits, LossCause, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawServer, stop_code};
-use crate::common::{Server, client, stays_pending, with_timeout, write_until_error};
+use crate::common::{Server, client, stays_pending, test_config, with_timeout, write_until_error};
 
 #[tokio::test]
 async fn finished_transfer_outlives_its_handles() {
@@ -33,7 +34,7 @@ async fn receipt_comes_from_the_transport() {
             stream_receive_window: 64 << 10,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let runtime = client();
@@ -173,6 +174,7 @@ async fn read_limit_ignores_the_declared_length() {
 /// The deadline applies both while writing and after the FIN.
 #[tokio::test]
 async fn expired_transfer_is_reset_and_counted() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let runtime = client();
     let relay = crate::common::relay::Relay::start(server.binding.local_addr()).await;
@@ -310,7 +312,7 @@ async fn connection_loss_outcome_depends_on_the_transfer_state() {
     let server = RawServer::start("/x");
     let config = RuntimeConfig {
         reconnect: weida::ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let peer = runtime.peer(Trust::by_address());
@@ -351,6 +353,7 @@ async fn connection_loss_outcome_depends_on_the_transfer_state() {
 
 #[tokio::test]
 async fn loss_after_the_fin_is_indeterminate() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let relay = crate::common::relay::Relay::start(server.binding.local_addr()).await;
     let limits = Limits {
@@ -360,7 +363,7 @@ async fn loss_after_the_fin_is_indeterminate() {
     };
     let config = RuntimeConfig {
         limits,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let _puller = server.listener.puller("/x").unwrap();
@@ -384,13 +387,14 @@ async fn loss_after_the_fin_is_indeterminate() {
 /// Complete transfers are still delivered, and an incomplete one fails.
 #[tokio::test]
 async fn complete_transfers_survive_a_connection_loss() {
+    let _clock = SteppedClock::start();
     let config = RuntimeConfig {
         endpoint_queue: 4,
         limits: Limits {
             idle_timeout: Duration::from_millis(600),
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Server::with_config(config).await;
     let puller = server.listener.puller("/x").unwrap();
@@ -494,7 +498,7 @@ async fn lost_request_is_not_retried() {
             initial: Duration::from_millis(10),
             ..weida::ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = Runtime::new(config).unwrap();
     let requester = runtime.requester(Trust::by_address());

@@ -226,10 +226,18 @@ async fn use_of_a_cellular_line(seed: u64, loss: f64, queue_bytes: u64) -> (f64,
     pusher.connect(&fixture.url("/push")).await.unwrap();
     let start = Instant::now();
     let payload = vec![0; SIZE];
-    let receive = async { puller.recv().await.unwrap().collect(SIZE).await };
+    let receive = async {
+        // Unoptimized, `collect` takes seconds for a payload that arrives one packet at a time.
+        let mut transfer = puller.recv().await.unwrap();
+        let mut received = 0;
+        while let Some(chunk) = transfer.read_chunk(SIZE).await.unwrap() {
+            received += chunk.len();
+        }
+        received
+    };
     let (sent, received) = tokio::join!(pusher.send(&payload), receive);
     sent.unwrap();
-    assert_eq!(received.unwrap().len(), SIZE);
+    assert_eq!(received, SIZE);
     let path = pusher.connection_stats()[0].transport.unwrap().path;
     let used = SIZE as f64 / RATE as f64 / start.elapsed().as_secs_f64();
     (used, path.lost_packets as f64 / path.sent_packets as f64)

@@ -12,7 +12,7 @@ use weida::{
 };
 use weida_testkit::free_address;
 
-use crate::common::TEST_TIMEOUT;
+use crate::common::{TEST_TIMEOUT, private_dir};
 
 /// Timeout for operations that are expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -54,7 +54,7 @@ impl Fixture {
                 ((Box::new(bound), None), format!("weida+inproc://{bus}"))
             }
             Transport::Unix => {
-                let dir = tempfile::tempdir().unwrap();
+                let dir = private_dir();
                 let path = dir.path().join("w.sock");
                 let bound = listener.bind_unix(&path).unwrap();
                 let addr = UnixAddr {
@@ -241,7 +241,7 @@ fn large_request_streams_through_std_io() {
             if read == 0 {
                 break;
             }
-            assert!(chunk[..read].iter().all(|byte| *byte == 7));
+            assert!(chunk[..read] == vec![7; read]);
             total += read as u64;
         }
         assert_eq!(total, BYTES, "{transport:?}");
@@ -261,8 +261,12 @@ fn timeouts_lose_no_data() {
     assert_timed_out(puller.clone().with_wait(Duration::ZERO).recv());
     let requester = fixture.runtime.requester(Trust::by_address());
     requester.connect(&fixture.url("/rep")).unwrap();
+    // A request that times out may be canceled before it is sent, so this one stays open.
+    let (request, _reply) = requester.open(TransferMeta::default()).unwrap();
+    request.finish().unwrap();
     let requester = requester.with_wait(SHORT_TIMEOUT);
     assert_timed_out(requester.request(b"hello?"));
+    let replier = replier.with_wait(TEST_TIMEOUT);
     assert!(replier.accept().is_ok());
     assert_timed_out(requester.events().with_wait(SHORT_TIMEOUT).recv());
     assert!(started.elapsed() >= 3 * SHORT_TIMEOUT);
@@ -272,9 +276,10 @@ fn timeouts_lose_no_data() {
     pusher.connect(&fixture.url("/pull")).unwrap();
     let mut slow = pusher.open(TransferMeta::default()).unwrap();
     slow.write_all(b"half").unwrap();
-    let mut incoming = puller.recv().unwrap().with_wait(SHORT_TIMEOUT);
+    let mut incoming = puller.recv().unwrap();
     let mut half = [0; 4];
     incoming.read_exact(&mut half).unwrap();
+    let mut incoming = incoming.with_wait(SHORT_TIMEOUT);
     let error = incoming.read(&mut half).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     slow.write_all(b" and half").unwrap();

@@ -15,7 +15,7 @@ use weida::{
     Trust, UnixAddr,
 };
 
-use crate::common::TEST_TIMEOUT;
+use crate::common::{TEST_TIMEOUT, private_dir};
 
 /// A minimal executor without a tokio context. Panics on timeout.
 fn block_on<F: Future>(future: F) -> F::Output {
@@ -74,7 +74,7 @@ impl Fixture {
                 ((Box::new(bound), None), format!("weida+inproc://{bus}"))
             }
             Transport::Unix => {
-                let dir = tempfile::tempdir().unwrap();
+                let dir = private_dir();
                 let path = dir.path().join("w.sock");
                 let bound = listener.bind_unix(&path).unwrap();
                 let addr = UnixAddr {

@@ -28,7 +28,7 @@ macro_rules! on_every_transport {
 }
 pub(crate) use on_every_transport;
 
-use crate::common::TEST_TIMEOUT;
+use crate::common::{TEST_TIMEOUT, private_dir, test_config};
 
 /// The transport that a test runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,14 +58,14 @@ pub(crate) enum BindAddress {
 
 impl Fixture {
     pub(crate) async fn start(transport: Transport) -> Self {
-        Self::with_config(transport, RuntimeConfig::default()).await
+        Self::with_config(transport, test_config()).await
     }
 
     pub(crate) async fn with_config(transport: Transport, config: RuntimeConfig) -> Self {
         let address = match transport {
             Transport::Quic => BindAddress::Quic(Identity::generate().unwrap(), free_address()),
             Transport::Inproc => BindAddress::Inproc(unique_bus_name()),
-            Transport::Unix => BindAddress::Unix(Arc::new(tempfile::tempdir().unwrap())),
+            Transport::Unix => BindAddress::Unix(Arc::new(private_dir())),
         };
         Self::start_at(address, config).await
     }
@@ -161,7 +161,7 @@ pub(crate) fn fast_reconnect_client() -> Runtime {
             max: Duration::from_millis(50),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     Runtime::new(config).unwrap()
 }

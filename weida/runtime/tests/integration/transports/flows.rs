@@ -9,7 +9,7 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -35,7 +35,7 @@ fn datagram_config(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
             max: Duration::from_millis(50),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     }
 }
 
@@ -143,7 +143,7 @@ async fn flow_requires_the_capability_on_both_sides(transport: Transport) {
             if flows {
                 datagram_config(|_| {})
             } else {
-                RuntimeConfig::default()
+                test_config()
             }
         };
         let fixture = Fixture::with_config(transport, config(server_enabled)).await;

@@ -9,7 +9,7 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{trust, unique_bus_name};
 
 #[tokio::test]
@@ -69,7 +69,7 @@ async fn reconnect_happens_as_soon_as_the_name_is_bound() {
             max: Duration::from_secs(3600),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let pusher = runtime.pusher(trust());
@@ -106,7 +106,7 @@ async fn reconnect_happens_as_soon_as_the_name_is_bound() {
 async fn bus_enforces_max_connections() {
     let server = Runtime::new(RuntimeConfig {
         max_connections: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let bus = unique_bus_name();
@@ -142,7 +142,7 @@ impl LimitedServer {
         let runtime = Runtime::new(RuntimeConfig {
             max_connections,
             endpoint_queue: 1,
-            ..RuntimeConfig::default()
+            ..test_config()
         })
         .unwrap();
         let bus = unique_bus_name();
@@ -271,7 +271,7 @@ async fn unread_bytes_are_limited_by_the_stream_window() {
             stream_receive_window: 64 << 10,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let server = Runtime::new(config).unwrap();
     let bus = unique_bus_name();

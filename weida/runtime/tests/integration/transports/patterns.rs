@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weida::{
-    BusMember, Error, ErrorCode, IncomingRequest, Limits, Paired, Respondent, Runtime,
-    RuntimeConfig, Surveyor, TransferMeta,
+    BusMember, Error, ErrorCode, IncomingRequest, Limits, Paired, Respondent, Runtime, Surveyor,
+    TransferMeta,
 };
 use weida_testkit::wait_until;
 
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{
     Fixture, Transport, fast_reconnect_client, on_every_transport, trust,
 };
@@ -31,7 +32,7 @@ on_every_transport! {
 }
 
 /// A survey deadline that does not expire during a test.
-const LONG_DEADLINE: Duration = Duration::from_secs(30);
+const LONG_DEADLINE: Duration = Duration::from_secs(3600);
 const SHORT_DEADLINE: Duration = Duration::from_millis(300);
 
 // === PAIR ===
@@ -179,7 +180,7 @@ async fn pair_reconnects_after_a_restart(transport: Transport) {
         (client_pair.outbox_messages(), client_pair.outbox_bytes()),
         (1, 4)
     );
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(test_config()).unwrap();
     let (_fixture, bound) =
         Fixture::start_with_endpoints(runtime, address, |listener| listener.pair("/pair").unwrap())
             .await;
@@ -358,6 +359,7 @@ async fn survey_yields_one_error_per_failed_respondent(transport: Transport) {
 
 /// Replies after the deadline are canceled and counted as late.
 async fn survey_ends_at_its_deadline(transport: Transport) {
+    let _clock = SteppedClock::start();
     let servers = start_respondents(transport, 3).await;
     let runtime = client();
     let surveyor = connect_surveyor(&runtime, &servers).await;
@@ -377,7 +379,7 @@ async fn survey_ends_at_its_deadline(transport: Transport) {
     assert_eq!(with_timeout(run.next(16)).await.unwrap().unwrap(), b"quick");
     let before = tokio::time::Instant::now();
     assert!(with_timeout(run.next(16)).await.is_none());
-    assert!(before.elapsed() < LONG_DEADLINE / 2);
+    assert!(before.elapsed() < 2 * SHORT_DEADLINE);
     assert_eq!(run.late(), 1, "the incomplete reply is late");
     reply_with(slow, b"slow").await;
     wait_until(|| run.late() == 2).await;
@@ -527,7 +529,7 @@ async fn bus_member_reconnects_after_a_restart(transport: Transport) {
     let address = with_timeout(remote.stop()).await;
     wait_until(|| local.peer_count() == 0).await;
     assert_eq!(with_timeout(local.send(b"dropped")).await.unwrap(), 0);
-    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let runtime = Runtime::new(test_config()).unwrap();
     let (_fixture, other) = Fixture::start_with_endpoints(runtime, address, |listener| {
         listener.bus("/bus", trust()).unwrap()
     })

@@ -12,7 +12,8 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{TEST_TIMEOUT, client, stays_pending, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{TEST_TIMEOUT, client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -37,7 +38,7 @@ fn datagram_config(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
             max: Duration::from_millis(50),
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     config.limits.datagram_receive_bytes = weida::DEFAULT_DATAGRAM_RECEIVE_BYTES;
     adjust(&mut config.limits);
@@ -295,6 +296,7 @@ async fn new_segment_supersedes_an_unfinished_one(transport: Transport) {
 }
 
 async fn copies_expire_after_max_age(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtimes = [datagram_runtime(), datagram_runtime()];

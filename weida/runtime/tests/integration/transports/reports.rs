@@ -6,7 +6,7 @@
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, CursorLevel, Limits, ReportMode, RuntimeConfig, TransferMeta};
 
-use crate::common::{client, with_timeout};
+use crate::common::{client, test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, trust};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
@@ -134,7 +134,7 @@ async fn client_without_parked_connections_gets_no_report() {
             max_parked_reverse: 0,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let runtime = weida::Runtime::new(config).unwrap();
     let puller = fixture.listener.puller("/x").unwrap();

@@ -9,7 +9,8 @@ use weida::{
 };
 use weida_testkit::wait_until;
 
-use crate::common::{Server, client, stays_pending, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 
 /// Replies to one request with `body`.
 pub(crate) async fn reply_once(replier: &Replier, body: &[u8]) {
@@ -74,7 +75,7 @@ async fn clients_reconnect_to_the_successor_immediately() {
             stop_on_peer_closed: true,
             ..ReconnectPolicy::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let (one, mut one_events) = connect_requester(&runtime, &server.url("/x")).await;
@@ -112,6 +113,7 @@ async fn clients_reconnect_to_the_successor_immediately() {
 /// connection fails when that connection closes.
 #[tokio::test]
 async fn no_client_is_rejected_during_the_handover() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let _old = server.listener.replier("/x").unwrap();
     let url = server.url("/x");

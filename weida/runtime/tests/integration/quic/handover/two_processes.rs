@@ -10,7 +10,7 @@ use std::time::Duration;
 use weida::{Identity, LossCause, Runtime, RuntimeConfig, Trust};
 
 use super::one_process::{next_reconnect, reply_once, request_once};
-use crate::common::{Server, TEST_TIMEOUT, client, with_timeout};
+use crate::common::{Server, TEST_TIMEOUT, client, private_dir, with_timeout};
 
 /// Environment variable with the directory that holds the successor's identity and handover state.
 const SUCCESSOR_DIR_ENV: &str = "WEIDA_TEST_SUCCESSOR";
@@ -48,7 +48,7 @@ async fn successor_process_takes_over() {
     assert_eq!(handoff.held(), clients.len());
     let (socket, state) = handoff.into_parts();
     // The handover state is secret; the temporary directory is private to this user.
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let pem = server.identity.to_pem().unwrap();
     std::fs::write(dir.path().join("identity.pem"), pem).unwrap();
     let mut file = std::fs::File::create(dir.path().join("held")).unwrap();

@@ -1,15 +1,15 @@
 //! Tests that the runtime uses its own rustls crypto provider and never the process-wide default.
 
 use rustls::crypto::{CryptoProvider, ring};
-use weida::{Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida::{Runtime, TransferMeta, Trust};
 
-use crate::common::{Server, with_timeout};
+use crate::common::{Server, test_config, with_timeout};
 
 /// Performs one request between two runtimes.
 async fn request_once() {
     let server = Server::start().await;
     let replier = server.listener.replier("/x").unwrap();
-    let client = Runtime::new(RuntimeConfig::default()).unwrap();
+    let client = Runtime::new(test_config()).unwrap();
     let requester = client.requester(Trust::by_address());
     with_timeout(requester.connect(&server.url("/x")))
         .await

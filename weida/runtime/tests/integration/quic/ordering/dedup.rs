@@ -9,6 +9,7 @@ use super::fixture::{
     DETECT, PullFixture, REASSEMBLE, config, config_with_limits, deduplicated, message,
     without_gaps,
 };
+use crate::common::clock::SteppedClock;
 use crate::common::raw::stop_code;
 use crate::common::{stays_pending, with_timeout};
 
@@ -59,6 +60,7 @@ async fn numbers_of_another_connection_are_not_duplicates() {
 
 #[tokio::test]
 async fn number_is_forgotten_after_the_window() {
+    let _clock = SteppedClock::start();
     let window = Duration::from_millis(300);
     let fixture = PullFixture::start(config(deduplicated(DETECT, window))).await;
     fixture.send(None, &[0]).await;

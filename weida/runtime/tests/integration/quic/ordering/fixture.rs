@@ -9,7 +9,7 @@ use weida::{Deduplication, GuaranteeSet, Limits, OrderingMode, Puller, RuntimeCo
 use weida_protocol::{DataHeader, FrameHeader, FrameKind, Hello, encode_frame};
 
 use crate::common::raw::{RawClient, RawServer};
-use crate::common::{Server, raw, with_timeout};
+use crate::common::{Server, raw, test_config, with_timeout};
 
 pub(crate) const DETECT: GuaranteeSet = GuaranteeSet {
     ordering: OrderingMode::PerProducerDetect,
@@ -40,7 +40,7 @@ pub(crate) fn config_with_limits(
 ) -> RuntimeConfig {
     let mut config = RuntimeConfig {
         guarantees,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     config.reconnect.initial = Duration::from_millis(20);
     adjust(&mut config.limits);

@@ -5,7 +5,6 @@
 //! topic. See `docs/internals/wire-protocol.md#sequence-numbers`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use weida::{Runtime, TransferMeta, Trust};
 use weida_testkit::wait_until;
@@ -346,10 +345,8 @@ async fn shutdown_with_buffered_messages_closes_the_connection() {
     with_timeout(server.runtime.clone().close_now()).await;
     drop(server);
     wait_until(|| raw.connection.close_reason().is_some()).await;
-    let limit = Duration::from_secs(5);
-    tokio::time::timeout(limit, raw.connection.closed())
-        .await
-        .unwrap();
+    let reason = with_timeout(raw.connection.closed()).await;
+    assert_ne!(reason, quinn::ConnectionError::TimedOut);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -5,7 +5,7 @@ use weida_testkit::wait_until;
 
 use super::{config_with_limits, data_frame, detect_config};
 use crate::common::raw::{RawClient, RawServer, next_frame};
-use crate::common::{Server, raw, with_timeout};
+use crate::common::{Server, raw, test_config, with_timeout};
 use crate::quic::ordering::fixture::{DETECT, exchange_hello};
 
 /// Creates a bus member on its own runtime, with an unbound listener.
@@ -20,7 +20,7 @@ fn new_member(config: weida::RuntimeConfig) -> (Runtime, BusMember) {
 async fn each_copy_uses_the_path_of_its_recipient() {
     let first = RawServer::start("/b");
     let second = RawServer::start("/other");
-    let (_runtime, member) = new_member(weida::RuntimeConfig::default());
+    let (_runtime, member) = new_member(test_config());
     let mut connections = Vec::new();
     for server in [&first, &second] {
         let (joined, connection) = tokio::join!(
@@ -154,7 +154,7 @@ async fn header_above_a_members_limit_is_a_counted_drop() {
     let wide = Server::start().await;
     let narrow_member = narrow.listener.bus("/b", Trust::by_address()).unwrap();
     let wide_member = wide.listener.bus("/b", Trust::by_address()).unwrap();
-    let (_runtime, member) = new_member(weida::RuntimeConfig::default());
+    let (_runtime, member) = new_member(test_config());
     for server in [&narrow, &wide] {
         with_timeout(member.connect(&server.url("/b")))
             .await

@@ -5,19 +5,21 @@ use std::time::Duration;
 use weida::{Admission, Error, Limits, OrderingMode, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::wait_until;
 
+use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
-use crate::common::{Server, client, stays_pending, with_timeout};
+use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 
 /// Round-robin distribution ignores capacity: the pusher waits for a slow puller instead of
 /// skipping it.
 #[tokio::test]
 async fn slow_puller_is_not_skipped() {
+    let _clock = SteppedClock::start();
     let few_streams = RuntimeConfig {
         limits: Limits {
             max_concurrent_uni_streams: 4,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let slow = Server::with_config(few_streams).await;
     let fast = Server::start().await;

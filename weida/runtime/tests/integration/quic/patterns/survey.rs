@@ -6,10 +6,11 @@ use weida::{TransferMeta, Trust};
 use weida_testkit::wait_until;
 
 use super::{config_with_limits, data_frame};
+use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer};
 use crate::common::{Server, client, raw, stays_pending, with_timeout};
 
-const LONG_DEADLINE: Duration = Duration::from_secs(30);
+const LONG_DEADLINE: Duration = Duration::from_secs(3600);
 const SHORT_DEADLINE: Duration = Duration::from_millis(300);
 
 /// A reply's DATA frame with an empty header.
@@ -35,6 +36,7 @@ async fn respondent_rejects_one_way_transfers() {
 /// CANCELED.
 #[tokio::test]
 async fn late_and_unwanted_replies_are_stopped() {
+    let _clock = SteppedClock::start();
     let server = RawServer::start("/s");
     let runtime = client();
     let surveyor = runtime.surveyor(Trust::by_address());
@@ -98,6 +100,7 @@ async fn late_and_unwanted_replies_are_stopped() {
 /// A request that cannot be sent before the deadline is not sent later.
 #[tokio::test]
 async fn respondent_without_stream_credit_blocks_no_other() {
+    let _clock = SteppedClock::start();
     let full = Server::with_config(config_with_limits(|limits| {
         limits.max_concurrent_bidi_streams = 1
     }))

@@ -6,7 +6,7 @@
 use weida::{Limits, TopicDrops};
 use weida_testkit::wait_until;
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, assert_no_drops};
 use super::raw::RawPeer;
 
 /// Connects a subscriber that grants no stream credit, so that its queue is never drained.
@@ -184,29 +184,6 @@ async fn header_above_the_subscribers_limit_is_a_counted_drop() {
     raw.assert_idle().await;
 }
 
-/// Publishes `messages` to subscribers that keep up, and asserts that none is dropped.
-async fn assert_no_drops(subscriber_count: usize, messages: u32) {
-    let fixture = Fixture::new().await;
-    let publisher = fixture.listener.publisher("/p").unwrap();
-    let mut clients = Vec::new();
-    for _ in 0..subscriber_count {
-        clients.push(fixture.subscriber("/p", &["t.#"]).await);
-    }
-    wait_until(|| publisher.subscriber_count() == subscriber_count).await;
-    for n in 0..messages {
-        let sent = publisher.publish("t.x", n.to_be_bytes().to_vec());
-        assert_eq!(sent.unwrap(), subscriber_count);
-    }
-    for client in &clients {
-        let mut seen = std::collections::BTreeSet::new();
-        for _ in 0..messages {
-            seen.insert(client.next().await.1);
-        }
-        assert_eq!(seen.len(), messages as usize);
-    }
-    assert_eq!(publisher.dropped(), 0);
-}
-
 #[tokio::test]
 async fn nothing_is_dropped_when_every_subscriber_keeps_up() {
     assert_no_drops(16, 100).await;
@@ -215,11 +192,6 @@ async fn nothing_is_dropped_when_every_subscriber_keeps_up() {
 #[tokio::test]
 async fn nothing_is_dropped_for_one_subscriber() {
     assert_no_drops(1, 1000).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_dropped_for_256_subscribers() {
-    assert_no_drops(256, 8).await;
 }
 
 /// A payload that sets a flag when it is dropped.

@@ -7,8 +7,9 @@ use weida::{
     Binding, Fingerprint, Identity, IncomingTransfer, Limits, Listener, Runtime, RuntimeConfig,
     ServerTls, Subscriber, Trust,
 };
+use weida_testkit::wait_until;
 
-use crate::common::{loopback, with_timeout};
+use crate::common::{loopback, test_config, with_timeout};
 
 /// A server runtime with a QUIC listener.
 pub(crate) struct Fixture {
@@ -40,7 +41,7 @@ impl Fixture {
     ) -> Self {
         let config = RuntimeConfig {
             limits,
-            ..RuntimeConfig::default()
+            ..test_config()
         };
         let runtime = Runtime::new(config.clone()).unwrap();
         let listener = runtime.listener();
@@ -120,4 +121,27 @@ pub(crate) async fn read_message(transfer: IncomingTransfer) -> (String, Vec<u8>
     let topic = transfer.meta().topic.clone().unwrap().to_string();
     let payload = with_timeout(transfer.collect(64 << 20)).await.unwrap();
     (topic, payload.to_vec())
+}
+
+/// Publishes `messages` to subscribers that keep up, and asserts that none is dropped.
+pub(crate) async fn assert_no_drops(subscriber_count: usize, messages: u32) {
+    let fixture = Fixture::new().await;
+    let publisher = fixture.listener.publisher("/p").unwrap();
+    let mut clients = Vec::new();
+    for _ in 0..subscriber_count {
+        clients.push(fixture.subscriber("/p", &["t.#"]).await);
+    }
+    wait_until(|| publisher.subscriber_count() == subscriber_count).await;
+    for n in 0..messages {
+        let sent = publisher.publish("t.x", n.to_be_bytes().to_vec());
+        assert_eq!(sent.unwrap(), subscriber_count);
+    }
+    for client in &clients {
+        let mut seen = std::collections::BTreeSet::new();
+        for _ in 0..messages {
+            seen.insert(client.next().await.1);
+        }
+        assert_eq!(seen.len(), messages as usize);
+    }
+    assert_eq!(publisher.dropped(), 0);
 }

@@ -5,7 +5,7 @@ use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::{loopback, with_timeout};
+use crate::common::{TEST_TIMEOUT, loopback, with_timeout};
 
 #[tokio::test]
 async fn closing_a_connection_removes_its_subscriptions() {
@@ -172,10 +172,7 @@ async fn drain_waits_for_published_copies() {
         publisher.publish("a", vec![1; 4096]).unwrap();
     }
     let (drained, topics) = tokio::join!(
-        fixture
-            .runtime
-            .clone()
-            .drain(std::time::Duration::from_secs(10)),
+        fixture.runtime.clone().drain(TEST_TIMEOUT),
         client.topics(200)
     );
     assert_eq!(topics.len(), 200);

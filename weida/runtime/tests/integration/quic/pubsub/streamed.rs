@@ -11,9 +11,8 @@ use weida_testkit::wait_until;
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::with_timeout;
-
-const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::common::clock::SteppedClock;
+use crate::common::{TEST_TIMEOUT, with_timeout};
 
 fn limits_with_budget(bytes: usize) -> Limits {
     Limits {
@@ -37,7 +36,7 @@ async fn payload_larger_than_the_budget_arrives_complete() {
         for _ in 0..100 {
             assert_eq!(
                 fan_out
-                    .write_within(chunk.clone(), LONG_TIMEOUT)
+                    .write_within(chunk.clone(), TEST_TIMEOUT)
                     .await
                     .unwrap(),
                 1
@@ -61,6 +60,7 @@ async fn payload_larger_than_the_budget_arrives_complete() {
 /// A copy that misses a chunk is reset with CANCELED, never truncated.
 #[tokio::test]
 async fn slow_subscriber_loses_only_the_current_message() {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_limits(limits_with_budget(1 << 20)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
@@ -74,13 +74,13 @@ async fn slow_subscriber_loses_only_the_current_message() {
     let write = async {
         let mut written = 0;
         while fan_out.subscribers() == 2 {
-            // The other subscriber must read a chunk in this time, also on a busy machine.
-            let limit = Duration::from_secs(5);
+            // The other subscriber must read a chunk in this time.
+            let limit = Duration::from_secs(1);
             assert!(fan_out.write_within(chunk.clone(), limit).await.unwrap() >= 1);
             written += 1;
             assert!(written < 20);
         }
-        assert_eq!(fan_out.write_within("end", LONG_TIMEOUT).await.unwrap(), 1);
+        assert_eq!(fan_out.write_within("end", TEST_TIMEOUT).await.unwrap(), 1);
         assert_eq!(fan_out.finish(), 1);
         written * (1 << 20) + 3
     };
@@ -123,6 +123,7 @@ async fn write_now_never_waits() {
 
 #[tokio::test]
 async fn write_timeout_is_shared_by_all_subscribers() {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let mut stalled = Vec::new();
@@ -179,15 +180,15 @@ async fn dropping_the_handle_or_a_write_resets_all_copies() {
     let mut fan_out = publisher.open("t");
     assert_eq!(
         fan_out
-            .write_within("0123456789", LONG_TIMEOUT)
+            .write_within("0123456789", TEST_TIMEOUT)
             .await
             .unwrap(),
         2
     );
     let timeout = Duration::from_millis(100);
-    let waiting = tokio::time::timeout(timeout, fan_out.write_within("x", LONG_TIMEOUT));
+    let waiting = tokio::time::timeout(timeout, fan_out.write_within("x", TEST_TIMEOUT));
     assert!(waiting.await.is_err());
-    let after = fan_out.write_within("y", LONG_TIMEOUT).await;
+    let after = fan_out.write_within("y", TEST_TIMEOUT).await;
     assert!(matches!(after, Err(Error::Canceled)), "{after:?}");
     assert!(matches!(fan_out.write_now("y"), Err(Error::Canceled)));
     assert_eq!(fan_out.finish(), 0);
@@ -204,7 +205,7 @@ async fn oversized_chunk_or_topic_is_rejected() {
     let mut fan_out = publisher.open(&"t".repeat(256));
     let result = fan_out.write_now(vec![0; 11]);
     assert!(matches!(result, Err(Error::LimitExceeded(None))));
-    let result = fan_out.write_within(vec![0; 11], LONG_TIMEOUT).await;
+    let result = fan_out.write_within(vec![0; 11], TEST_TIMEOUT).await;
     assert!(matches!(result, Err(Error::LimitExceeded(None))));
     // The rejected writes did not affect the message.
     assert_eq!(fan_out.write_now(vec![0; 10]).unwrap(), 1);

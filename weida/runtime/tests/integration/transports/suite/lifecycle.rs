@@ -6,7 +6,7 @@ use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, Runtime, RuntimeConfig
 use weida_testkit::wait_until;
 
 use super::{connect_pusher, connect_requester, publish_one};
-use crate::common::{client, with_timeout};
+use crate::common::{TEST_TIMEOUT, client, test_config, with_timeout};
 use crate::transports::fixture::{
     Fixture, Transport, fast_reconnect_client, on_every_transport, trust,
 };
@@ -40,7 +40,7 @@ async fn subscriber_reconnects_and_resubscribes(transport: Transport) {
     };
     assert_eq!(**lost_url, *url.as_str());
     wait_until(|| subscriber.peer_count() == 0).await;
-    let fixture = Fixture::start_at(address, RuntimeConfig::default()).await;
+    let fixture = Fixture::start_at(address, test_config()).await;
     let publisher = fixture.listener.publisher("/md").unwrap();
     wait_until(|| publisher.filter_count() == 1).await;
     loop {
@@ -62,7 +62,7 @@ async fn drain_delivers_finished_transfers(transport: Transport) {
     for n in 0..100u8 {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
-    let drained = with_timeout(runtime.drain(Duration::from_secs(5))).await;
+    let drained = with_timeout(runtime.drain(TEST_TIMEOUT)).await;
     assert_eq!(drained.outstanding, 0);
     let mut received = Vec::new();
     for _ in 0..100 {
@@ -113,7 +113,7 @@ async fn request_during_a_drain_is_rejected(transport: Transport) {
     drop((response, early));
     let address = with_timeout(fixture.stop()).await;
     // The address is free even though handles are still alive.
-    drop(Fixture::start_at(address, RuntimeConfig::default()).await);
+    drop(Fixture::start_at(address, test_config()).await);
     drop(replier);
 }
 
@@ -121,7 +121,7 @@ async fn both_sides_report_the_cause_of_a_loss(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = Runtime::new(RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;

@@ -4,7 +4,7 @@ use weida::{Admission, GuaranteeSet, Limits, OrderingMode, Runtime, RuntimeConfi
 use weida_testkit::wait_until;
 
 use super::connect_pusher;
-use crate::common::with_timeout;
+use crate::common::{test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -25,7 +25,7 @@ async fn messages_are_numbered_in_order_and_gaps_reported(transport: Transport) 
                 ordering,
                 ..GuaranteeSet::CORE
             },
-            ..RuntimeConfig::default()
+            ..test_config()
         };
         let fixture = Fixture::with_config(transport, config.clone()).await;
         let runtime = Runtime::new(config).unwrap();
@@ -81,7 +81,7 @@ async fn rejected_messages_are_not_awaited(transport: Transport) {
             ordering: OrderingMode::PerProducerReassemble,
             ..GuaranteeSet::CORE
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let fixture = Fixture::with_config(transport, config.clone()).await;
     let runtime = Runtime::new(config).unwrap();
@@ -122,7 +122,7 @@ async fn reassembly_never_holds_all_streams(transport: Transport) {
             ..GuaranteeSet::CORE
         },
         limits,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let few_streams = Limits {
         max_concurrent_uni_streams: 8,

@@ -3,13 +3,11 @@
 //! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
 //! See `docs/internals/wire-protocol.md#local-transports`.
 
-use std::time::Duration;
-
 use weida::Error;
 use weida_testkit::wait_until;
 
 use super::publish_one;
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::{TEST_TIMEOUT, client, stays_pending, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -83,7 +81,7 @@ async fn streaming_publish_is_complete_or_reset(transport: Transport) {
         },
         async {
             for n in 0..32u8 {
-                let limit = Duration::from_secs(10);
+                let limit = TEST_TIMEOUT;
                 let recipients = fan_out.write_within(vec![n; 100_000], limit).await;
                 assert_eq!(recipients.unwrap(), 1);
             }

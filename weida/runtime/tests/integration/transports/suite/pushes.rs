@@ -8,7 +8,7 @@ use std::time::Duration;
 use weida::{Error, Incoming, Limits, OutgoingTransfer, Runtime, RuntimeConfig, TransferMeta};
 
 use super::{connect_pusher, connect_requester};
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
@@ -223,7 +223,7 @@ async fn open_waits_at_the_stream_limit(transport: Transport) {
     };
     let config = RuntimeConfig {
         limits,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let fixture = Fixture::with_config(transport, config.clone()).await;
     let runtime = Runtime::new(config).unwrap();
@@ -263,19 +263,18 @@ async fn open_waits_at_the_stream_limit(transport: Transport) {
 async fn full_queue_applies_backpressure(transport: Transport) {
     let config = RuntimeConfig {
         endpoint_queue: 2,
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let fixture = Fixture::with_config(transport, config).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
     let requester = connect_requester(&fixture, &runtime, "/x").await;
     let mut requests: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
-    for request in &mut requests {
-        assert!(
-            stays_pending(request).await,
-            "no request has been accepted yet"
-        );
-    }
+    let any_reply = futures_util::future::select_all(&mut requests);
+    assert!(
+        stays_pending(any_reply).await,
+        "no request has been accepted yet"
+    );
     let serve = async {
         for _ in 0..8 {
             let incoming = with_timeout(replier.accept()).await.unwrap();
@@ -301,7 +300,7 @@ async fn unread_subscription_events_apply_backpressure(transport: Transport) {
             max_parked_reverse: 1,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     };
     let fixture = Fixture::with_config(transport, config.clone()).await;
     let acceptor = fixture.listener.acceptor("/x").unwrap();

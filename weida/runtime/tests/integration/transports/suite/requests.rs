@@ -1,12 +1,10 @@
 //! Tests of request/reply and peer identity.
 
-use std::time::Duration;
-
 use tokio::task::JoinSet;
 use weida::{Error, ErrorCode, PeerIdentity, Replier, TransferMeta};
 
 use super::connect_requester;
-use crate::common::{client, stays_pending, with_timeout};
+use crate::common::{TEST_TIMEOUT, client, stays_pending, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport};
 
 on_every_transport! {
@@ -72,7 +70,7 @@ async fn drain_waits_for_the_rest_of_a_request(transport: Transport) {
     };
     let (reply, rest) = tokio::join!(with_timeout(requester.request(&body)), response);
     assert_eq!(with_timeout(reply.unwrap().collect(1)).await.unwrap(), b"");
-    let mut draining = Box::pin(runtime.drain(Duration::from_secs(15)));
+    let mut draining = Box::pin(runtime.drain(TEST_TIMEOUT));
     assert!(
         stays_pending(&mut draining).await,
         "the request has not been read yet"

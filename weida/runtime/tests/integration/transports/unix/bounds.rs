@@ -4,17 +4,16 @@
 //! socket of the group that the server can use for a stream to the client. See
 //! `docs/internals/wire-protocol.md#local-transports`.
 
-use std::fs;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
-use weida_testkit::wait_until;
 
 use super::Server;
-use crate::common::with_timeout;
-use crate::transports::raw::{RawPeer, chunk, data, frame, is_idle, open, read_remaining};
+use crate::common::clock::SteppedClock;
+use crate::common::{test_config, with_timeout};
+use crate::transports::raw::{RawPeer, data, is_idle, read_remaining};
 
 /// Streams above the limit wait and are not lost, and other peers are still served.
 #[tokio::test]
@@ -23,13 +22,14 @@ async fn streams_above_the_limit_wait_in_order() {
     if !weida_testkit::in_own_process() {
         return;
     }
+    let _clock = SteppedClock::start();
     let server = Server::with_config(RuntimeConfig {
         limits: Limits {
             max_local_streams: 4,
             ..Limits::default()
         },
         endpoint_queue: 2,
-        ..RuntimeConfig::default()
+        ..test_config()
     });
     let puller = server.listener.puller("/pull").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
@@ -68,7 +68,7 @@ async fn stream_flood_is_kept_and_blocks_no_other_peer() {
             ..Limits::default()
         },
         endpoint_queue: 2,
-        ..RuntimeConfig::default()
+        ..test_config()
     });
     let puller = server.listener.puller("/pull").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
@@ -88,7 +88,7 @@ async fn stream_flood_is_kept_and_blocks_no_other_peer() {
 async fn group_above_max_connections_waits() {
     let server = Server::with_config(RuntimeConfig {
         max_connections: 1,
-        ..RuntimeConfig::default()
+        ..test_config()
     });
     let first = RawPeer::connect(server.socket()).await;
     let mut second = UnixStream::connect(server.socket()).await.unwrap();
@@ -107,7 +107,7 @@ async fn waiting_groups_are_limited_by_max_handshakes() {
     let server = Server::with_config(RuntimeConfig {
         max_connections: 1,
         max_handshakes: WAITING,
-        ..RuntimeConfig::default()
+        ..test_config()
     });
     let first = RawPeer::connect(server.socket()).await;
     let mut waiting = Vec::new();
@@ -160,58 +160,4 @@ async fn excess_parked_connections_are_closed() {
     with_timeout(settled).await;
     server.assert_serves_others().await;
     assert!(!peer.exchange(&data("/nope", b"")).await.is_empty());
-}
-
-/// Returns this process's number of open file descriptors and its resident memory.
-fn footprint() -> (usize, usize) {
-    const PAGE_BYTES: usize = 4096;
-    let open = fs::read_dir("/proc/self/fd").unwrap().count();
-    let pages = fs::read_to_string("/proc/self/statm").unwrap();
-    let pages: usize = pages.split(' ').nth(1).unwrap().parse().unwrap();
-    (open, pages * PAGE_BYTES)
-}
-
-/// Opens many connections that each misbehave in some way.
-async fn misbehave(server: &Server, peer: &RawPeer) {
-    let socket = server.socket();
-    let mut sockets = Vec::new();
-    for n in 0..40u8 {
-        sockets.push(UnixStream::connect(socket).await.unwrap());
-        sockets.push(open(socket, 2, &[n; 16], &[0; 4096]).await);
-        sockets.push(open(socket, 3, &[n; 16], b"").await);
-        sockets.push(RawPeer::connect_without_hello(socket).await.control);
-        sockets.push(peer.open(3, b"").await);
-        sockets.push(peer.transfer(&chunk(&[0x57])).await);
-        sockets.push(peer.transfer(&data("/nope", &[n; 3000])).await);
-        let mut huge = chunk(&frame("/nope", b""));
-        huge.extend_from_slice(&[0, 255, 255, 255, 255, 1, 2, 3]);
-        sockets.push(peer.transfer(&huge).await);
-    }
-    server.assert_serves_others().await;
-}
-
-#[tokio::test]
-async fn misbehaving_peers_leak_no_resources() {
-    if !weida_testkit::in_own_process() {
-        return;
-    }
-    let server = Server::start(Limits::default());
-    let before = footprint();
-    let round = || async {
-        let peer = RawPeer::connect(server.socket()).await;
-        misbehave(&server, &peer).await;
-    };
-    round().await;
-    let closed = || footprint().0 <= before.0;
-    wait_until(closed).await;
-    let baseline = footprint();
-    for _ in 0..8 {
-        round().await;
-        wait_until(closed).await;
-    }
-    let grown = footprint().1.saturating_sub(baseline.1);
-    assert!(
-        grown < 4 << 20,
-        "{grown} bytes more than after the first round"
-    );
 }

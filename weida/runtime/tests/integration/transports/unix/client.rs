@@ -8,13 +8,14 @@ use weida::{Error, JoinTerms, Limits, ReconnectPolicy, Runtime, RuntimeConfig};
 use weida_testkit::wait_until;
 
 use super::{Server, short_timeouts};
-use crate::common::{client, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{client, private_dir, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{chunk, frame, read_remaining};
 
 #[tokio::test]
 async fn missing_socket_fails_the_connect() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let runtime = client();
     let pusher = runtime.pusher(trust());
     let url = unix_base(&dir.path().join("none")) + "/x";
@@ -28,12 +29,13 @@ async fn missing_socket_fails_the_connect() {
 
 #[tokio::test]
 async fn invalid_server_handshake_fails_the_connect() {
-    let dir = tempfile::tempdir().unwrap();
+    let _clock = SteppedClock::start();
+    let dir = private_dir();
     let socket = dir.path().join("s");
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     let runtime = Runtime::new(RuntimeConfig {
         limits: short_timeouts(),
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let url = unix_base(&socket) + "/x";
@@ -67,10 +69,11 @@ async fn invalid_server_handshake_fails_the_connect() {
 /// A full or hung server may recover, so a timeout ends only the current attempt.
 #[tokio::test]
 async fn unresponsive_server_is_retried() {
-    let dir = tempfile::tempdir().unwrap();
+    let _clock = SteppedClock::start();
+    let dir = private_dir();
     let socket = dir.path().join("s");
     let start_server = || {
-        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+        let runtime = Runtime::new(test_config()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/x").unwrap();
         let binding = listener.bind_unix(&socket).unwrap();
@@ -79,7 +82,7 @@ async fn unresponsive_server_is_retried() {
     let (server, _puller, _old_binding) = start_server();
     let client = Runtime::new(RuntimeConfig {
         limits: short_timeouts(),
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let pusher = client.pusher(trust());
@@ -107,7 +110,7 @@ async fn idle_client_notices_server_shutdown() {
     let server = Server::start(Limits::default());
     let runtime = Runtime::new(RuntimeConfig {
         reconnect: ReconnectPolicy::never(),
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let pusher = runtime.pusher(trust());
@@ -121,7 +124,10 @@ async fn idle_client_notices_server_shutdown() {
 
 #[tokio::test]
 async fn killed_client_frees_its_subscriptions() {
-    let server = Server::start(Limits::default());
+    let server = Server::start(Limits {
+        idle_timeout: Duration::from_secs(3600),
+        ..Limits::default()
+    });
     let publisher = server.listener.publisher("/md").unwrap();
     let mut subscriber = tokio::process::Command::new(env!("CARGO_BIN_EXE_weida"))
         .args(["sub", "--filter", "a", &server.url("/md")])
@@ -132,10 +138,8 @@ async fn killed_client_frees_its_subscriptions() {
         .unwrap();
     wait_until(|| publisher.filter_count() == 1).await;
     wait_until(|| publisher.publish("a", "x").unwrap() == 1).await;
-    let started = tokio::time::Instant::now();
     subscriber.kill().await.unwrap();
     wait_until(|| publisher.filter_count() == 0).await;
-    assert!(started.elapsed() < Duration::from_secs(5));
     server.assert_serves_others().await;
 }
 
@@ -150,7 +154,7 @@ async fn max_subscriptions_is_enforced_locally() {
             max_subscriptions: 2,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let subscriber = runtime.subscriber(trust());

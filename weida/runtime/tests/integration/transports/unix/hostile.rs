@@ -8,14 +8,13 @@
 
 use tokio::io::AsyncWriteExt as _;
 use weida::{
-    Acceptor, Acknowledgement, CursorLevel, Error, Incoming, IncomingFlow, Limits, RuntimeConfig,
-    TransferMeta,
+    Acceptor, Acknowledgement, CursorLevel, Error, Incoming, IncomingFlow, Limits, TransferMeta,
 };
 use weida_protocol::{DataHeader, Decoded, decode_head};
 use weida_testkit::wait_until;
 
 use super::{RESET_CANCELED, Server};
-use crate::common::{stays_pending, with_timeout};
+use crate::common::{stays_pending, test_config, with_timeout};
 use crate::transports::raw::{
     DATAGRAM_HELLO, HELLO, RawPeer, cbor_text, chunk, chunk_with_fin, credit, data, frame,
     frame_with_header, hex, read_remaining, subscription,
@@ -464,7 +463,7 @@ async fn wrong_content_length_and_invalid_trace_are_tolerated() {
 
 #[tokio::test]
 async fn reset_before_fin_cancels_the_transfer() {
-    let server = Server::with_config(RuntimeConfig::default());
+    let server = Server::with_config(test_config());
     let puller = server.listener.puller("/pull").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
     // A reset inside the header is invisible to the application.

@@ -17,7 +17,8 @@ use weida::{
 use weida_protocol::{DataHeader, Decoded, decode_head};
 
 use super::RESET_CANCELED;
-use crate::common::{stays_pending, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{private_dir, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{
     DATAGRAM_HELLO, HELLO, cbor_text, chunk, chunk_with_fin, credit, frame_with_header, hex,
@@ -56,7 +57,7 @@ impl RawServer {
         hello: &[u8],
         connect: impl AsyncFnOnce(&Runtime, String) -> (T, weida::Result<()>),
     ) -> (Self, T, weida::Result<()>) {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = private_dir();
         let socket = dir.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
         let runtime = Runtime::new(RuntimeConfig {
@@ -71,7 +72,7 @@ impl RawServer {
                 ..Limits::default()
             },
             reconnect: ReconnectPolicy::never(),
-            ..RuntimeConfig::default()
+            ..test_config()
         })
         .unwrap();
         let handshake = async {
@@ -382,6 +383,7 @@ async fn invalid_cursor_record_closes_the_group() {
 
 #[tokio::test]
 async fn truncated_messages_keep_the_group_open() {
+    let _clock = SteppedClock::start();
     let (mut server, subscriber) = connect_subscriber().await;
     let complete = published_message(b"");
     for cut in 3..complete.len() {

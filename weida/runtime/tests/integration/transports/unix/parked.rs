@@ -10,7 +10,7 @@ use weida::{Error, Limits, Runtime, RuntimeConfig};
 use weida_testkit::wait_until;
 
 use super::Server;
-use crate::common::{stays_pending, with_timeout};
+use crate::common::{private_dir, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{HELLO, RawPeer, hex, read_remaining};
 
@@ -69,7 +69,7 @@ async fn subscriber_replaces_used_parked_connections() {
             max_parked_reverse: 2,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let subscriber = runtime.subscriber(trust());
@@ -95,7 +95,7 @@ async fn subscriber_replaces_used_parked_connections() {
 /// parking.
 #[tokio::test]
 async fn canceled_connect_does_not_prevent_parking() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let socket = dir.path().join("s");
     let server_socket = UnixSocket::new_stream().unwrap();
     server_socket.bind(&socket).unwrap();
@@ -106,7 +106,7 @@ async fn canceled_connect_does_not_prevent_parking() {
             max_parked_reverse: 1,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let subscriber = runtime.subscriber(trust());
@@ -141,7 +141,7 @@ async fn canceled_connect_does_not_prevent_parking() {
 
 #[tokio::test]
 async fn subscriber_without_parked_connections_fails_locally() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = private_dir();
     let socket = dir.path().join("s");
     let listener = tokio::net::UnixListener::bind(&socket).unwrap();
     let runtime = Runtime::new(RuntimeConfig {
@@ -149,7 +149,7 @@ async fn subscriber_without_parked_connections_fails_locally() {
             max_parked_reverse: 0,
             ..Limits::default()
         },
-        ..RuntimeConfig::default()
+        ..test_config()
     })
     .unwrap();
     let subscriber = runtime.subscriber(trust());

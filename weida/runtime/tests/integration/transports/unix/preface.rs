@@ -13,7 +13,8 @@ use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
 
 use super::{RESET_CANCELED, Server, short_timeouts};
-use crate::common::{stays_pending, with_timeout};
+use crate::common::clock::SteppedClock;
+use crate::common::{stays_pending, test_config, with_timeout};
 use crate::transports::raw::{
     HELLO, RawPeer, chunk, data, frame, hex, is_idle, open, read_remaining,
 };
@@ -117,6 +118,7 @@ async fn token_is_rejected_from_another_process() {
 
 #[tokio::test]
 async fn invalid_and_slow_prefaces_are_closed() {
+    let _clock = SteppedClock::start();
     let server = Server::start(short_timeouts());
     let peer = RawPeer::connect(server.socket()).await;
     for bad in [&[0][..], &[4], &[0x57, 0, 0], b"GET / HTTP/1.1\r\n\r\n"] {
@@ -133,7 +135,7 @@ async fn invalid_and_slow_prefaces_are_closed() {
     assert_eq!(read_remaining(&mut idle).await, b"");
     assert_eq!(read_remaining(&mut slow).await, b"");
     assert!(
-        started.elapsed() >= Duration::from_millis(1490),
+        started.elapsed() >= Duration::from_millis(490),
         "the full timeout is allowed"
     );
     server.assert_serves_others().await;
@@ -143,7 +145,7 @@ async fn invalid_and_slow_prefaces_are_closed() {
 async fn idle_connections_do_not_block_new_clients() {
     let server = Server::with_config(RuntimeConfig {
         max_handshakes: 8,
-        ..RuntimeConfig::default()
+        ..test_config()
     });
     let mut idle = Vec::new();
     for _ in 0..100 {
@@ -157,6 +159,7 @@ async fn idle_connections_do_not_block_new_clients() {
 
 #[tokio::test]
 async fn control_connection_without_hello_is_closed() {
+    let _clock = SteppedClock::start();
     let server = Server::start(short_timeouts());
     let mut idle = RawPeer::connect_without_hello(server.socket()).await;
     // Streams that arrive before HELLO wait for it.
@@ -225,6 +228,7 @@ async fn violation_closes_only_its_own_group() {
 
 #[tokio::test]
 async fn slow_header_times_out_without_closing_the_group() {
+    let _clock = SteppedClock::start();
     let server = Server::start(short_timeouts());
     let peer = RawPeer::connect(server.socket()).await;
     let mut slow = peer.transfer(&chunk(&[0x57])).await;

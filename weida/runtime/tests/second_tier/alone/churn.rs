@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{TIMEOUT, eventually, wait_until};
 
-use crate::common::{Server, client, with_timeout};
+use crate::common::{Server, with_timeout};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -125,14 +125,14 @@ async fn runtime_churn_leaks_no_memory() {
     // If a client's close is lost, the server keeps the connection until the idle timeout.
     let config = RuntimeConfig {
         limits: Limits {
-            idle_timeout: TIMEOUT / 3,
-            keep_alive: TIMEOUT / 10,
+            idle_timeout: Duration::from_secs(10),
+            keep_alive: Duration::from_secs(3),
             ..Limits::default()
         },
         ..RuntimeConfig::default()
     };
     let (server, _reading) = start_server(config).await;
-    assert_no_leak(&server, client).await;
+    assert_no_leak(&server, || Runtime::new(RuntimeConfig::default()).unwrap()).await;
 }
 
 /// All connections share one runtime, which keeps unused ones for `idle_timeout`.

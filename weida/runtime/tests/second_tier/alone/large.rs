@@ -49,7 +49,7 @@ async fn large_echo_uses_constant_memory() {
         let mut reply = reply.recv().await.unwrap();
         let mut received = 0;
         while let Some(chunk) = reply.read_chunk(usize::MAX).await.unwrap() {
-            assert!(chunk.iter().all(|byte| *byte == 0xA5));
+            assert!(chunk == vec![0xA5; chunk.len()]);
             received += chunk.len();
         }
         received
