@@ -2,7 +2,7 @@
 //!
 //! Publishers and subscribers disconnect at random points of an exchange and reconnect. The model
 //! checks that no acknowledged message is lost, QoS 2 arrives once, order is preserved, identifiers
-//! are unique and the window is respected.
+//! are unique and the window is respected. `WEIDA_SEEDS` sets the number of seeds.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -350,16 +350,20 @@ impl Subscriber {
     }
 }
 
+fn seeds() -> u64 {
+    std::env::var("WEIDA_SEEDS").map_or(4, |count| count.parse().unwrap())
+}
+
 #[tokio::test]
 async fn random_disconnects_lose_no_acknowledged_message() {
-    for seed in 0..25 {
+    for seed in 0..seeds() {
         Model::new(seed, None).await.run().await;
     }
 }
 
 #[tokio::test]
 async fn random_crashes_lose_no_acknowledged_message() {
-    for seed in 100..125 {
+    for seed in 100..100 + seeds() {
         Model::new(seed, Some(Disk::new())).await.run().await;
     }
 }

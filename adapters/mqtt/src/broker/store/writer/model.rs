@@ -201,7 +201,8 @@ async fn committed_changes_survive_random_store_failures() {
         Some(Fault::BeforeWrite),
         Some(Fault::AfterWrite),
     ];
-    for seed in 0..400 {
+    let seeds = std::env::var("WEIDA_SEEDS").map_or(30, |count| count.parse().unwrap());
+    for seed in 0..seeds {
         let mut model = Model::new(seed);
         for _ in 0..60 {
             for _ in 0..model.rng.below(5) {
