@@ -23,7 +23,8 @@ use crate::codec::{
     UserProperties, Utf8Bytes, Version, Will, WillProperties,
 };
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Ends a test that hangs.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A builder for the CONNECT packet.
 #[derive(Debug, Clone)]

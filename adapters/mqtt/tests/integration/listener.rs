@@ -1,5 +1,6 @@
 //! Listener tests over loopback sockets with an in-memory route table.
 
+#[path = "../common/mod.rs"]
 mod common;
 
 mod access;
@@ -18,7 +19,6 @@ mod failover;
 mod flow;
 mod isolation;
 mod malformed;
-mod memory;
 mod model;
 mod panics;
 mod reload;

@@ -270,7 +270,8 @@ async fn publish_rate_limit_throttles_without_loss() {
     .await;
 }
 
-#[tokio::test]
+/// A login takes no virtual time. A runtime with workers keeps the real clock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn login_duration_is_recorded() {
     let config = password_config();
     let cx = MemoryRouteTable::new().context();

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{
     Encoder, Packet, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
@@ -81,11 +81,13 @@ async fn stalled_subscribers_pause_a_publisher_once_and_then_lose_messages() {
     }
     let mut source = server.client_v4("source").await;
     let sizes = [1000; 500];
-    // A pause for each subscriber or message would exceed the reader's timeout.
+    let started = Instant::now();
     tokio::join!(
         burst(&mut source, QoS::AtLeastOnce, &sizes),
         consume(&mut clients[0], &sizes)
     );
+    // A pause for each subscriber or message would take at least 19 s of virtual time.
+    assert!(started.elapsed() < Duration::from_secs(10));
     assert!(server.metrics.queue_bytes.get() <= 20 * (64 << 10));
 }
 

@@ -1,12 +1,14 @@
 //! Tests of CONNECT handling and CONNACK reason codes.
 
+use std::time::Duration;
+
 use weida_engine::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 use weida_testkit::wait_for;
 
 use crate::listener::common::log::LogCapture;
-use crate::listener::common::{Client, ConnectOptions, TestServer, config};
+use crate::listener::common::{Client, ConnectOptions, TestServer, advance_clock, config};
 use weida_mqtt::testing::user_properties;
 
 /// When the handshake limit is reached, the oldest pending connection is closed.
@@ -204,7 +206,11 @@ async fn connection_count_and_rate_are_limited_per_address() {
     config.limits.new_connections_per_second_per_ip = Count::new(1);
     let server = TestServer::with_config(config).await;
     let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
-    let _admitted = (connect("a").await, connect("b").await, connect("d").await);
+    let _admitted = (connect("a").await, connect("b").await);
+    // The third connection fits into the burst as soon as any time has passed.
+    advance_clock(Duration::from_millis(1)).await;
+    let third = connect("d").await;
+    assert_eq!(third.connack_reason(), Some(ReasonCode::Success));
     let refused = Client::via_proxy(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(
         refused.connack_reason(),

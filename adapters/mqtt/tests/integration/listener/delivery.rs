@@ -19,6 +19,8 @@ use crate::listener::common::{
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// Longer than the time after which a subscriber counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(6);
+/// Virtual time. A message must not have to wait until a slow subscriber stalls after 30 s.
+const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
@@ -76,7 +78,7 @@ impl RouteFixture {
 
     /// Waits until the route has acknowledged `count` messages in total.
     async fn wait_for_acknowledged(&mut self, count: usize) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + MAX_DELAY;
         while self.acknowledged().await < count && Instant::now() < deadline {}
         assert_eq!(self.acknowledged, count);
     }
@@ -131,7 +133,8 @@ fn settings() -> RouteSettings {
 async fn receive(client: &mut Client, numbers: std::ops::Range<u8>) -> Vec<Publish> {
     let mut received = Vec::new();
     for number in numbers {
-        let publish = client.next_message().await;
+        let publish = tokio::time::timeout(MAX_DELAY, client.next_message()).await;
+        let publish = publish.unwrap();
         assert_eq!(publish.payload[0], number);
         received.push(publish);
     }

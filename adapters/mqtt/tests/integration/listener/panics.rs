@@ -42,9 +42,14 @@ async fn panicking_connection_releases_its_session() {
     );
     victim.publish("faulty/x", b"panic", QoS::AtLeastOnce).await;
     wait_for("the session ends", || server.metrics.sessions.get() == 1).await;
-    assert_eq!(server.metrics.closed(CloseCause::Internal).get(), 1);
-    assert_eq!(server.metrics.inflight.get(), 0);
-    assert_eq!(server.metrics.queue_messages.get(), 0);
+    let closed = || server.metrics.closed(CloseCause::Internal).get();
+    wait_for("the close is counted", || closed() == 1).await;
+    wait_for("nothing is in flight", || {
+        server.metrics.inflight.get() == 0
+    })
+    .await;
+    let queued = || server.metrics.queue_messages.get();
+    wait_for("the queue is released", || queued() == 0).await;
     assert_eq!(
         other.publish_acked("left/here", b"x").await,
         ReasonCode::NoMatchingSubscribers,

@@ -1,50 +1,15 @@
 //! Withdrawn credentials and permissions, for connections and for what clients have left behind.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use weida_engine::access::auth::Ban;
 use weida_engine::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode};
-use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
+use weida_mqtt::config::AuthMethod;
 use weida_testkit::wait_for;
 
-use crate::listener::common::{
-    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, password_config,
-    persistent_options,
-};
-
-/// Returns a configuration in which `bob` may do everything, and `ann` may use `topics`.
-fn config(topics: &str) -> Config {
-    let mut config = password_config();
-    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
-    config.acl = vec![
-        allow("user:bob", &["#"], &["#"]),
-        allow("user:ann", &[topics], &[topics]),
-    ];
-    config
-}
-
-fn ann() -> ConnectOptions {
-    persistent_options("ann").login("ann", "ann")
-}
-
-async fn subscribed_bob(server: &TestServer) -> Client {
-    let mut bob = Client::connect(server.addr, ConnectOptions::v5("bob").login("bob", "bob")).await;
-    bob.subscribe("#", QoS::AtMostOnce).await;
-    bob
-}
-
-/// Returns the topics that arrive before a message that the client publishes to itself now.
-async fn received_topics(client: &mut Client) -> Vec<String> {
-    client.publish("end", b"", QoS::AtMostOnce).await;
-    let mut topics = Vec::new();
-    loop {
-        match client.next_message().await.topic.as_str() {
-            "end" => return topics,
-            topic => topics.push(topic.to_owned()),
-        }
-    }
-}
+use crate::listener::common::users::{ann, config, received_topics, subscribed_bob};
+use crate::listener::common::{Client, ConnectOptions, Disk, TestServer, advance_clock, allow};
 
 #[tokio::test]
 async fn connection_ends_with_its_credential() {
@@ -94,25 +59,6 @@ async fn banned_client_does_not_take_a_session_over() {
     let refused = Client::try_connect(server.addr, ConnectOptions::v5("id")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::Banned));
     connected.ping().await;
-}
-
-#[tokio::test]
-async fn will_is_published_when_the_token_expires() {
-    let mut config = config("#");
-    config.listeners[0].common.auth = vec![AuthMethod::Jwt];
-    let server = TestServer::with_config(config).await;
-    let mut bob = subscribed_bob(&server).await;
-    let token = "t".repeat(4096);
-    server.users.set("ann", &token);
-    let expiry = SystemTime::now() + Duration::from_secs(1);
-    server.users.set_expiry("ann", expiry);
-    let options = ann().login("ann", &token).will("will", "x", None);
-    let mut client = Client::connect(server.addr, options).await;
-    wait_for("the expiry", || SystemTime::now() > expiry).await;
-    server.security.sweep();
-    let code = client.wait_closed().await;
-    assert_eq!(code, Some(ReasonCode::MaximumConnectTime));
-    assert_eq!(received_topics(&mut bob).await, ["will"]);
 }
 
 #[tokio::test]

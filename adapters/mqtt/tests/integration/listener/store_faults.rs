@@ -207,7 +207,6 @@ async fn full_store_rejects_publishes_and_recovers() {
     let mut acked = 0;
     loop {
         first.publish("x", b"", QOS1).await;
-        // A slow acknowledgement on a busy machine must not look like a full store.
         match tokio::time::timeout(Duration::from_secs(2), first.next()).await {
             Ok(Some(Packet::PubAck(ack))) => assert_eq!(ack.reason, ReasonCode::Success),
             Ok(other) => panic!("expected PUBACK, got {other:?}"),

@@ -1,7 +1,9 @@
 //! A test server with an in-memory route table, and configuration helpers.
 
+mod clock;
 pub(crate) mod disk;
 pub(crate) mod log;
+pub(crate) mod users;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,11 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::access::auth::Security;
 use weida_engine::access::auth::testing::Users;
 use weida_engine::adapter::Process;
+use weida_engine::config::Time;
 use weida_engine::store::StoreClock;
 use weida_engine::{
     AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
@@ -28,11 +31,12 @@ use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use disk::Disk;
 pub(crate) use weida_mqtt::testing::{Client, ConnectOptions};
-use weida_testkit::wait_for;
+use weida_testkit::{TIMEOUT, wait_for};
 
 pub(crate) const HOUR: u32 = 3600;
 
-/// A running MQTT server, stopped on drop.
+/// A running MQTT server, stopped on drop. Starting one switches the test to virtual time; see
+/// [`clock`].
 pub(crate) struct TestServer {
     /// The first IP address. It is unspecified if there are only Unix sockets.
     pub(crate) addr: SocketAddr,
@@ -73,7 +77,10 @@ pub(crate) fn persistent_options(id: &str) -> ConnectOptions {
 }
 
 pub(crate) fn listener(name: &str, bind: &str) -> Listener {
-    Listener::new(name, bind.parse().unwrap(), AuthMethod::Anonymous)
+    let mut listener = Listener::new(name, bind.parse().unwrap(), AuthMethod::Anonymous);
+    // A test that expects a bad handshake to be closed must not pass through this timeout.
+    listener.common.handshake_timeout = Some(Time::new(u64::from(HOUR) * 1000));
+    listener
 }
 
 /// Returns the context of a new process.
@@ -216,6 +223,7 @@ impl TestServer {
         cx: &ComponentContext,
         store: Option<Arc<disk::DiskHandle>>,
     ) -> Self {
+        clock::start();
         let users = Users::new(&[("ann", "ann"), ("bob", "bob")]);
         cx.security().set_authenticator(Arc::new(users.clone()));
         let (handle, task) = MqttServer::new(config, cx).await.unwrap();
@@ -290,7 +298,12 @@ impl TestServer {
     /// Stops the server and returns its drain report.
     pub(crate) async fn stop(mut self) -> DrainReport {
         self.stop.cancel();
-        let joined = tokio::time::timeout(Duration::from_secs(20), self.tasks.join_next()).await;
+        let mut joined = timeout(Duration::from_millis(100), self.tasks.join_next()).await;
+        if joined.is_err() {
+            // Skip the second for which the server waits for its clients to close their sockets.
+            advance_clock(Duration::from_millis(900)).await;
+            joined = timeout(TIMEOUT, self.tasks.join_next()).await;
+        }
         joined.unwrap().unwrap().unwrap().unwrap()
     }
 }
@@ -301,11 +314,9 @@ impl Drop for TestServer {
     }
 }
 
-/// Advances tokio's clock.
+/// Advances the virtual time that a [`TestServer`] has started.
 pub(crate) async fn advance_clock(time: Duration) {
-    tokio::time::pause();
     tokio::time::advance(time).await;
-    tokio::time::resume();
 }
 
 /// Like [`config`], with password authentication.

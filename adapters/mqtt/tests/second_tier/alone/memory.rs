@@ -6,7 +6,7 @@ use std::time::Duration;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use weida_mqtt::codec::{Packet, QoS, Version};
 
-use crate::listener::common::{Client, ConnectOptions, TestServer, advance_clock};
+use crate::common::{Client, ConnectOptions, TestServer, advance_clock};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

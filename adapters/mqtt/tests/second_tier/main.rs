@@ -1,0 +1,8 @@
+//! Tests that `cargo test` runs only when this program is named.
+
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+mod alone;
+#[allow(dead_code, reason = "the first tier uses the rest")]
+#[path = "../common/mod.rs"]
+mod common;
