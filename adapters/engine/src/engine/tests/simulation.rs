@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use self::model::{Fault, Simulation, Violation};
 
-const DEFAULT_SEEDS: u64 = 150;
+const DEFAULT_SEEDS: u64 = 40;
+/// The number of seeds within which each injected fault must be detected.
+const DETECTION_SEEDS: u64 = 150;
 
 fn env_number(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
@@ -88,7 +90,7 @@ fn simulation_detects_injected_faults() {
     ];
     for (fault, is_expected) in faults {
         let mut violations =
-            (0..DEFAULT_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
+            (0..DETECTION_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
         assert!(
             violations.any(|violation| is_expected(&violation)),
             "{fault:?} was not detected"

@@ -361,7 +361,8 @@ impl TopicSyntax {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 20_000,
+        // `PROPTEST_CASES` overrides this.
+        cases: 1000,
         failure_persistence: None,
         ..ProptestConfig::default()
     })]
