@@ -134,10 +134,13 @@ async fn connection_is_closed_when_its_identity_expires() {
     let (sender, mut closed) = tokio::sync::mpsc::channel(1);
     let close = move |why| sender.try_send((why, SystemTime::now())).unwrap();
     let identity = Identity::user("ann").with_expiry(expiry);
-    let _guard = security.register(&identity, client(1), close).unwrap();
-    let (why, at) = tokio::select! {
-        closed = closed.recv() => closed.unwrap(),
-        never = security.run() => match never {},
+    let (why, at) = match security.register(&identity, client(1), close) {
+        Ok(_guard) => tokio::select! {
+            closed = closed.recv() => closed.unwrap(),
+            never = security.run() => match never {},
+        },
+        // The expiry follows the system clock, and this thread may have stalled until then.
+        Err(why) => (why, SystemTime::now()),
     };
     assert!(why == Revocation::Expired && at >= expiry);
 }
