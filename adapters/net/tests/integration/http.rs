@@ -1,120 +1,22 @@
 //! The HTTP client against a hyper server on loopback.
 
-use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
-use hyper::service::service_fn;
-use hyper::{HeaderMap, Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use http_body_util::BodyExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use weida_engine::config::{ClientTlsConfig, Diagnostics, testing};
 use weida_net::http::{
-    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, URLS, full_body,
-    read_body,
+    BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, full_body, read_body,
 };
 use weida_net::{Disconnect, ServerTls};
-use weida_testkit::{TestCa, eventually, free_port};
+use weida_testkit::{TIMEOUT, TestCa, eventually, free_port};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-#[derive(Default)]
-struct Counts {
-    requests: AtomicUsize,
-    opened: AtomicUsize,
-    closed: AtomicUsize,
-}
-
-/// Responds with the request's head, except to `/close` and `/hang`.
-async fn serve(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    is_http2: bool,
-    counts: Arc<Counts>,
-) {
-    counts.opened.fetch_add(1, SeqCst);
-    let service = service_fn(|request: Request<Incoming>| {
-        counts.requests.fetch_add(1, SeqCst);
-        async move {
-            match request.uri().path() {
-                "/close" => return Err("closed on request"),
-                "/hang" => pending().await,
-                _ => {}
-            }
-            let head = format!("{} {:?}", request.uri(), request.headers());
-            let trailers = HeaderMap::from_iter([("end".parse().unwrap(), 1.into())]);
-            let trailers = std::future::ready(is_http2.then_some(Ok(trailers)));
-            let body = Full::<Bytes>::from(head).with_trailers(trailers);
-            Ok(Response::new(body))
-        }
-    });
-    let stream = TokioIo::new(stream);
-    let http1 = http1::Builder::new();
-    let http2 = http2::Builder::new(TokioExecutor::new());
-    drop(if is_http2 {
-        http2.serve_connection(stream, service).await
-    } else {
-        http1.serve_connection(stream, service).await
-    });
-    counts.closed.fetch_add(1, SeqCst);
-}
-
-fn client(url: &str, options: HttpOptions) -> HttpClient {
-    HttpClient::new(HttpEndpoint::Url(URLS.parse(url).unwrap()), options)
-}
-
-async fn start(options: HttpOptions) -> (HttpClient, Arc<Counts>, JoinSet<()>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let counts = Arc::<Counts>::default();
-    let mut task = JoinSet::new();
-    let shared = Arc::clone(&counts);
-    task.spawn(async move {
-        let mut connections = JoinSet::new();
-        while let Ok((stream, _)) = listener.accept().await {
-            connections.spawn(serve(stream, false, Arc::clone(&shared)));
-        }
-    });
-    (client(&url, options), counts, task)
-}
-
-fn request(path: &str) -> Request<Bytes> {
-    Request::post(path).body(Bytes::new()).unwrap()
-}
-
-async fn post(client: &HttpClient, path: &str) -> Result<String, HttpError> {
-    let response = client.send(request(path).map(full_body)).await?;
-    let mut body = Vec::new();
-    (read_body(response.into_body(), 1024, &mut body).await).unwrap();
-    Ok(String::from_utf8(body).unwrap())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_has_no_more_connections_than_concurrent_requests_and_closes_them() {
-    for concurrency in [1, 4] {
-        let (client, counts, _server) = start(HttpOptions::default()).await;
-        let worker = async |_| {
-            for _ in 0..200 {
-                post(&client, "/").await.unwrap();
-            }
-        };
-        join_all((0..concurrency).map(worker)).await;
-        let opened = counts.opened.load(SeqCst);
-        assert!(opened <= concurrency, "{opened} connections");
-        assert_eq!(counts.requests.load(SeqCst), 200 * concurrency);
-        drop(client);
-        let are_closed = || counts.closed.load(SeqCst) == counts.opened.load(SeqCst);
-        assert!(eventually(are_closed, TIMEOUT).await);
-    }
-}
+use crate::common::{client, post, request, serve, start};
 
 #[tokio::test]
 async fn failure_closes_idle_connections_while_another_request_is_slow() {
@@ -167,7 +69,6 @@ async fn only_a_repeatable_request_on_a_reused_connection_is_sent_twice() {
 #[tokio::test]
 async fn error_says_whether_the_request_may_have_arrived() {
     let options = || HttpOptions {
-        connect_timeout: Duration::from_secs(1),
         response_timeout: Duration::from_millis(50),
         ..HttpOptions::default()
     };
@@ -185,7 +86,11 @@ async fn error_says_whether_the_request_may_have_arrived() {
     // The handshake outlasts the response timeout.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", silent.local_addr().unwrap());
-    let error = post(&client(&url, options()), "/").await.unwrap_err();
+    let options = HttpOptions {
+        connect_timeout: Duration::from_secs(1),
+        ..options()
+    };
+    let error = post(&client(&url, options), "/").await.unwrap_err();
     assert!(matches!(error, HttpError::Connect(cause) if cause == Disconnect::TIMED_OUT));
 }
 

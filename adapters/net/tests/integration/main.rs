@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+#[path = "../common/mod.rs"]
+mod common;
 mod dial;
 mod http;
 mod oauth;
