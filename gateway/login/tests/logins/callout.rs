@@ -5,7 +5,7 @@ use weida_engine::access::auth::LoginError;
 use weida_engine::config::AuthMethod::{Http, Password};
 use weida_engine::config::{Secret, Time};
 use weida_login::{CalloutConfig, CredentialConfig};
-use weida_testkit::eventually;
+use weida_testkit::{TIMEOUT, eventually};
 
 use crate::server::Server;
 use crate::{LoginFixture, passwords};
@@ -107,7 +107,7 @@ async fn hanging_server_delays_no_cached_or_local_user_and_the_cache_fails_close
 
     server.state.lock().response = None;
     let (hung, ()) = tokio::join!(gateway.log_in("ann", "other"), async {
-        assert!(eventually(|| server.request_count() == 2, Duration::from_secs(30)).await);
+        assert!(eventually(|| server.request_count() == 2, TIMEOUT).await);
         gateway.log_in("ann", "secret").await.unwrap();
         gateway.log_in("local", "secret").await.unwrap();
         tokio::time::pause();
@@ -124,7 +124,7 @@ async fn hanging_requests_do_not_block_other_logins() {
     server.state.lock().response = None;
     let hanging = futures_util::future::join_all((0..70).map(|_| gateway.log_in("eve", "x")));
     let bystander = async {
-        assert!(eventually(|| server.request_count() == 70, Duration::from_secs(20)).await);
+        assert!(eventually(|| server.request_count() == 70, TIMEOUT).await);
         server.respond(200, ALLOW);
         gateway.log_in("ann", "secret").await.unwrap();
     };

@@ -12,13 +12,19 @@ use weida_engine::access::auth::{ClientInfo, LoginError};
 use weida_engine::config::AuthMethod::{Jwt, Password};
 use weida_engine::config::Secret;
 use weida_login::{CredentialConfig, JwtConfig};
-use weida_testkit::eventually;
+use weida_testkit::{TIMEOUT, eventually};
 
 use crate::server::Server;
 use crate::{LoginFixture, fixture, passwords};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
-const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Skips the shortest time between two fetches of the keys. No fetch may be in progress.
+async fn skip_fetch_interval() {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(2)).await;
+    tokio::time::resume();
+}
 
 fn now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs()
@@ -236,6 +242,7 @@ async fn refresh_finds_a_withdrawn_key_without_a_login() {
     let gateway = LoginFixture::start(&[Jwt], &config);
     let identity = gateway.log_in("", &ed25519(1).1).await.unwrap();
     server.respond(200, &key_set(&[2]));
+    skip_fetch_interval().await;
     gateway.credentials.refresh_keys();
     assert!(eventually(|| !identity.is_accepted(), TIMEOUT).await);
 }
@@ -248,6 +255,7 @@ async fn key_set_without_a_usable_key_withdraws_the_last_one() {
     let gateway = LoginFixture::start(&[Jwt], &remote);
     let identity = gateway.log_in("", &ed25519(1).1).await.unwrap();
     server.respond(200, &symmetric.to_string());
+    skip_fetch_interval().await;
     gateway.log_in("", &signed(json!({}))).await.unwrap_err();
     assert!(!identity.is_accepted());
     assert!(gateway.credentials.key_problems()["idp"].contains("no usable key"));
@@ -323,11 +331,13 @@ async fn key_server_that_lies_or_hangs_affects_only_unknown_keys() {
 
     assert!(gateway.credentials.key_problems().is_empty());
     server.respond(200, r#"{"keys": [{"error": "try later"}]}"#);
+    skip_fetch_interval().await;
     let error = gateway.log_in("", &unknown).await.unwrap_err();
     assert!(matches!(error, LoginError::Unavailable(_)), "{error}");
     assert!(gateway.credentials.key_problems()["idp"].starts_with("cannot fetch"));
 
     server.state.lock().response = None;
+    skip_fetch_interval().await;
     let (error, ()) = tokio::join!(gateway.log_in("", &unknown), async {
         assert!(eventually(|| server.request_count() == 3, TIMEOUT).await);
         tokio::time::pause();
