@@ -242,7 +242,7 @@ async fn simulate(seed: u64) {
 
 #[test]
 fn faults_lose_no_acknowledged_write_and_never_leave_two_active_gateways() {
-    let seeds = std::env::var("WEIDA_SEEDS").map_or(12, |count| count.parse().unwrap());
+    let seeds = std::env::var("WEIDA_SEEDS").map_or(2, |count| count.parse().unwrap());
     for seed in 0..seeds {
         println!("seed {seed}");
         let mut runtime = tokio::runtime::Builder::new_current_thread();

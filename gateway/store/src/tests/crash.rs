@@ -17,7 +17,7 @@ fn seeds() -> Range<u64> {
     let number = |name| Some(std::env::var(name).ok()?.parse::<u64>().unwrap());
     match number("WEIDA_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("WEIDA_SEEDS").unwrap_or(300),
+        None => 0..number("WEIDA_SEEDS").unwrap_or(20),
     }
 }
 

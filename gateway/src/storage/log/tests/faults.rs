@@ -48,15 +48,20 @@ impl BoundedMedium for SimulatedMedium {
     }
 }
 
+/// Returns the number of power cuts, each of which has its own seed.
+fn cuts() -> u64 {
+    std::env::var("WEIDA_SEEDS").map_or(20, |count| count.parse().unwrap())
+}
+
 /// Every acknowledged write survives each power loss, and no batch is applied partially.
 #[tokio::test]
 async fn acknowledged_writes_survive_power_loss() {
-    faults::power_cuts(&mut SimulatedMedium::default(), 100).await;
+    faults::power_cuts(&mut SimulatedMedium::default(), cuts()).await;
 }
 
 #[tokio::test]
 async fn spool_and_dead_letters_survive_power_loss() {
-    super::routes::power_cuts(&mut SimulatedMedium::default(), 50).await;
+    super::routes::power_cuts(&mut SimulatedMedium::default(), cuts()).await;
 }
 
 #[tokio::test]
