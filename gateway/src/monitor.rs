@@ -370,6 +370,12 @@ impl GatewayState {
         self.last_tick.store(millis, Ordering::Relaxed);
     }
 
+    /// Keeps the liveness probe passing in a test that runs no event loop.
+    #[cfg(test)]
+    pub(crate) fn assume_alive(&self) {
+        self.last_tick.store(u64::MAX, Ordering::Relaxed);
+    }
+
     /// Updates the rates and alarms. The event loop calls this once a second.
     pub fn sample(&self, now: Instant) {
         self.monitor.sample(self, now);

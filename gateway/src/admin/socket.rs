@@ -67,6 +67,10 @@ mod tests {
 
     #[test]
     fn only_a_stale_socket_is_replaced() {
+        // A child process of another test could inherit the socket, and keep it open.
+        if !weida_testkit::in_own_process() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let socket_at = |name: &str| AdminSocket {
             path: dir.path().join(name),

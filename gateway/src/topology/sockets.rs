@@ -180,6 +180,10 @@ mod tests {
 
     #[test]
     fn probe_reports_occupied_paths_and_leaves_nothing_behind() {
+        // A child process of another test could inherit the socket, and keep it open.
+        if !weida_testkit::in_own_process() {
+            return;
+        }
         let folder = tempfile::tempdir().unwrap();
         let path_of = |name: &str| folder.path().join(name);
         let result = |path: &Path| probe_unix_path(path).map_err(|error| error.kind());

@@ -46,7 +46,7 @@ fn tls_request_with_headers(
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let session = ClientConnection::new(Arc::new(config), name).unwrap();
     let stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = StreamOwned::new(session, stream);
     let (line, body) = request.split_once('\n').unwrap_or((request, ""));
     let length = body.len();

@@ -122,7 +122,7 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     };
     state.set_audit(AuditLog::open(&audit).unwrap());
     state.record_rejection(&Rejection::new("devices", RefusedOp::Connect, "limit"));
-    state.audit().close();
+    state.audit().close_and_wait();
     for second in 0..3 {
         state.sample(Instant::now() + Duration::from_secs(second));
     }

@@ -94,7 +94,7 @@ fn roles_are_enforced_and_rejections_audited() {
             "{path}"
         );
     }
-    state.audit().close();
+    state.audit().close_and_wait();
     let text = std::fs::read_to_string(file).unwrap();
     let lines: Vec<Value> = text
         .lines()

@@ -26,8 +26,7 @@ fn publish(server: &AdminServer, role: &str, message: &Value) -> (u16, Value) {
 /// Opens a tap, and returns its JSON lines after the first.
 fn open_tap(server: &AdminServer) -> impl Iterator<Item = Value> + use<> {
     let mut stream = TcpStream::connect(server.address()).unwrap();
-    let timeout = Some(Duration::from_secs(30));
-    stream.set_read_timeout(timeout).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request = "GET /api/v1/routes/up/tap HTTP/1.0\r\nauthorization: Bearer operate\r\n\r\n";
     stream.write_all(request.as_bytes()).unwrap();
     let lines = BufReader::new(stream).lines().map(Result::unwrap);
@@ -66,7 +65,7 @@ fn tap_and_publish_need_the_operate_role_and_are_audited() {
         [json!({ "end": { "reason": "reload" } })]
     );
 
-    state.audit().close();
+    state.audit().close_and_wait();
     let audit = std::fs::read_to_string(file).unwrap();
     assert!(audit.contains("route-tap") && audit.contains("route-publish"));
     assert!(!audit.contains("confidential"), "{audit}");

@@ -1,10 +1,9 @@
 use weida_engine::adapter::members::GatewayView;
-use weida_testkit::eventually;
+use weida_testkit::{TIMEOUT, eventually};
 
 use super::*;
 
 const LEASE: Duration = Duration::from_secs(20);
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Gateway {
     transport: Transport,

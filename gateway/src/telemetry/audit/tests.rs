@@ -1,6 +1,18 @@
+use std::sync::mpsc::RecvTimeoutError;
+
 use serde_json::json;
+use weida_testkit::TIMEOUT;
 
 use super::*;
+
+impl AuditLog {
+    /// Like [`close`](Self::close), but also waits for a writer that exceeds `CLOSE_TIMEOUT`.
+    pub(crate) fn close_and_wait(&self) {
+        let Writer { lines, done } = self.writer.lock().take().unwrap();
+        drop(lines);
+        assert_ne!(done.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Timeout));
+    }
+}
 
 fn settings(path: &Path, rotate_bytes: u64) -> AuditSettings {
     AuditSettings {
@@ -20,7 +32,7 @@ fn modified_or_missing_line_breaks_the_chain() {
         for number in 0..3 {
             audit.record("reload", "uid 0", json!({ "run": run, "number": number }));
         }
-        audit.close();
+        audit.close_and_wait();
         assert_eq!(audit.written(), 3);
     }
     let text = fs::read_to_string(&path).unwrap();
@@ -43,7 +55,7 @@ fn rotation_deletes_the_oldest_file() {
     for number in 0..5 {
         audit.record("test", "absent", json!({ "number": number }));
     }
-    audit.close();
+    audit.close_and_wait();
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     let all = ["audit.jsonl.2", "audit.jsonl.1", "audit.jsonl"]
         .map(read)
@@ -97,7 +109,7 @@ fn rejections_are_rate_limited() {
     }
     audit.record_rejection(None, "absent", json!({}));
     audit.record("reload", "uid 0", json!({}));
-    audit.close();
+    audit.close_and_wait();
     assert_eq!(audit.written(), MAX_REJECTIONS + 2);
     let text = fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -114,7 +126,7 @@ fn rejections_do_not_rotate_other_events_out() {
     for number in 0..MAX_REJECTIONS {
         audit.record_rejection(None, "absent", json!({ "number": number }));
     }
-    audit.close();
+    audit.close_and_wait();
     assert_eq!(audit.tail(100).unwrap().0[0]["event"], "reload");
     let overflow = fs::read_to_string(folder.path().join("audit.jsonl.rejections")).unwrap();
     assert!(overflow.contains("\"number\":59"), "{overflow}");
@@ -126,7 +138,7 @@ fn oversized_line_is_truncated() {
     let path = folder.path().join("audit.jsonl");
     let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
     audit.record("test", "absent", json!({ "path": "x".repeat(100_000) }));
-    audit.close();
+    audit.close_and_wait();
     let text = fs::read_to_string(&path).unwrap();
     assert!(
         text.len() < MAX_LINE_BYTES && text.contains("truncated"),

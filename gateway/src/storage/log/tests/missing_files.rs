@@ -5,11 +5,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use weida_engine::metrics::STORE_ERRORS;
-use weida_testkit::eventually;
+use weida_testkit::{TIMEOUT, eventually};
 
 use super::*;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn errors(metrics: &MetricsScope, kind: &str) -> f64 {
     metrics.value(&STORE_ERRORS, &[("kind", kind)]).unwrap()

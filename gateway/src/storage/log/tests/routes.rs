@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::engine::{DeadLetter, RouteStore, Rows};
 use weida_engine::{DropCause, Envelope, Store, Topic};
+use weida_testkit::TIMEOUT;
 use weida_testkit::store_contract::faults::Medium;
 
 use super::{StoreEngine, open, settings};
@@ -42,7 +43,7 @@ impl TestRoute {
     /// Spools a message, and returns whether the write was acknowledged.
     async fn spill(&self, number: u64) -> bool {
         let write = self.spool.append(vec![(number, message(number))]);
-        matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+        timeout(TIMEOUT, write).await.unwrap().is_ok()
     }
 
     async fn dead_letter(&self, number: u64) -> bool {
@@ -53,7 +54,7 @@ impl TestRoute {
             reason: "no".into(),
             row: None,
         });
-        matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+        timeout(TIMEOUT, write).await.unwrap().is_ok()
     }
 
     /// Removes the first half of the spool, and returns the remaining spooled messages and all dead
@@ -84,6 +85,11 @@ fn message(number: u64) -> Arc<Envelope> {
 
 fn number(payload: &[u8]) -> u64 {
     u64::from_be_bytes(payload.try_into().unwrap())
+}
+
+/// Counts a write that exceeds [`WRITE_TIMEOUT`] as not acknowledged.
+async fn in_time(write: impl Future<Output = bool>) -> bool {
+    timeout(WRITE_TIMEOUT, write).await.unwrap_or(false)
 }
 
 /// Cuts the power `cuts` times during writes, and checks that every acknowledged write survives.
@@ -124,8 +130,11 @@ pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
         for _ in 0..rng.random_range(1..8) {
             let [one, two, three] = [next, next + 1, next + 2];
             next += 3;
-            let (a, b, c) =
-                tokio::join!(route.spill(one), route.spill(two), route.dead_letter(three));
+            let (a, b, c) = tokio::join!(
+                in_time(route.spill(one)),
+                in_time(route.spill(two)),
+                in_time(route.dead_letter(three))
+            );
             acknowledged.extend(
                 [(one, a), (two, b)]
                     .into_iter()
