@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weida_testkit::gateway::GatewayBuilder;
-use weida_testkit::{Gateway, eventually, free_address};
+use weida_testkit::{Gateway, TIMEOUT, eventually, free_address};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 /// A route that dead-letters every message, because nothing subscribes to its destination.
@@ -221,7 +220,7 @@ async fn disabled_route_shows_its_stored_messages() {
 async fn publish_reports_the_outcome_of_a_message() {
     let gateway = Operator::start(ROUTE).await;
     gateway.assert_output(
-        "publish up --topic plant/a",
+        "publish up --topic plant/a --wait 15s",
         1,
         "dead-lettered (unroutable)",
     );
@@ -231,7 +230,11 @@ async fn publish_reports_the_outcome_of_a_message() {
     let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
     assert_response(&mut client, subscribe, [0x90, 3, 0, 1]);
     std::fs::write(gateway.builder.path("binary"), b"\xff\x00").unwrap();
-    gateway.assert_output("publish up -t plant/a --payload binary", 0, "delivered");
+    gateway.assert_output(
+        "publish up -t plant/a --payload binary --wait 15s",
+        0,
+        "delivered",
+    );
     let mut received = [0; 19];
     client.read_exact(&mut received).unwrap();
     assert_eq!(&received, b"\x00\x30\x10\x00\x0csite/plant/a\xff\x00");
@@ -311,7 +314,7 @@ async fn sessions_lists_and_disconnects_clients() {
         0,
         "disconnected",
     );
-    assert_eq!(client.read(&mut [0]).unwrap(), 0);
+    assert_eq!(client.read_to_end(&mut Vec::new()).unwrap(), 0);
     gateway.assert_output("sessions end 1", 1, "unknown session");
 }
 

@@ -15,6 +15,7 @@ use weida_engine::adapter::AnyAdapter;
 use weida_engine::config::Diagnostics;
 use weida_gateway::config::{self, Config, ConfigInput};
 use weida_gateway::process::ExitStatus;
+use weida_testkit::TIMEOUT;
 
 /// A toy server with one queue to read. It passes every command except `GET` to the test, and drops
 /// the connection at the first `PUT`.
@@ -99,7 +100,7 @@ async fn example_adapter_delivers_before_it_acknowledges() {
     let observe = async {
         let _stop_afterwards = stop.clone().drop_guard();
         for expected in ["PUT done/jobs one", "ACK", "PUT done/jobs two", "ACK"] {
-            let command = tokio::time::timeout(std::time::Duration::from_secs(30), received.recv());
+            let command = tokio::time::timeout(TIMEOUT, received.recv());
             assert_eq!(command.await.unwrap().unwrap(), expected);
         }
     };

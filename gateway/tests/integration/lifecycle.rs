@@ -10,8 +10,7 @@ use weida_gateway::cli::Exit;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::process::{ExitStatus, Started};
 use weida_gateway::start;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use weida_testkit::{TIMEOUT, wait_until};
 
 fn configure(folder: &Path, weida: &str) -> Config {
     let file = folder.join("gateway.toml");
@@ -19,7 +18,7 @@ fn configure(folder: &Path, weida: &str) -> Config {
         r##"
 [gateway]
 data_dir = "{data}"
-drain_timeout = "4s"
+drain_timeout = "1h"
 [[listener]]
 name = "weida"
 protocol = "weida"
@@ -62,6 +61,13 @@ bind = "127.0.0.1:0"
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.unwrap()
+}
+
+/// Moves the clock forward, and lets it run on in real time.
+async fn skip(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
 }
 
 /// All listeners are bound before the gateway is ready. The identity is created on the first start
@@ -187,11 +193,7 @@ async fn password_files_are_polled_every_minute() {
                 .filter(|event| event.kind == "reload")
                 .count()
         };
-        let advance_one_minute = async || {
-            tokio::time::pause();
-            tokio::time::advance(Duration::from_secs(61)).await;
-            tokio::time::resume();
-        };
+        let advance_one_minute = || skip(Duration::from_secs(61));
         advance_one_minute().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(reloads(), 0, "nothing has changed");
@@ -206,11 +208,12 @@ async fn password_files_are_polled_every_minute() {
     assert_eq!(report.exit, ExitStatus::Drained);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn listeners_stay_open_during_the_drain_delay() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = configure(folder.path(), "127.0.0.1:0");
-    config.gateway.drain_delay = Time::new(1000);
+    config.gateway.drain_delay = Time::new(60_000);
+    let delay = config.gateway.drain_delay.get();
     let stop = CancellationToken::new();
     let (started_tx, started_rx) = oneshot::channel();
     let running = start(config, stop.clone(), |started| {
@@ -219,12 +222,16 @@ async fn listeners_stay_open_during_the_drain_delay() {
     let watching = async {
         let started: Started = started_rx.await.unwrap();
         stop.cancel();
+        wait_until(|| started.state.is_draining()).await;
+        // Without the delay, the listener would close in this time.
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert!(!started.state.is_ready());
         let address = started.listeners[1].address.ip().unwrap();
         tokio::net::TcpStream::connect(address).await.unwrap();
+        skip(delay).await;
     };
-    let (report, ()) = with_timeout(async { tokio::join!(running, watching) }).await;
+    let both = Box::pin(async { tokio::join!(running, watching) });
+    let (report, ()) = tokio::time::timeout(delay + TIMEOUT, both).await.unwrap();
     assert_eq!(report.exit, ExitStatus::Drained);
-    assert!(report.drain.unwrap().took >= Duration::from_secs(1));
+    assert!(report.drain.unwrap().took >= delay);
 }

@@ -5,11 +5,12 @@
 mod admin_commands;
 mod check;
 mod cli;
+#[path = "../common/mod.rs"]
+mod common;
 mod config;
 mod contract;
 mod example_adapter;
 mod files;
-mod kills;
 mod lifecycle;
 mod log_codes;
 #[cfg(all(feature = "cluster", feature = "kafka"))]
@@ -20,3 +21,6 @@ mod routes;
 mod running;
 mod service;
 mod sparkplug;
+
+/// The time limit of each step of the adapter contract. Here it only ends a hung test.
+const CONTRACT_TIMEOUT: std::time::Duration = weida_testkit::TIMEOUT;

@@ -3,21 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use rcgen::{CertificateParams, KeyPair};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use weida::{Identity, Runtime, RuntimeConfig, Trust};
+use weida::{Identity, Runtime, RuntimeConfig, ServerTls, Trust};
 use weida_engine::metrics as names;
 use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::monitor::GatewayState;
 use weida_gateway::process::{ExitStatus, Started};
 use weida_gateway::registry;
 use weida_gateway::start;
-use weida_testkit::free_address;
+use weida_testkit::{TIMEOUT, free_address};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::common::routes::bind_when_free;
 
 /// A weida peer that pulls at `/in`. Tests can stop it and start it again.
 struct Destination {
@@ -32,10 +31,8 @@ impl Destination {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/in").unwrap();
-        let binding = listener
-            .bind_quic(address.parse().unwrap(), identity.clone())
-            .await
-            .unwrap();
+        let tls = ServerTls::new(identity.clone());
+        let binding = bind_when_free(&listener, address.parse().unwrap(), tls).await;
         Self {
             identity,
             runtime,
@@ -71,7 +68,7 @@ async fn with_gateway(url: &str, test: impl AsyncFnOnce(&Started)) {
         r##"
 [gateway]
 data_dir = "data"
-drain_timeout = "2s"
+drain_timeout = "2m"
 [[listener]]
 name = "weida"
 protocol = "weida"

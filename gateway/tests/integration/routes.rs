@@ -8,7 +8,6 @@ mod connection_loss;
 mod direct_routes;
 mod draining;
 mod fidelity;
-pub(crate) mod harness;
 mod inbound;
 mod outbound;
 mod reports;

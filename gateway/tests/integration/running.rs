@@ -2,8 +2,6 @@
 
 mod brokers;
 mod clients;
-mod fill;
-mod harness;
 mod http;
 mod logs;
 mod operators;

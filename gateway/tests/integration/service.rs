@@ -5,12 +5,9 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::time::Duration;
 
-use rustix::io::{FdFlags, fcntl_setfd};
-use weida_testkit::{Gateway, Signal, block_on};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use rustix::io::{FdFlags, fcntl_setfd, read, retry_on_intr};
+use weida_testkit::{Gateway, Signal, TIMEOUT, block_on};
 
 fn start(folder: &Path, environment: &[(&str, String)]) -> Gateway {
     let mut builder = Gateway::builder_in(folder);
@@ -25,7 +22,7 @@ fn configure(folder: &Path, more: &str) {
         r##"
 [gateway]
 data_dir = "data"
-drain_timeout = "4s"
+drain_timeout = "2m"
 [[listener]]
 name = "mqtt"
 protocol = "mqtt"
@@ -53,7 +50,8 @@ fn service_manager_is_notified_of_reloads() {
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let next = || {
         let mut bytes = [0; 512];
-        let count = socket.recv(&mut bytes).unwrap();
+        // A read with a timeout is interrupted when the process resumes from a suspension.
+        let count = retry_on_intr(|| read(&socket, &mut bytes)).unwrap();
         String::from_utf8(bytes[..count].to_vec()).unwrap()
     };
     // Watchdog notifications can arrive at any time.

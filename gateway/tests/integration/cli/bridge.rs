@@ -3,17 +3,16 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_testkit::{Process, Ready, Signal, free_address};
+use weida_testkit::{Process, Ready, Signal, TIMEOUT, eventually_some, free_address, http_request};
 
 use super::{run_gateway, text};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 /// A gateway that acts as a broker. Its two listeners share their topics.
 pub(super) struct Broker {
@@ -53,7 +52,7 @@ subscribe = ["#"]
         );
         std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
         let token = folder.path().join("token");
-        std::fs::write(&token, "0123456789abcdef0123456789abcdef").unwrap();
+        std::fs::write(&token, TOKEN).unwrap();
         std::fs::set_permissions(token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
             .unwrap();
         run_gateway(
@@ -73,6 +72,19 @@ subscribe = ["#"]
             _process: process.spawn().await.unwrap(),
             folder,
         }
+    }
+
+    /// Waits until a client has this many subscriptions.
+    async fn wait_for_filters(&self, count: u64) {
+        let has_subscribed = || async {
+            let response = http_request(self.admin, "GET", "/api/v1/sessions", Some(TOKEN)).await;
+            let page: serde_json::Value = serde_json::from_str(&response.unwrap().1).unwrap();
+            let mut sessions = page["items"].as_array().unwrap().iter();
+            sessions
+                .any(|session| session["filters"] == count)
+                .then_some(())
+        };
+        assert!(eventually_some(has_subscribed, TIMEOUT).await.is_some());
     }
 
     /// Connects an anonymous MQTT 3.1.1 client.
@@ -141,6 +153,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
                 "received 0, delivered 0 (0.0/s), queued 0, dropped 0",
             )
             .await;
+            broker.wait_for_filters(2).await;
             send(&mut publisher, 0x32, &publish).await;
         }
         assert_eq!(receive(&mut subscriber).await, b"\x00\x05out/x21.5");

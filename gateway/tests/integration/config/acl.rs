@@ -1,6 +1,6 @@
 //! Tests of the patterns and rate limits of ACL rules.
 
-use crate::config::{Loaded, codes, diagnostics, load_with};
+use crate::common::config::{Loaded, codes, diagnostics, load_with};
 
 const MQTT: &str = "protocol = 'mqtt'\nbind = '127.0.0.1:1883'\nauth = ['anonymous']";
 const AMQP: &str = "protocol = 'amqp10'\nbind = '127.0.0.1:5672'\nauth = ['anonymous']";

@@ -4,7 +4,7 @@
 use toml::{Table, Value};
 use weida_gateway::config::{Diagnostic, Severity};
 
-use super::{Loaded, assert_valid, diagnostics, load_with, repository_path};
+use crate::common::config::{Loaded, assert_valid, diagnostics, load_with, repository_path};
 
 /// Returns the first example of the quick start.
 fn example_bridge() -> String {
@@ -434,7 +434,11 @@ fn route_back_to_its_own_broker_and_topic_is_a_warning() {
     ] {
         let text = route_between(from, to);
         let expected = Vec::from_iter(is_reported.then_some("W024"));
-        assert_eq!(super::codes(check(&text)), expected, "{text}");
+        assert_eq!(
+            crate::common::config::codes(check(&text)),
+            expected,
+            "{text}"
+        );
         assert_valid(check(&format!("{text}allow_cycle = true")));
     }
 }

@@ -9,7 +9,7 @@ use weida_engine::adapter::{ComponentSpec, RouteEndSpec};
 use weida_engine::{AckOn, Adapter, DeliveryClass};
 use weida_gateway::config::Config;
 
-use super::{assert_valid, codes, diagnostics, load_with};
+use crate::common::config::{assert_valid, codes, diagnostics, load_with};
 
 /// A configuration with every kind of AMQP source and destination.
 const EXAMPLE: &str = r##"

@@ -5,8 +5,8 @@ use weida_engine::engine::{Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass};
 use weida_gateway::config::{DeadLetterTo, RouteConfig, summary};
 
-use super::pairs::ENDS;
-use super::{codes, load_with};
+use crate::common::config::{codes, load_with};
+use crate::common::tables::ENDS;
 
 const MQTT: &str = "broker = 'mosquitto', topic = 'a/#'";
 const CLIENTS: &str = "listener = 'clients', topic = 'a/#'";

@@ -4,7 +4,7 @@
 use weida_engine::engine::Overflow;
 use weida_engine::{AckOn, DeliveryClass};
 
-use super::{codes, load_with};
+use crate::common::config::{codes, load_with};
 
 const ENDS: &str = r##"
 [gateway]
@@ -227,7 +227,7 @@ to = {{ broker = "{broker}" }}"##
 
 #[test]
 fn one_typo_is_one_error() {
-    let text = super::BASE.replacen("bind = ", "bnd = ", 1);
+    let text = crate::common::config::BASE.replacen("bind = ", "bnd = ", 1);
     let (text, _acl_of_that_listener) = text.rsplit_once("[[acl]]").unwrap();
     let report = load_with(text, &[]).expect_err("the listener has no address");
     assert_eq!(report.error_count(), 1, "{}", report.to_text(false));

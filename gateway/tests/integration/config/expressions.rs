@@ -9,7 +9,7 @@ use weida_engine::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
 use weida_gateway::config::RouteConfig;
 use weida_gateway::route::rules::RouteRules;
 
-use crate::config::{load_with, repository_path};
+use crate::common::config::{load_with, repository_path};
 
 const BROKERS: &str = r#"
 broker = [

@@ -2,7 +2,7 @@
 
 use weida_engine::engine::Ordering;
 
-use super::{codes, load_with};
+use crate::common::config::{codes, load_with};
 
 const BASE: &str = r##"
 [gateway]

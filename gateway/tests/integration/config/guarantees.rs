@@ -1,7 +1,7 @@
 //! Tests of the guarantees that a route can be configured with, and of the ways of losing messages
 //! that it reports.
 
-use crate::config::{BASE, load_with};
+use crate::common::config::{BASE, load_with};
 
 /// Returns [`BASE`] with its route's `from` and `to` replaced by `ends`, and its `delivery`
 /// replaced by `guarantees`.

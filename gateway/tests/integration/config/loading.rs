@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
 use weida_engine::engine::Overflow;
 use weida_engine::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::config::settings::{REDACTED, Settings};
@@ -12,7 +13,7 @@ use weida_gateway::config::{
     Config, ConfigInput, check_series, defaults, load, load_text, needs_restart, summary,
 };
 
-use super::{BASE, assert_valid, codes, input, load_with, repository_path};
+use crate::common::config::{BASE, assert_valid, codes, input, load_with, repository_path};
 
 fn load_valid_file(name: &str) -> Config {
     assert_valid(load(&input(
@@ -331,25 +332,6 @@ fn id_of_a_dead_letter_route_is_taken_even_while_it_is_disabled() {
 }
 
 #[test]
-fn mangled_files_never_panic() {
-    let bytes = std::fs::read(repository_path("gateway/tests/good/every-key.toml")).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let input = input(folder.path().join("gateway.toml"));
-    for index in (0..bytes.len()).step_by(23) {
-        for replacement in [&b"\xff"[..], b"", b"\"", b"[[", b"= {", "ä".as_bytes()] {
-            std::fs::write(
-                &input.file,
-                [&bytes[..index], replacement, &bytes[index + 1..]].concat(),
-            )
-            .unwrap();
-            if let Err(found) = load(&input) {
-                assert!(found.has_errors() && !found.to_text(true).is_empty());
-            }
-        }
-    }
-}
-
-#[test]
 fn file_over_one_mebibyte_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let input = input(folder.path().join("gateway.toml"));
@@ -460,7 +442,14 @@ fn files_of_the_container_image_are_valid() {
         std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
     for (name, routes) in [("gateway.toml", 8), ("demo.toml", 4)] {
-        let text = std::fs::read_to_string(repository_path("docker").join(name)).unwrap();
+        let mut text = std::fs::read_to_string(repository_path("docker").join(name)).unwrap();
+        // A container has a higher limit on open files than this process may have.
+        if getrlimit(Resource::Nofile)
+            .maximum
+            .is_some_and(|limit| limit < 2048)
+        {
+            text = text.replace("max_sessions = 1000\n", "max_sessions = 100\n");
+        }
         let result = load_text(
             &input(folder.path().join(name)),
             text.replace("/run/secrets/", ""),

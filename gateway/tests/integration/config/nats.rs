@@ -8,7 +8,7 @@ use weida_gateway::config::load_text;
 use weida_nats::NatsAdapter;
 use weida_nats::config::{Provision, SourceConfig};
 
-use super::{Loaded, assert_valid, codes, diagnostics, input, load_with};
+use crate::common::config::{Loaded, assert_valid, codes, diagnostics, input, load_with};
 
 /// The broker `n` comes last, so that tests can append keys to it.
 const BASE: &str = r##"

@@ -3,7 +3,7 @@
 use weida_engine::DeliveryClass;
 use weida_gateway::config::DeadLetterTo;
 
-use crate::config::{BASE, assert_valid, codes, load_with, repository_path};
+use crate::common::config::{BASE, assert_valid, codes, load_with, repository_path};
 
 const HUB: &str = "weida://sha256:\
     9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub.example/jobs";

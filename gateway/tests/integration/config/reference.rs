@@ -6,7 +6,7 @@ use std::path::Path;
 use weida_gateway::config::{default_file, json_schema, keys};
 use weida_gateway::registry::adapters;
 
-use super::repository_path;
+use crate::common::config::repository_path;
 
 #[test]
 fn every_key_is_described_and_the_list_starts_with_broker_name_and_url() {

@@ -7,7 +7,7 @@ use weida_engine::config::schema;
 use weida_gateway::config::{KeyReference, TableReference, reference};
 use weida_gateway::registry::adapters;
 
-use super::repository_path;
+use crate::common::config::repository_path;
 
 const MARKER: &str = "<!-- Generated from the configuration structs. BLESS=1 rewrites it. -->\n";
 

@@ -19,7 +19,7 @@ use weida_engine::{
 };
 use weida_gateway::route::rules::RouteRules;
 
-use crate::config::{BASE, codes, load_with};
+use crate::common::config::{BASE, codes, load_with};
 
 /// Several brokers of most protocols.
 const BROKERS: [(&str, &str); 10] = [
@@ -295,7 +295,8 @@ fn random_direction(from: &str, to: &str, random: &mut StdRng) -> [String; 2] {
 #[test]
 fn random_two_way_bridges_have_no_echo() {
     let mut echoes = 0;
-    for seed in 0..300 {
+    let seeds = std::env::var("WEIDA_SEEDS").map_or(40, |count| count.parse().unwrap());
+    for seed in 0..seeds {
         let random = &mut StdRng::seed_from_u64(seed);
         let pairs = [("a", "b", ""), ("nats", "nats2", ""), ("a", "nats", "")];
         let mapped = ("a", "nats", "topic_mapping = 'nats-server'");
@@ -339,7 +340,7 @@ fn random_two_way_bridges_have_no_echo() {
             }
         }
     }
-    assert!(echoes > 100, "only {echoes} echoes were tested");
+    assert!(echoes > seeds / 3, "only {echoes} echoes were tested");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use weida_engine::AckOn;
 use weida_gateway::config::{ConfigInput, load};
 use weida_gateway::registry;
 
-use super::{codes, load_with};
+use crate::common::config::{codes, load_with};
 
 const KEY: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 

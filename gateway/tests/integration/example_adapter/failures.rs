@@ -1,7 +1,5 @@
 //! Tests that the gateway exits when an adapter's task panics, returns early or fails to start.
 
-use std::time::Duration;
-
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, EndContext, GatewaySettings, Instance, InstanceCaps,
@@ -11,6 +9,7 @@ use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Adapter, ComponentContext, WEIDA};
 use weida_gateway::config::{self, ConfigInput};
 use weida_gateway::process::ExitStatus;
+use weida_testkit::TIMEOUT;
 
 /// An adapter whose task fails in the way selected by the broker's name.
 struct Failing;
@@ -70,7 +69,7 @@ async fn task_that_ends_by_itself_ends_the_process() {
         );
         let (config, _) = config::load_text(&input, text).unwrap();
         let run = Box::pin(weida_gateway::start(config, CancellationToken::new(), drop));
-        let report = tokio::time::timeout(Duration::from_secs(30), run).await;
+        let report = tokio::time::timeout(TIMEOUT, run).await;
         assert_eq!(report.unwrap().exit, ExitStatus::Fatal, "{name}");
     }
 }

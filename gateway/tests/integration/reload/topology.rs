@@ -6,9 +6,9 @@ use std::sync::Arc;
 use weida::{Subscriber, TransferMeta};
 use weida_engine::Outcome;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_testkit::wait_for;
+use weida_testkit::{in_own_process, wait_for};
 
-use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
+use crate::common::routes::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 const PUBLISH: &str = r#"
 [[route]]
@@ -72,6 +72,10 @@ async fn existing_subscription_follows_the_acl() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
+    // The children of other tests would inherit the socket, and keep its port in use.
+    if !in_own_process() {
+        return;
+    }
     let peer = Peer::new();
     let mut gateway = TestTopology::start("").await;
     let _subscriber = subscribe(&peer, &gateway).await;

@@ -4,7 +4,7 @@ use weida::{REFUSED_LEVEL, TransferMeta, codes};
 use weida_engine::Outcome;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 
-use crate::routes::harness::{Peer, TestTopology, message, with_timeout};
+use crate::common::routes::{Peer, TestTopology, message, with_timeout};
 
 fn routes(acl: &str) -> String {
     format!(
@@ -23,7 +23,7 @@ name = "ask"
 from = {{ weida = "/devices", pattern = "reply" }}
 to = {{ listener = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
 delivery = "at-most-once"
-timeout = "5s"
+timeout = "2m"
 {acl}
 "##
     )

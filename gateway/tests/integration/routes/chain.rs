@@ -1,16 +1,15 @@
 //! Tests of two gateways in a chain: one, the site, pushes messages over weida to the other, the
 //! hub.
 
-use std::time::Duration;
-
 use tokio::time::sleep;
-use weida_engine::{Envelope, Outcome, Refusal};
+use weida_engine::{Outcome, Refusal};
 use weida_testkit::wait_for;
 
-use crate::routes::harness::{ANY_PEER, TestSink, TestTopology, message, with_timeout};
-
-/// Longer than the `attempt_timeout` and the retry backoff that the site is configured with.
-const OUTAGE: Duration = Duration::from_millis(600);
+use crate::common::chain::{
+    OUTAGE, assert_received_in_order, hub_route, number_of, numbered, site_route, start_hub,
+    start_site,
+};
+use crate::common::routes::{ANY_PEER, TestTopology, message, with_timeout};
 
 pub(crate) const AMQP_LISTENER: &str = r#"
 [[listener]]
@@ -20,62 +19,6 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 max_message_bytes = "2MiB"
 "#;
-
-pub(crate) fn hub_route(name: &str, rest: &str) -> String {
-    format!(
-        r#"
-[[route]]
-name = "{name}"
-from = {{ weida = "/{name}", pattern = "pull" }}
-to = {{ listener = "mqtt" }}
-{rest}
-"#
-    )
-}
-
-pub(crate) fn site_route(hub: &TestTopology, name: &str, rest: &str) -> String {
-    let url = hub.url(&format!("/{name}"));
-    format!(
-        r##"
-[[route]]
-name = "{name}"
-from = {{ listener = "mqtt", topic = "plant/#" }}
-to = {{ weida = "{url}", pattern = "push" }}
-{rest}
-"##
-    )
-}
-
-async fn start_hub() -> TestTopology {
-    TestTopology::start(&(hub_route("r", "") + ANY_PEER)).await
-}
-
-/// Starts a site with short timers.
-async fn start_site(hub: &TestTopology) -> TestTopology {
-    let timers = r#"attempt_timeout = "50ms"
-retry = { backoff_min = "5ms", backoff_max = "20ms" }"#;
-    TestTopology::start(&site_route(hub, "r", timers)).await
-}
-
-/// Returns numbered messages of one topic. Their sizes vary, so that later ones overtake earlier
-/// ones on the wire.
-pub(crate) fn numbered(count: u32) -> impl Iterator<Item = Envelope> {
-    (0..count).map(|number| {
-        let mut payload = number.to_be_bytes().to_vec();
-        payload.resize([65_536, 4, 20_000, 512][number as usize % 4], 0);
-        message("plant.7", payload)
-    })
-}
-
-fn number_of(envelope: &Envelope) -> u32 {
-    u32::from_be_bytes(envelope.payload[..4].try_into().unwrap())
-}
-
-pub(crate) async fn assert_received_in_order(sink: &mut TestSink, count: u32) {
-    for expected in 0..count {
-        assert_eq!(number_of(&*sink.accept().await), expected);
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_destination_behind_the_hub_gets_no_duplicates() {
@@ -90,32 +33,6 @@ async fn stalled_destination_behind_the_hub_gets_no_duplicates() {
     );
     assert_received_in_order(&mut hub.sink("r"), 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paused_hub_survives_connection_losses_without_rejections() {
-    let hub = start_hub().await;
-    let mut sink = hub.sink("r");
-    hub.route("r").engine().set_paused(true);
-    let site = TestTopology::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
-    let sent = site.offer("r", numbered(1));
-    for losses in 0..5 {
-        let is_resent =
-            || site.route("r").stats().reconnects() >= losses && site.counters("r").in_flight == 1;
-        wait_for("the resend", is_resent).await;
-        sleep(Duration::from_millis(50)).await;
-        hub.disconnect(site.key);
-    }
-    hub.route("r").engine().set_paused(false);
-    let accept_all = async {
-        loop {
-            sink.accept().await;
-        }
-    };
-    tokio::select! {
-        outcomes = sent => assert_eq!(outcomes, [Outcome::Accepted]),
-        () = accept_all => {}
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,32 +135,6 @@ async fn order_is_kept_without_a_round_trip_per_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_deliveries_keep_their_order_across_connection_losses() {
-    let hub = start_hub().await;
-    let mut sink = hub.sink("r");
-    let site = start_site(&hub).await;
-    let receive = async {
-        let mut next = 0;
-        loop {
-            let received = number_of(&*sink.accept().await);
-            assert!(received <= next, "{received} overtook {next}");
-            if received == next {
-                next += 1;
-                if next % 150 == 0 {
-                    hub.disconnect(site.key);
-                }
-            }
-        }
-    };
-    tokio::select! {
-        outcomes = site.offer("r", numbered(700)) => {
-            assert_eq!(outcomes, vec![Outcome::Accepted; 700]);
-        }
-        () = receive => {}
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reload_of_the_hub_keeps_order_and_causes_no_duplicates() {
     let small = |hops| {
         hub_route(
@@ -280,28 +171,6 @@ async fn renaming_the_route_of_the_hub_keeps_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stalled_route_does_not_stall_its_neighbour() {
-    let hub =
-        TestTopology::start(&(hub_route("stalled", "") + &hub_route("r", "") + ANY_PEER)).await;
-    hub.route("stalled").engine().set_paused(true);
-    let stalled = site_route(&hub, "stalled", "buffer = { bytes = \"64MiB\" }");
-    let site = TestTopology::start(&(stalled + &site_route(&hub, "r", ""))).await;
-    // More than the flow-control window of a connection.
-    let payload = bytes::Bytes::from(vec![0; 1 << 20]);
-    let _blocked = site.offer(
-        "stalled",
-        (0..24).map(|_| message("plant.1", payload.clone())),
-    );
-    wait_for("the stall", || {
-        site.state("stalled").1.contains("has not acknowledged")
-    })
-    .await;
-    let sent = site.offer("r", numbered(20));
-    assert_received_in_order(&mut hub.sink("r"), 20).await;
-    assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resend_of_a_rejected_message_does_not_wait_for_another_ordering_key() {
     let capacity_two = r#"buffer = { messages = 1 }
 max_in_flight = 1
@@ -320,17 +189,6 @@ overflow = "reject""#;
     pending.settle(Outcome::Receipt);
     assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
     assert_eq!(sent.await, vec![Outcome::Accepted; 3]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_that_expires_at_the_hub_is_expired_at_the_site() {
-    let hub = start_hub().await;
-    let site = start_site(&hub).await;
-    site.wait_connected("r").await;
-    let mut short_lived = message("plant.7", "x");
-    short_lived.expires_at = Some(short_lived.received_at + 4 * OUTAGE);
-    assert_eq!(site.send("r", short_lived).await, Outcome::Expired);
-    assert_eq!(hub.counters("r").expired, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

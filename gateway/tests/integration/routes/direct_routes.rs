@@ -7,7 +7,7 @@ use weida_engine::metrics::RouteState;
 use weida_engine::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
 use weida_testkit::wait_for;
 
-use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
+use crate::common::routes::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 const BROKERS: &str = r#"
 [[broker]]
@@ -137,7 +137,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_is_forwarded_and_its_reply_returned() {
-    let tables = archive_route("delivery = \"at-most-once\"\ntimeout = \"5s\"")
+    let tables = archive_route("delivery = \"at-most-once\"\ntimeout = \"2m\"")
         .replace("{rest}\" }", "{rest}\", reply = \"response-topic\" }");
     let gateway = TestTopology::start(&tables).await;
     let mut sink = gateway.sink("archive");

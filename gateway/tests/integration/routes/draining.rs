@@ -4,9 +4,9 @@ use tokio::task::JoinSet;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
 use weida_engine::metrics::RetryCause;
 use weida_engine::{DropCause, Outcome, Refusal};
-use weida_testkit::{UdpRelay, wait_for};
+use weida_testkit::{TIMEOUT, UdpRelay, wait_for};
 
-use crate::routes::harness::{Peer, TIMEOUT, TestTopology, message, with_timeout};
+use crate::common::routes::{Peer, TestTopology, message, with_timeout};
 
 fn route(pattern: &str, url: &str, rest: &str) -> String {
     format!(

@@ -11,9 +11,9 @@ use weida_engine::{
     DropCause, Envelope, HeaderType, Headers, Outcome, Reply, ReplyQueues, ReplySender, ReplyStream,
 };
 
-use crate::routes::chain::{assert_received_in_order, hub_route, numbered, site_route};
-use crate::routes::harness::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
-use crate::routes::reports::read_and_report;
+use crate::common::chain::{assert_received_in_order, hub_route, numbered, site_route};
+use crate::common::reports::read_and_report;
+use crate::common::routes::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
 
 fn headers(count: usize, value_bytes: usize) -> Headers {
     let mut headers = Headers::new();

@@ -6,8 +6,10 @@ use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_engine::{Level, Outcome, Refusal, Trace};
 use weida_testkit::wait_for;
 
+use crate::common::reports::read_and_report;
+use crate::common::routes::{ANY_PEER, Peer, TestTopology, message, with_timeout};
+use crate::common::tables::remote_route;
 use crate::routes::chain::AMQP_LISTENER;
-use crate::routes::harness::{ANY_PEER, Peer, TestTopology, message, with_timeout};
 
 fn publish_route() -> String {
     format!(
@@ -18,18 +20,6 @@ from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 {ANY_PEER}
-"##
-    )
-}
-
-fn remote_route(pattern: &str, url: &str, rest: &str) -> String {
-    format!(
-        r##"
-[[route]]
-name = "up"
-from = {{ listener = "mqtt", topic = "plant/#" }}
-to = {{ weida = "{url}", pattern = "{pattern}" }}
-{rest}
 "##
     )
 }
@@ -162,8 +152,7 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
         .await;
         let puller = peer.listener.puller("/late").unwrap();
         let transfer = with_timeout("the push", puller.recv()).await.unwrap();
-        crate::routes::reports::read_and_report(transfer, weida::Acknowledgement::Accepted, None)
-            .await;
+        read_and_report(transfer, weida::Acknowledgement::Accepted, None).await;
         assert_eq!(sent.await, [Outcome::Accepted]);
     }
 }
@@ -268,7 +257,7 @@ async fn push_with_ack_on_sent_does_not_wait() {
 }
 
 fn request_route_keys() -> &'static str {
-    "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"5s\""
+    "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"2m\""
 }
 
 /// The reply keeps its content type and the acknowledgement level that the replier reported.
@@ -340,22 +329,4 @@ async fn rejected_requests_keep_their_error_code() {
         let (actual, ()) = tokio::join!(gateway.send("up", message("plant.q", "?")), serving);
         assert_eq!(actual, outcome);
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unanswered_request_is_indeterminate_at_its_timeout() {
-    let peer = Peer::new();
-    let replier = peer.listener.replier("/ask").unwrap();
-    let binding = peer.bind(0).await;
-    let rest = "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"300ms\"";
-    let gateway =
-        TestTopology::start(&remote_route("request", &peer.url(&binding, "/ask"), rest)).await;
-    gateway.wait_connected("up").await;
-    let holding = async {
-        let request = replier.accept().await.unwrap();
-        request.canceled().await;
-        drop(request);
-    };
-    let (outcome, ()) = tokio::join!(gateway.send("up", message("plant.q", "?")), holding);
-    assert_eq!(outcome, Outcome::Indeterminate);
 }

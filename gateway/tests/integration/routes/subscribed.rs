@@ -10,7 +10,7 @@ use weida_engine::{DropCause, Outcome};
 use weida_gateway::config::load;
 use weida_testkit::wait_for;
 
-use crate::routes::harness::{Peer, TestTopology, fast_reconnect_config, input, with_timeout};
+use crate::common::routes::{Peer, TestTopology, fast_reconnect_config, input, with_timeout};
 
 fn route(name: &str, url: &str, filter: &str) -> String {
     format!(

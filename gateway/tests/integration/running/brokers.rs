@@ -1,59 +1,15 @@
 //! Tests with brokers that start late, disconnect, reject messages or do not respond. The test
 //! itself plays the broker.
 
-use std::io::Read as _;
 use std::net::TcpListener;
 
-use weida_testkit::relay::Direction;
-use weida_testkit::{TcpRelay, free_address};
+use weida_testkit::free_address;
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
-
-/// Starts a gateway that forwards client messages to a broker. The arguments are extra keys for
-/// `[gateway]` and for the broker.
-fn start_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
-    let (mut gateway, socket) = configure_with_broker(gateway, broker);
-    gateway.start();
-    (gateway, socket)
-}
-
-/// Like [`start_with_broker`], but adds `keys` to the route and appends `more` to the broker's
-/// table.
-pub(crate) fn with_route_keys(keys: &str, more: &str) -> (BlockingGateway, TcpListener) {
-    let (mut gateway, socket) = configure_with_broker("drain_timeout = '1s'", more);
-    gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
-    gateway.start();
-    (gateway, socket)
-}
-
-fn configure_with_broker(gateway: &str, broker: &str) -> (BlockingGateway, TcpListener) {
-    // Some tests close this socket and expect connections to be refused.
-    let socket = TcpListener::bind(free_address()).unwrap();
-    let address = socket.local_addr().unwrap();
-    let text = format!(
-        "{gateway}{MQTT}
-        [[route]]
-        name = 'out'
-        from = {{ listener = 'mqtt', topic = 't' }}
-        to = {{ broker = 'b', qos = 1 }}
-        [[broker]]
-        name = 'b'
-        protocol = 'mqtt'
-        url = 'mqtt://{address}'
-        reconnect = {{ min = '10ms', max = '100ms' }}
-        mqtt = {{ version = '5' }}
-        {broker}"
-    );
-    (BlockingGateway::new(&text), socket)
-}
-
-pub(crate) fn accept_mqtt(socket: &TcpListener) -> MqttStream {
-    let mut broker = MqttStream::new(socket.accept().unwrap().0);
-    broker.receive(0x10);
-    broker.send(0x20, &[0, 0, 0]);
-    broker
-}
+use crate::common::brokers::{
+    accept_mqtt, ack_publish, publish, start_with_broker, start_with_destination,
+};
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
 /// Accepts the connection that replaces `old` after a reload has changed a route.
 pub(crate) fn accept_replacement(mut old: MqttStream, socket: &TcpListener) -> MqttStream {
@@ -67,16 +23,6 @@ pub(crate) fn discard_backlog(socket: &TcpListener) {
     socket.set_nonblocking(true).unwrap();
     while socket.accept().is_ok() {}
     socket.set_nonblocking(false).unwrap();
-}
-
-/// Reads a QoS 1 PUBLISH to `topic`, acknowledges it with `reason` and returns its body.
-#[track_caller]
-pub(crate) fn ack_publish(broker: &mut MqttStream, topic: &str, reason: u8) -> Vec<u8> {
-    let publish = broker.receive(0x32);
-    let (name, rest) = publish[2..].split_at(publish[1].into());
-    assert_eq!(name, topic.as_bytes());
-    broker.send(0x40, &[rest[0], rest[1], reason]);
-    publish
 }
 
 #[test]
@@ -107,41 +53,6 @@ fn readiness_depends_on_brokers_as_configured() {
 }
 
 #[test]
-fn strict_start_fails_if_a_broker_is_unreachable() {
-    let (mut gateway, socket) = start_with_broker("strict_start = true", "");
-    drop(socket);
-    assert_eq!(gateway.exit_code(), Some(1));
-    assert_eq!(gateway.wait_for_log("LIF013")["broker"], "b");
-}
-
-#[test]
-fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
-    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
-    let mut broker = accept_mqtt(&socket);
-    let mut client = gateway.client("a");
-    client.publish();
-    broker.receive(0x32);
-    gateway.terminate();
-    broker.receive(0xE0);
-    drop((broker, client));
-    assert_eq!(gateway.exit_code(), Some(0));
-    assert_eq!(gateway.wait_for_log("LIF004")["requeued"], 1);
-}
-
-#[test]
-fn shutdown_that_loses_a_message_exits_with_status_4() {
-    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
-    drop(socket);
-    let mut client = gateway.client("a");
-    client.send(0x30, b"\0\x01t\0x");
-    wait_until(|| gateway.get("routes/out")["received"] == 1);
-    drop(client);
-    gateway.terminate();
-    assert_eq!(gateway.exit_code(), Some(4));
-    assert_eq!(gateway.wait_for_log("LIF004")["dropped"], 1);
-}
-
-#[test]
 fn route_is_failing_when_its_broker_rejects_a_message() {
     let (gateway, socket) = start_with_broker("", "");
     let mut broker = accept_mqtt(&socket);
@@ -169,7 +80,7 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
 
 #[test]
 fn renamed_route_keeps_its_message_in_flight() {
-    let (gateway, socket) = start_with_broker("drain_timeout = '1m'", "");
+    let (gateway, socket) = start_with_broker("drain_timeout = '1h'", "");
     // The reload replaces this connection.
     let _unanswered = socket.accept().unwrap();
     let mut client = gateway.client("a");
@@ -412,136 +323,6 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn route_is_not_idle_while_a_zeromq_message_arrives_on_a_slow_line() {
-    let producer = PushSocket::new(&Context::new()).unwrap();
-    let address = free_address();
-    producer.bind(format!("tcp://{address}")).unwrap();
-    let relay = TcpRelay::start(address, 0).await.unwrap();
-    relay.faults(|faults| faults.line_rate = Some(16_000));
-    let gateway = BlockingGateway::run(&format!(
-        "drain_timeout = '1s'{MQTT}
-        [[broker]]
-        name = 'in'
-        protocol = 'zmq'
-        pattern = 'pull'
-        url = 'tcp://{}'
-        [[route]]
-        name = 'r'
-        from = {{ socket = 'in' }}
-        to = {{ listener = 'mqtt', topic = 't' }}",
-        relay.addr()
-    ));
-    producer.send(vec![0_u8; 1_000_000]).await.unwrap();
-    wait_until(|| gateway.get("routes/r")["state"] == "flowing");
-    assert_eq!(gateway.get("routes/r")["received"], 0);
-}
-
-#[test]
-fn route_is_flowing_while_the_broker_reads_a_large_message() {
-    let (gateway, socket) = start_with_broker("drain_timeout = '1s'", "stall_timeout = '5m'");
-    let mut broker = accept_mqtt(&socket);
-    wait_until(|| gateway.get("brokers/b")["state"] == "running");
-    let mut client = gateway.client("device");
-    let head = b"\0\x01t\0\x01\0";
-    client.send(0x32, &[&head[..], &vec![0; 1_000_000]].concat());
-    let reason = "the destination has not acknowledged the messages in flight";
-    let is_blocked = |route: String| route.contains("blocked") && route.contains(reason);
-    wait_until(|| is_blocked(gateway.get("routes/out").to_string()));
-    broker.receive(0x32);
-    wait_until(|| gateway.get("routes/out")["state"] == "flowing");
-    assert_eq!(gateway.get("routes/out")["delivered"], 0);
-}
-
-/// Starts a gateway that forwards client messages to the broker `b`, which has these `keys`.
-fn start_with_destination(keys: &str, to: &str) -> BlockingGateway {
-    BlockingGateway::run(&format!(
-        "drain_timeout = '1s'{MQTT}
-        [[broker]]
-        name = 'b'
-        {keys}
-        [[route]]
-        name = 'out'
-        from = {{ listener = 'mqtt', topic = 't' }}
-        to = {to}"
-    ))
-}
-
-/// Publishes to the topic `t` at QoS 1.
-fn publish(client: &mut MqttStream, packet_id: u8, payload: &[u8]) {
-    client.send(
-        0x32,
-        &[&b"\0\x01t\0"[..], &[packet_id, 0], payload].concat(),
-    );
-}
-
-#[test]
-fn route_is_flowing_while_an_http_server_reads_a_large_request() {
-    let socket = TcpListener::bind(free_address()).unwrap();
-    let url = format!("url = 'http://{}'", socket.local_addr().unwrap());
-    let gateway = start_with_destination(&url, "{ broker = 'b' }");
-    // The first connection only checks that the server can be reached.
-    drop(socket.accept().unwrap());
-    let mut client = gateway.client("device");
-    publish(&mut client, 1, &vec![0; 1_000_000]);
-    let (mut server, _) = socket.accept().unwrap();
-    wait_until(|| gateway.get("routes/out")["state"] == "blocked");
-    server.read_exact(&mut vec![0; 500_000]).unwrap();
-    wait_until(|| gateway.get("routes/out")["state"] == "flowing");
-    assert_eq!(gateway.get("routes/out")["delivered"], 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn route_is_not_idle_while_a_zeromq_message_leaves_on_a_slow_line() {
-    let worker = PullSocket::new(&Context::new()).unwrap();
-    let address = free_address();
-    worker.bind(format!("tcp://{address}")).unwrap();
-    let relay = TcpRelay::start(address, 0).await.unwrap();
-    relay.faults(|faults| faults.line_rate = Some(16_000));
-    let keys = format!(
-        "protocol = 'zmq'\npattern = 'push'\nurl = 'tcp://{}'",
-        relay.addr()
-    );
-    let gateway = start_with_destination(&keys, "{ socket = 'b' }");
-    let mut client = gateway.client("device");
-    publish(&mut client, 1, &vec![0; 1_000_000]);
-    // The delivery alone keeps the route flowing for 10 s.
-    wait_until(|| relay.forwarded(Direction::Up) > 12 * 16_000);
-    assert_eq!(gateway.get("routes/out")["state"], "flowing");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn push_socket_sends_its_queue_after_a_reload_has_replaced_it() {
-    let worker = PullSocket::new(&Context::new()).unwrap();
-    let address = free_address();
-    worker.bind(format!("tcp://{address}")).unwrap();
-    let relay = TcpRelay::start(address, 0).await.unwrap();
-    relay.faults(|faults| faults.line_rate = Some(100_000_000));
-    let keys = format!(
-        "protocol = 'zmq'
-        pattern = 'push'
-        url = 'tcp://{}'
-        zmq.queue_bytes = '20MiB'",
-        relay.addr()
-    );
-    let gateway = start_with_destination(&keys, "{ socket = 'b' }");
-    wait_until(|| gateway.get("brokers/b")["state"] == "running");
-    relay.freeze();
-    let mut client = gateway.client("device");
-    // This is more than the kernel's buffers hold.
-    for number in 1..=10 {
-        publish(&mut client, number, &vec![number; 1_000_000]);
-    }
-    wait_until(|| gateway.get("routes/out")["delivered"] == 10);
-    gateway.reload_with("20MiB", "21MiB");
-    wait_until(|| relay.accepted() == 2);
-    relay.thaw();
-    for number in 1..=10 {
-        let message = tokio::time::timeout(TIMEOUT, worker.recv()).await.unwrap();
-        assert_eq!(message.unwrap().first()[0], number);
-    }
-}
-
 #[test]
 fn report_tells_devices_apart_by_an_http_query_unless_the_route_has_a_key() {
     for (key, filtered) in [("", 1), ("ordering_key = '{topic}'", 2)] {
@@ -556,6 +337,7 @@ fn report_tells_devices_apart_by_an_http_query_unless_the_route_has_a_key() {
             publish(&mut client, packet_id, payload.as_bytes());
         }
         wait_until(|| gateway.get("routes/out")["received"] == 3);
+        wait_until(|| gateway.get("routes/out")["filtered"].as_u64() >= Some(filtered));
         assert_eq!(gateway.get("routes/out")["filtered"], filtered, "{key}");
     }
 }
@@ -574,6 +356,7 @@ fn reading_in_an_http_query_does_not_hide_a_change() {
             publish(&mut client, packet_id, payload.as_bytes());
         }
         wait_until(|| gateway.get("routes/out")["received"] == 4);
+        wait_until(|| gateway.get("routes/out")["filtered"] != 0);
         assert_eq!(gateway.get("routes/out")["filtered"], 1, "{on_change}");
     }
 }

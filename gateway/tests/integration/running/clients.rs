@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85};
 
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 const TRUSTED_PROXY: &str = "proxy_protocol = ['127.0.0.1']";
 const BANNED: u8 = 0x8A;
@@ -235,5 +235,5 @@ async fn removed_curve_key_is_rejected_after_a_reload() {
     gateway.write("allowed", &z85::encode(&other.0).unwrap());
     assert_eq!(gateway.request("POST", "reload")["result"], "applied");
     wait_until(|| gateway.metric("not_authenticated") > 0.0);
-    assert_eq!(gateway.metric("zmq_peers{"), 0.0);
+    wait_until(|| gateway.metric("zmq_peers{") == 0.0);
 }

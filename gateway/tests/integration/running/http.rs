@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 
 use weida_testkit::{TestCa, free_address};
 
-use crate::running::harness::{BlockingGateway, MQTT, TIMEOUT, wait_until};
+use crate::common::running::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
 /// Answers the next request with `status`, and returns its head.
 fn respond(server: &TcpListener, status: u16) -> Vec<String> {
@@ -37,7 +37,7 @@ pub(crate) fn read_head(stream: &TcpStream) -> Vec<String> {
 
 #[test]
 fn spooled_message_keeps_its_idempotency_key_across_a_restart() {
-    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = TcpListener::bind(free_address()).unwrap();
     let mut gateway = BlockingGateway::run(&format!(
         "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
          auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\

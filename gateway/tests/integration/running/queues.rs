@@ -1,144 +1,16 @@
 //! Tests of weida queues and durable subscriptions, with the runtime's queue clients.
 
-use std::time::Duration;
-
-use serde_json::Value;
 use tokio::time::timeout;
-use weida::{
-    Acknowledgement, ClientTls, ConsumerOptions, Error, Identity, Message, QueueConsumer,
-    QueueProducer, ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta, Trust,
-};
-use weida_testkit::free_address;
+use weida::{Acknowledgement, ClientTls, Error, TransferMeta, Trust};
 
-use crate::running::harness::{BlockingGateway, MQTT, TIMEOUT, wait_until};
-
-const JOBS: &str = "[[route]]
-name = 'jobs'
-from = { weida = '/jobs' }
-to = { weida = '/jobs', pattern = 'queue' }
-";
+use crate::common::queues::{Hub, JOBS, expect, new_peer};
+use crate::common::running::{MQTT, MqttStream, TIMEOUT, wait_until};
 
 const EVENTS: &str = "[[route]]
 name = 'events'
 from = { weida = '/in' }
 to = { weida = '/events', pattern = 'subscriptions' }
 ";
-
-/// A gateway with a weida listener that keeps its address across restarts, and a client runtime.
-struct Hub {
-    gateway: BlockingGateway,
-    url: String,
-    runtime: Runtime,
-}
-
-impl Hub {
-    /// `tables` follows the keys of the weida listener.
-    fn run(tables: &str) -> Self {
-        let identity = Identity::generate().unwrap();
-        let address = free_address();
-        let mut gateway = BlockingGateway::new(&format!(
-            "[identity]\nkey_file = 'key'
-            [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\npublish = ['*']\nsubscribe = ['*']
-            [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '{address}'\n{tables}"
-        ));
-        gateway.write("key", &identity.to_pem().unwrap());
-        gateway.start();
-        let config = RuntimeConfig {
-            reconnect: ReconnectPolicy {
-                max: Duration::from_millis(200),
-                ..ReconnectPolicy::default()
-            },
-            ..RuntimeConfig::default()
-        };
-        Self {
-            gateway,
-            url: format!("weida://{}@{address}", identity.fingerprint().unwrap()),
-            runtime: Runtime::new(config).unwrap(),
-        }
-    }
-
-    async fn producer(&self, path: &str) -> QueueProducer {
-        let producer = self.runtime.queue_producer(new_peer());
-        let url = format!("{}{path}", self.url);
-        producer.connect(&url).await.unwrap();
-        producer
-    }
-
-    async fn try_consumer(
-        &self,
-        tls: ClientTls,
-        path: &str,
-        name: Option<&str>,
-    ) -> Result<QueueConsumer, Error> {
-        let options = ConsumerOptions {
-            durable_name: name.map(str::to_owned),
-            ..ConsumerOptions::default()
-        };
-        let consumer = self.runtime.queue_consumer(tls, options);
-        consumer.connect(&format!("{}{path}", self.url)).await?;
-        Ok(consumer)
-    }
-
-    async fn consumer(&self, path: &str) -> QueueConsumer {
-        self.try_consumer(new_peer(), path, None).await.unwrap()
-    }
-
-    /// Pushes a message, and waits until it is stored.
-    async fn push(&self, path: &str, payload: &str) {
-        let pusher = self.runtime.pusher(new_peer());
-        let stored = Acknowledgement::Stored;
-        let url = format!("{}{path}", self.url);
-        pusher.connect(&url).await.unwrap();
-        let meta = TransferMeta::default().with_report([stored.into()]);
-        let mut transfer = pusher.open(meta.with_topic("t")).await.unwrap();
-        let mut report = transfer.cursors().unwrap();
-        transfer.write_all(payload.as_bytes()).await.unwrap();
-        transfer.finish().unwrap();
-        while report.offset(stored.into()).is_none() {
-            timeout(TIMEOUT, report.changed()).await.unwrap().unwrap();
-        }
-    }
-
-    fn queue(&self, index: usize) -> Value {
-        self.gateway.get("queues")["items"][index].clone()
-    }
-
-    #[track_caller]
-    fn wait_for(&self, field: &str, value: u64) {
-        wait_until(|| self.queue(0)[field] == value);
-    }
-
-    fn key(&self) -> weida::Fingerprint {
-        self.url.split(['/', '@']).nth(2).unwrap().parse().unwrap()
-    }
-
-    /// Publishes `21.5` as the MQTT client `press-7`, and waits for the PUBACK.
-    fn publish_reading(&self) -> tokio::task::JoinHandle<()> {
-        let listener = self.gateway.get("listeners/mqtt");
-        let stream = std::net::TcpStream::connect(listener["address"].as_str().unwrap());
-        tokio::task::spawn_blocking(|| {
-            let mut client = crate::running::harness::MqttStream::new(stream.unwrap());
-            client.connect("press-7");
-            client.send(0x32, b"\0\x06v1.0/t\0\x01\x0021.5");
-            client.receive(0x40);
-        })
-    }
-
-    fn restart(&mut self) {
-        self.gateway.stop();
-        self.gateway.start();
-    }
-}
-
-fn new_peer() -> ClientTls {
-    ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap())
-}
-
-async fn expect(consumer: &QueueConsumer, payload: &str) -> Message {
-    let message = timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap();
-    assert_eq!(String::from_utf8_lossy(message.payload()), payload);
-    message
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queue_confirms_refuses_when_full_and_survives_a_restart() {
@@ -220,27 +92,6 @@ async fn failed_messages_are_dead_lettered_and_replayed_with_their_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumer_gets_messages_only_while_the_acl_allows_it() {
-    let hub = Hub::run(JOBS);
-    let allowed = "subscribe = ['*']";
-    let denied = "subscribe = []";
-    hub.gateway.reload_with(allowed, denied);
-    let producer = hub.producer("/jobs").await;
-    let consumer = hub.consumer("/jobs").await;
-    producer.send(b"1").await.unwrap();
-    hub.gateway.wait_for_log("GRT001");
-    assert_eq!(hub.queue(0)["unacknowledged"], 0);
-    hub.gateway.reload_with(denied, allowed);
-    let _held = expect(&consumer, "1").await;
-    hub.gateway.reload_with(allowed, denied);
-    hub.wait_for("unacknowledged", 0);
-
-    hub.gateway.reload_with(denied, allowed);
-    hub.gateway.reload_with("publish = ['*']", "publish = []");
-    assert!(matches!(producer.send(b"2").await, Err(Error::Rejected)));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn revocation_takes_messages_back_from_an_unsubscribed_consumer() {
     let hub = Hub::run(JOBS);
     let tls = new_peer();
@@ -260,36 +111,6 @@ async fn revocation_takes_messages_back_from_an_unsubscribed_consumer() {
         .reload_with("subscribe = ['*']", "subscribe = []");
     hub.wait_for("unacknowledged", 0);
     assert_eq!(hub.queue(0)["messages"], 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn removed_queue_keeps_its_messages_until_it_returns_or_is_purged() {
-    let hub = Hub::run(JOBS);
-    let producer = hub.producer("/jobs").await;
-    for payload in [b"1", b"2"] {
-        producer.send(payload).await.unwrap();
-    }
-    hub.gateway.reload_with(JOBS, "# removed");
-    wait_until(|| hub.gateway.stdout_of("spool list") == "queue:/jobs: 2 messages\n");
-    let exported = hub.gateway.stdout_of("spool export queue:/jobs");
-    assert_eq!(exported.lines().count(), 2);
-
-    // This consumer subscribes before the queue exists.
-    let options = ConsumerOptions {
-        prefetch: 1,
-        ..ConsumerOptions::default()
-    };
-    let consumer = hub.runtime.queue_consumer(new_peer(), options);
-    let url = format!("{}/jobs", hub.url);
-    consumer.connect(&url).await.unwrap();
-    hub.gateway.reload_with("# removed", JOBS);
-    let _held = expect(&consumer, "1").await;
-    assert_eq!(hub.gateway.stdout_of("spool list"), "");
-    let purged = hub.gateway.stdout_of("queues purge /jobs");
-    assert_eq!(purged, "1 message discarded\n");
-    let listed = hub.gateway.stdout_of("queues list");
-    let row = listed.lines().nth(1).unwrap().split_whitespace();
-    assert_eq!(Vec::from_iter(row)[..3], ["/jobs", "1", "1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,7 +163,7 @@ async fn absent_subscription_expires_with_its_messages() {
     hub.push("/in", "1").await;
     hub.gateway.reload_with("'1h'", "'1s'");
     assert_eq!(hub.gateway.wait_for_log("QUE004")["messages"], 1);
-    assert_eq!(hub.queue(0)["messages"], 0);
+    hub.wait_for("messages", 0);
     subscribe().await.unwrap();
 }
 
@@ -377,8 +198,7 @@ async fn gateway_consumes_a_remote_queue_and_leaves_it_while_paused() {
     hub.wait_for("consumers", 0);
     let listeners = site.gateway.get("listeners/mqtt");
     let address = listeners["address"].as_str().unwrap();
-    let mut client =
-        crate::running::harness::MqttStream::new(std::net::TcpStream::connect(address).unwrap());
+    let mut client = MqttStream::new(std::net::TcpStream::connect(address).unwrap());
     client.connect("a");
     client.send(0x32, b"\0\x03a/b\0\x01\x002");
     client.receive(0x40);
@@ -387,35 +207,6 @@ async fn gateway_consumes_a_remote_queue_and_leaves_it_while_paused() {
     let message = expect(&consumer, "2").await;
     assert_eq!(message.meta().topic.as_deref(), Some("a.b"));
     hub.wait_for("messages", 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pushes_without_a_report_wait_while_the_queue_is_full() {
-    const COUNT: u32 = 3000;
-    let hub = Hub::run(
-        &JOBS
-            .replace("'queue'", "'queue', max_messages = 200")
-            .replace("{ weida = '/jobs' }", "{ weida = '/in' }"),
-    );
-    let pusher = hub.runtime.pusher(new_peer());
-    pusher.connect(&format!("{}/jobs", hub.url)).await.unwrap();
-    let push = async |numbers: std::ops::Range<u32>| {
-        for number in numbers {
-            pusher.send(number.to_string().as_bytes()).await.unwrap();
-        }
-    };
-    push(0..2000).await;
-    hub.wait_for("messages", 200);
-    let consumer = hub.consumer("/jobs").await;
-    let consume = async {
-        let mut numbers = std::collections::BTreeSet::new();
-        while numbers.len() < COUNT as usize {
-            let message = timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap();
-            assert!(numbers.insert(message.payload().to_vec()));
-            message.ack_pipelined();
-        }
-    };
-    tokio::join!(push(2000..COUNT), consume);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -703,7 +494,7 @@ async fn client_id_but_not_the_principal_gives_way_to_a_full_set_of_headers() {
     let properties = b"\x26\0\x01k\0\0".repeat(30);
     let listener = hub.gateway.get("listeners/mqtt");
     let stream = std::net::TcpStream::connect(listener["address"].as_str().unwrap());
-    let mut client = crate::running::harness::MqttStream::new(stream.unwrap());
+    let mut client = MqttStream::new(stream.unwrap());
     client.connect("a");
     client.send(
         0x32,

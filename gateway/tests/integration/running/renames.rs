@@ -7,8 +7,9 @@ use tokio::time::timeout;
 use weida_testkit::free_address;
 use weida_zmq::{Context, PairSocket, PubSocket, PullSocket, PushSocket};
 
-use crate::running::brokers::accept_mqtt;
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
+use crate::common::brokers::accept_mqtt;
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
+use crate::common::tables::{between_sockets, socket};
 
 const TO_BROKER: &str = "to = { broker = 'down', qos = 1 }";
 const TO_CLIENTS: &str = "to = { listener = 'mqtt', topic = 'copy' }";
@@ -23,7 +24,7 @@ fn publish(client: &mut MqttStream, id: u8) {
 fn with_backlog() -> (BlockingGateway, MqttStream, MqttStream) {
     let address = free_address();
     let gateway = BlockingGateway::run(&format!(
-        "drain_timeout = '1m'{MQTT}
+        "drain_timeout = '1h'{MQTT}
         [[broker]]
         name = 'down'
         url = 'mqtt://{address}'
@@ -134,15 +135,6 @@ async fn zeromq_subscriber_feeds_routes_that_swap_names() {
     timeout(TIMEOUT, received).await.unwrap();
 }
 
-fn socket(name: &str, pattern: &str, url: impl std::fmt::Display) -> String {
-    format!("[[broker]]\nname = '{name}'\nprotocol = 'zmq'\npattern = '{pattern}'\nurl = '{url}'\n")
-}
-
-fn between_sockets(name: &str, from: &str, to: &str) -> String {
-    let ends = format!("from = {{ socket = '{from}' }}\nto = {{ socket = '{to}' }}");
-    format!("[[route]]\nname = '{name}'\nid = '{from}'\n{ends}\n")
-}
-
 /// Without `keys`, the PUSH socket has the same configuration before and after the swap.
 #[tokio::test(flavor = "multi_thread")]
 async fn zeromq_push_socket_drains_routes_that_swap_names() {
@@ -251,65 +243,4 @@ async fn zeromq_pair_feeds_a_route_that_gets_another_engine() {
     subscriber.receive(0x90);
     peer.send("x").await.unwrap();
     assert_eq!(subscriber.receive(0x30).last(), Some(&b'x'));
-}
-
-/// The socket holds messages that it has taken from the route and cannot send.
-#[tokio::test(flavor = "multi_thread")]
-async fn route_leaves_a_stalled_zeromq_socket() {
-    const COUNT: u8 = 40;
-    let context = Context::new();
-    let producer = PushSocket::new(&context).unwrap();
-    let options = weida_zmq::SocketOptions::new().recv_hwm(1);
-    let stalled = PullSocket::with_options(&context, options).unwrap();
-    let worker = PullSocket::new(&context).unwrap();
-    let stalled_url = format!("tcp://{}", free_address());
-    let route = |to| between_sockets("a", "in", to) + "buffer.bytes = '64MiB'\n";
-    let gateway = BlockingGateway::run(&format!(
-        "{}{}{}zmq.sndhwm = 1\n{}",
-        socket("in", "pull", producer.bind("tcp://127.0.0.1:*").unwrap()),
-        socket("out", "push", worker.bind("tcp://127.0.0.1:*").unwrap()),
-        socket("stalled", "push", &stalled_url),
-        route("stalled"),
-    ));
-    for number in (0..COUNT).rev() {
-        producer.send(vec![number; 1 << 20]).await.unwrap();
-    }
-    wait_until(|| gateway.get("routes/a")["received"] == COUNT);
-    stalled.bind(&stalled_url).unwrap();
-    wait_until(|| gateway.get("routes/a")["delivered"] != 0);
-    gateway.reload_with(&route("stalled"), &route("out"));
-    let last = async { while worker.recv().await.unwrap().first()[0] != 0 {} };
-    timeout(TIMEOUT, last).await.unwrap();
-}
-
-/// Most of the messages are still in the queue of the PULL socket.
-#[tokio::test(flavor = "multi_thread")]
-async fn route_that_is_removed_with_its_zeromq_sockets_keeps_its_backlog() {
-    const COUNT: u32 = 600;
-    let context = Context::new();
-    let producer = PushSocket::new(&context).unwrap();
-    let out = format!("tcp://{}", free_address());
-    let tables = socket("in", "pull", producer.bind("tcp://127.0.0.1:*").unwrap())
-        + &socket("out", "push", &out)
-        + &between_sockets("a", "in", "out")
-        + "buffer.messages = 1\nmax_in_flight = 1\n";
-    let gateway = BlockingGateway::run(&format!("drain_timeout = '20s'{MQTT}\n{tables}"));
-    for number in 0..COUNT {
-        producer.send(number.to_string()).await.unwrap();
-    }
-    wait_until(|| gateway.get("routes/a")["received"] == 2);
-    gateway.reload_with(&tables, "# removed\n");
-    wait_until(|| {
-        gateway.get("status")["alarms"]
-            .to_string()
-            .contains("stored messages")
-    });
-
-    let worker = PullSocket::new(&context).unwrap();
-    worker.bind(&out).unwrap();
-    gateway.reload_with("# removed\n", &tables);
-    for number in 0..COUNT {
-        let message = timeout(TIMEOUT, worker.recv()).await.unwrap().unwrap();
-        assert_eq!(message.first(), &number.to_string());
-    }
 }

@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 #[test]
 fn only_a_route_that_names_a_reserved_namespace_publishes_there() {

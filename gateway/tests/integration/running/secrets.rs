@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
-use crate::running::harness::{BlockingGateway, MqttStream, wait_until};
+use crate::common::running::{BlockingGateway, MqttStream, wait_until};
 use crate::running::http::read_head;
 
 const MARKER: &str = "Zq81x";

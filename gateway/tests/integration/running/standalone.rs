@@ -1,6 +1,6 @@
 //! A gateway that was built without the feature `cluster`.
 
-use crate::running::harness::{BlockingGateway, MQTT};
+use crate::common::running::{BlockingGateway, MQTT};
 
 #[test]
 fn cluster_table_is_refused_with_the_name_of_the_feature() {

@@ -3,10 +3,9 @@
 
 use std::net::TcpListener;
 
-use crate::running::brokers::{
-    accept_mqtt, accept_replacement, ack_publish, discard_backlog, with_route_keys,
-};
-use crate::running::harness::{BlockingGateway, wait_until};
+use crate::common::brokers::{accept_mqtt, ack_publish, with_route_keys};
+use crate::common::running::{BlockingGateway, wait_until};
+use crate::running::brokers::{accept_replacement, discard_backlog};
 
 const SUCCESS: u8 = 0;
 const NOT_AUTHORIZED: u8 = 0x87;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use serde_json::Value;
 use weida_store::FORMAT_VERSION;
 
-use crate::running::brokers::with_route_keys;
-use crate::running::harness::{BlockingGateway, wait_until};
+use crate::common::brokers::with_route_keys;
+use crate::common::running::{BlockingGateway, wait_until};
 
 const MESSAGES: u8 = 20;
 
@@ -153,7 +153,7 @@ fn store_of_another_format_version_is_refused_untouched() {
 
 #[test]
 fn restore_keeps_the_bans_of_both_stores() {
-    let mut gateway = BlockingGateway::run(crate::running::harness::MQTT);
+    let mut gateway = BlockingGateway::run(crate::common::running::MQTT);
     gateway.stdout_of("bans add client-id:earlier");
     gateway.stdout_of("store backup copy");
     gateway.stdout_of("bans remove client-id:earlier");

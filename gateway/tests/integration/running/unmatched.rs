@@ -5,8 +5,8 @@ use std::net::{TcpListener, TcpStream};
 
 use serde_json::{Value, json};
 
-use crate::running::brokers::accept_mqtt;
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
+use crate::common::brokers::accept_mqtt;
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 fn route(name: &str, from: &str) -> String {
     format!(
@@ -128,7 +128,9 @@ fn route_that_has_matched_gets_no_hint_after_other_edits() {
     client.send(0x82, b"\0\x01\0\0\x05out/#\0");
     client.receive(0x90);
     publish(&mut client, "a/1");
-    wait_until(|| gateway.get("routes/two")["delivered"] == 1);
+    for route in ["routes/one", "routes/two"] {
+        wait_until(|| gateway.get(route)["delivered"] == 1);
+    }
 
     let edited = routes.replace("> 0", ">= 1");
     let swapped = edited.replace("'one'", "'_'").replace("'two'", "'one'");

@@ -11,7 +11,7 @@ use weida_mqtt::codec::{
 };
 
 use super::{Peer, Stream, close, listen, write};
-use crate::contract::script::{Answer, Login, Script};
+use crate::common::contract::script::{Answer, Login, Script};
 
 pub(crate) struct Scripted;
 

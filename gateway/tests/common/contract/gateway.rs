@@ -3,7 +3,6 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tempfile::TempDir;
@@ -19,11 +18,8 @@ use weida_gateway::process::{self, ExitReport};
 use weida_gateway::route::RouteHandle;
 use weida_mqtt::MQTT;
 
-use crate::contract::peers::Peer;
-use crate::contract::script::PASSWORD;
-
-/// The time limit of each step. It is below the 30 s after which a rejected login is retried.
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::contract::peers::Peer;
+use crate::common::contract::script::PASSWORD;
 
 pub(crate) struct InProcessGateway {
     pub(crate) state: Arc<GatewayState>,
@@ -172,7 +168,7 @@ impl InProcessGateway {
 
     pub(crate) async fn wait_for(&self, what: &str, condition: impl FnMut() -> bool) {
         assert!(
-            weida_testkit::eventually(condition, TIMEOUT).await,
+            weida_testkit::eventually(condition, crate::CONTRACT_TIMEOUT).await,
             "timed out waiting for {what}\n{:?}\n{:?}\n{:?}",
             self.status(),
             self.state.brokers(),

@@ -11,10 +11,9 @@ use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{TestCa, TestCert, free_address};
 
-use crate::contract::gateway::{InProcessGateway, write_private};
-pub(crate) use crate::contract::leaks::renames_leak_nothing;
-use crate::contract::peers::Peer;
-use crate::contract::script::{Answer, Login, Script};
+use crate::common::contract::gateway::{InProcessGateway, write_private};
+use crate::common::contract::peers::Peer;
+use crate::common::contract::script::{Answer, Login, Script};
 
 /// Three messages each of the topics `a` and `b`.
 const MESSAGES: [&str; 6] = ["a1", "b1", "a2", "b2", "a3", "b3"];
@@ -356,7 +355,8 @@ pub(crate) async fn restart_keeps_the_address(peer: &dyn Peer) {
 pub(crate) async fn dns_change(peer: &dyn Peer) {
     let old = Server::start(peer).await;
     let new = Server::start(peer).await;
-    let host = format!("peer-{}.test", old.address.port());
+    // Proxy variables in the environment do not apply to this domain.
+    let host = format!("peer-{}.localhost", old.address.port());
     weida_net::set_host(&host, old.address.port());
     let mut gateway = InProcessGateway::start(peer, &[format!("{host}:1")]).await;
     gateway.send(&["c1"]);

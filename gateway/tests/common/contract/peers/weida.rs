@@ -12,7 +12,7 @@ use weida::{
 use weida_engine::BoxFuture;
 
 use super::Peer;
-use crate::contract::script::{Answer, Script};
+use crate::common::contract::script::{Answer, Script};
 
 static IDENTITY: LazyLock<Identity> = LazyLock::new(|| Identity::generate().unwrap());
 

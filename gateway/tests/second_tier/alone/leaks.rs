@@ -10,9 +10,9 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{free_address, in_own_process};
 
-use crate::contract::gateway::InProcessGateway;
-use crate::contract::peers::{self, Peer};
-use crate::contract::script::Script;
+use crate::common::contract::gateway::InProcessGateway;
+use crate::common::contract::peers::{self, Peer};
+use crate::common::contract::script::Script;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -192,29 +192,4 @@ async fn renamed_sources_and_rejected_reloads_leak_nothing() {
     };
     // A weida listener suppresses stateless resets for this long after it has started.
     assert_no_growth(&mut gateway, Duration::from_secs(5), rename).await;
-}
-
-/// The Kafka client keeps a timer for a minute after each failed connection, so this test cannot
-/// count allocations.
-#[tokio::test]
-async fn metrics_of_a_renamed_kafka_source_end() {
-    let nowhere = [free_address().to_string()];
-    let mut gateway = InProcessGateway::start(&peers::kafka::Scripted, &nowhere).await;
-    let first = gateway.config();
-    for name in ["old", "new"] {
-        gateway.set_config(&format!(
-            "{first}
-            [[route]]
-            name = '{name}'
-            from = {{ broker = 'peer', topic = 'in', group = 'gateways' }}
-            to = {{ listener = 'devices', topic = 'in' }}"
-        ));
-        assert_applied(&gateway.reload().await);
-    }
-    let has_only_the_new_name = || {
-        let mut text = String::new();
-        gateway.state.metrics().encode(&mut text).unwrap();
-        text.contains(r#"broker="peer",route="new""#) && !text.contains(r#"route="old""#)
-    };
-    gateway.wait_for("the metrics", has_only_the_new_name).await;
 }

@@ -11,16 +11,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use weida_mqtt::codec::QoS;
-use weida_testkit::{Gateway, Process, eventually};
+use weida_testkit::{Gateway, Process, TIMEOUT, eventually};
 
 use client::{Publisher, ReceivedMessages, Subscriber, SubscriberOptions};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIGURATION: &str = r##"
 [gateway]

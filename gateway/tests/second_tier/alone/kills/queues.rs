@@ -11,9 +11,9 @@ use weida::{
     Acknowledgement, ClientTls, ConsumerOptions, Identity, Limits, ReconnectPolicy, Runtime,
     RuntimeConfig, Trust,
 };
-use weida_testkit::{eventually, free_address};
+use weida_testkit::{TIMEOUT, eventually, free_address};
 
-use crate::kills::{TIMEOUT, start};
+use crate::alone::kills::start;
 
 const RETRY: Duration = Duration::from_millis(20);
 

@@ -3,82 +3,8 @@
 
 use std::path::Path;
 
-use super::{codes, load_with};
-
-pub(super) const ENDS: &str = r##"
-[gateway]
-data_dir = "data"
-[identity]
-trust = ["sha256:abababababababababababababababababababababababababababababababab"]
-[[listener]]
-name = "weida"
-protocol = "weida"
-bind = "127.0.0.1:7443"
-[[listener]]
-name = "amqp"
-protocol = "amqp10"
-bind = "127.0.0.1:5672"
-auth = ["anonymous"]
-[[listener]]
-name = "clients"
-protocol = "mqtt"
-bind = "127.0.0.1:1883"
-auth = ["anonymous"]
-[[acl]]
-principals = ["anonymous"]
-listener = "clients"
-publish = ["#"]
-subscribe = ["#"]
-[[listener]]
-name = "web"
-protocol = "http"
-bind = "127.0.0.1:8080"
-auth = ["anonymous"]
-[[acl]]
-principals = ["anonymous"]
-listener = "web"
-publish = ["#"]
-[[broker]]
-name = "hook"
-url = "http://localhost"
-[[broker]]
-name = "mosquitto"
-protocol = "mqtt"
-url = "mqtt://localhost"
-mqtt = { version = "5" }
-[[broker]]
-name = "rabbit"
-protocol = "amqp091"
-url = "amqp://localhost"
-[[broker]]
-name = "nats"
-protocol = "nats"
-url = "nats://localhost"
-[[broker]]
-name = "kafka"
-url = "kafka://localhost"
-[[broker]]
-name = "pull"
-protocol = "zmq"
-url = "tcp://localhost:6000"
-pattern = "pull"
-[[broker]]
-name = "push"
-protocol = "zmq"
-url = "tcp://localhost:6001"
-pattern = "push"
-[[acl]]
-principals = ["anonymous"]
-listener = "amqp"
-publish = ["/in"]
-subscribe = ["/out"]
-[[acl]]
-principals = ["peer:*"]
-listener = "weida"
-publish = ["/in"]
-[[route]]
-name = "r"
-"##;
+use crate::common::config::{codes, load_with};
+use crate::common::tables::ENDS;
 
 /// The row names of the table, each with a `from` table.
 const SOURCES: [(&str, &str); 9] = [

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
 
 use super::{Peer, Stream, close, listen, short_string, write};
-use crate::contract::script::{Answer, Login, Script};
+use crate::common::contract::script::{Answer, Login, Script};
 
 pub(crate) struct Scripted;
 

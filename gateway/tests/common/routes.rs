@@ -30,10 +30,7 @@ use weida_gateway::route::RouteHandle;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
 use weida_mqtt::MQTT;
 use weida_native::Inspector;
-use weida_testkit::{free_port, wait_for};
-
-/// The time limit for any step on a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+use weida_testkit::{TIMEOUT, eventually_some, free_port, wait_for};
 
 /// Awaits `future`, and panics if it exceeds [`TIMEOUT`].
 pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
@@ -58,6 +55,19 @@ pub(crate) fn fast_reconnect_config() -> RuntimeConfig {
         },
         ..RuntimeConfig::default()
     }
+}
+
+/// Binds an address that this process has just released.
+///
+/// A child process that another test is spawning holds a copy of the old socket until it calls exec.
+pub(crate) async fn bind_when_free(
+    listener: &Listener,
+    address: SocketAddr,
+    tls: ServerTls,
+) -> Binding {
+    let bind = || async { listener.bind_quic(address, tls.clone()).await.ok() };
+    let binding = eventually_some(bind, TIMEOUT).await;
+    binding.unwrap_or_else(|| panic!("cannot bind {address}"))
 }
 
 /// A weida peer that can both connect to the gateway and accept its connections.
@@ -87,7 +97,7 @@ impl Peer {
         let tls = ServerTls::new(self.identity.clone()).require_client(ClientTrust::AnyKey);
         let port = if port == 0 { free_port() } else { port };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        self.listener.bind_quic(address, tls).await.unwrap()
+        bind_when_free(&self.listener, address, tls).await
     }
 
     /// Returns the URL of one of the peer's paths.

@@ -7,11 +7,9 @@ use krafka::__private::protocol::{RecordBatch, RecordHeader};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
-use weida_testkit::free_address;
 
 use super::{Peer, Stream, close, listen, write};
-use crate::contract::gateway::InProcessGateway;
-use crate::contract::script::{Answer, Login, Script};
+use crate::common::contract::script::{Answer, Login, Script};
 
 const PRODUCE: i16 = 0;
 const METADATA: i16 = 3;
@@ -21,8 +19,8 @@ const INIT_PRODUCER_ID: i16 = 22;
 const SASL_AUTHENTICATE: i16 = 36;
 
 /// Numbers for [`Answer::Unknown`] that this peer sends as the error code.
-const INVALID_TIMESTAMP: u16 = 32;
-const UNSUPPORTED_COMPRESSION_TYPE: u16 = 76;
+pub(crate) const INVALID_TIMESTAMP: u16 = 32;
+pub(crate) const UNSUPPORTED_COMPRESSION_TYPE: u16 = 76;
 
 pub(crate) struct Scripted;
 
@@ -166,51 +164,4 @@ fn string(input: &mut Bytes) -> Bytes {
 fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_u16(text.len().try_into().unwrap());
     out.put_slice(text.as_bytes());
-}
-
-async fn start(script: &Script) -> (JoinSet<()>, InProcessGateway) {
-    let address = free_address();
-    let server = Scripted.start(address, script.clone()).await;
-    let gateway = InProcessGateway::start(&Scripted, &[address.to_string()]).await;
-    (server, gateway)
-}
-
-#[tokio::test]
-async fn broker_that_refuses_the_default_compression_gets_none() {
-    let refusal = Answer::Unknown(UNSUPPORTED_COMPRESSION_TYPE);
-    let script = Script::default();
-    script.answer_with(move |payload| match payload.strip_suffix(" compressed") {
-        Some(_) => refusal,
-        None => Answer::Accept,
-    });
-    let (_server, mut gateway) = Box::pin(start(&script)).await;
-    gateway.send(&["z1", "z2"]);
-    let is_delivered = || gateway.counters().delivered == 2;
-    gateway.wait_for("both messages", is_delivered).await;
-    assert_eq!(script.received(refusal), ["z1 compressed"]);
-    assert_eq!(script.received(Answer::Accept), ["z1", "z2"]);
-}
-
-#[tokio::test]
-async fn route_waits_while_the_current_time_is_refused_too() {
-    let refusal = Answer::Unknown(INVALID_TIMESTAMP);
-    let script = Script::default();
-    script.answer_with(move |_| refusal);
-    let (_server, mut gateway) = Box::pin(start(&script)).await;
-    gateway.send(&["z1", "z2"]);
-    // That is more than the route's `dead_letter.max_attempts`.
-    let has_retried = || script.received(refusal).len() > 20;
-    gateway.wait_for("many attempts", has_retried).await;
-    let names_the_clock = || gateway.status().1.contains("correct the clock");
-    gateway.wait_for("the reason", names_the_clock).await;
-
-    script.answer_with(move |payload| match payload.strip_suffix(" restamped") {
-        Some(_) => Answer::Accept,
-        None => refusal,
-    });
-    let is_delivered = || gateway.counters().delivered == 2;
-    gateway.wait_for("both messages", is_delivered).await;
-    let accepted = script.received(Answer::Accept);
-    assert_eq!(accepted, ["z1 restamped", "z2 restamped"]);
-    assert_eq!(gateway.counters().dead_lettered.total(), 0);
 }

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use crate::running::brokers::{accept_mqtt, ack_publish, with_route_keys};
-use crate::running::harness::{BlockingGateway, MQTT, MqttStream, wait_until};
+use crate::common::brokers::{accept_mqtt, ack_publish, with_route_keys};
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 /// Publishes 150 KiB to `t`. Six such messages fit into 1 MiB.
 fn publish_large(client: &mut MqttStream) {

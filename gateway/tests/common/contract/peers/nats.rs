@@ -10,7 +10,7 @@ use weida_engine::BoxFuture;
 use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Limits};
 
 use super::{Peer, Stream, close, listen, write};
-use crate::contract::script::{Answer, Login, Script};
+use crate::common::contract::script::{Answer, Login, Script};
 
 pub(crate) struct Scripted;
 

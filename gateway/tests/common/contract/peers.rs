@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
 
-use crate::contract::script::Script;
+use crate::common::contract::script::Script;
 
 /// A server for one adapter, and the configuration that reaches it.
 pub(crate) trait Peer: Sync {
