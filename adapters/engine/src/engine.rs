@@ -588,7 +588,13 @@ impl Engine {
             shared.core.settle(now);
             result
         }));
-        if result.is_err() {
+        self.finish_update(shared, result.is_err(), now);
+        result.ok()
+    }
+
+    /// Is separate from `update`, which is compiled again for each of its callers.
+    fn finish_update(&self, mut shared: MutexGuard<'_, Shared>, panicked: bool, now: Instant) {
+        if panicked {
             error!(code = "RTE015", route = %self.0.id,
                 "route engine panicked, restarting the route");
             shared.core.close(true, now);
@@ -596,7 +602,6 @@ impl Engine {
         let wakers = shared.take_wakers(now);
         drop(shared);
         wakers.into_iter().for_each(Waker::wake);
-        result.ok()
     }
 }
 

@@ -171,11 +171,8 @@ impl<'a> NodeDeserializer<'a> {
         visit(Items(self, items.iter())).map_err(|error| error.problem.into())
     }
 
-    fn visit_entries<'de, V: Visitor<'de>>(
-        self,
-        fields: Option<&'static [&'static str]>,
-        visitor: V,
-    ) -> Result<V::Value, Error> {
+    /// Returns the entries of a table: all of them, or those that belong to a struct's `fields`.
+    fn entries(self, fields: Option<&'static [&'static str]>) -> Result<Entries<'a>, Error> {
         let table: &Table = self.node.table().ok_or_else(|| expected("a table"))?;
         let mut progress = self.progress.borrow_mut();
         if let Some(fields) = fields {
@@ -200,13 +197,28 @@ impl<'a> NodeDeserializer<'a> {
             (fields.contains(&field) && is_first).then_some((field, entry))
         };
         let entries: Vec<_> = table.entries.iter().filter_map(field_of).collect();
-        drop(progress);
-        visitor.visit_map(Entries {
+        Ok(Entries {
             outer: self,
             table,
             entries: entries.into_iter(),
             current: None,
         })
+    }
+
+    /// Rejects a `key` such as `name_file` if reading `field` showed that it is not a secret.
+    fn check_key(self, field: &str, key: &str) -> Result<(), Error> {
+        if field == key || self.progress.borrow().secrets.contains(&id(self.node)) {
+            return Ok(());
+        }
+        Err(self.locate(Problem::Reported.into(), key))
+    }
+
+    /// Records that `error` occurred in this node, which is the value of `key`.
+    fn locate(self, mut error: Error, key: &str) -> Error {
+        let this_node = || InvalidNode::new(self.node, self.path, false);
+        let invalid_node = error.invalid_node.get_or_insert_with(this_node);
+        invalid_node.keys.insert(0, key.to_owned());
+        error
     }
 }
 
@@ -235,7 +247,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
             Value::Float(number) => visitor.visit_f64(*number),
             Value::Bool(flag) => visitor.visit_bool(*flag),
             Value::Array(_) => self.deserialize_seq(visitor),
-            Value::Table(_) => self.visit_entries(None, visitor),
+            Value::Table(_) => visitor.visit_map(self.entries(None)?),
             Value::Unsupported(_) => Err(expected(&visitor as &dyn de::Expected)),
         }
     }
@@ -311,7 +323,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.visit_entries(None, visitor)
+        visitor.visit_map(self.entries(None)?)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -320,7 +332,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.visit_entries(Some(fields), visitor)
+        visitor.visit_map(self.entries(Some(fields))?)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -397,16 +409,8 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
             parent: Some((self.table, self.outer.path, field)),
             ..self.outer
         };
-        let mut result = seed.deserialize(value);
-        if field != entry.key && !value.progress.borrow().secrets.contains(&id(value.node)) {
-            // The field is not a secret, so this is an unknown key.
-            result = Err(Problem::Reported.into());
-        }
-        result.map_err(|mut error| {
-            let locate = || InvalidNode::new(value.node, value.path, false);
-            let invalid_node = error.invalid_node.get_or_insert_with(locate);
-            invalid_node.keys.insert(0, entry.key.clone());
-            error
-        })
+        let result = seed.deserialize(value);
+        value.check_key(field, &entry.key)?;
+        result.map_err(|error| value.locate(error, &entry.key))
     }
 }
