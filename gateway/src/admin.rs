@@ -134,6 +134,7 @@ impl AdminServer {
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
+            .thread_stack_size(weida_expr::THREAD_STACK_BYTES)
             .enable_all()
             .build()
             .map_err(address_error)?;
@@ -155,6 +156,7 @@ impl AdminServer {
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("admin".into())
+            .stack_size(weida_expr::THREAD_STACK_BYTES)
             .spawn(move || {
                 runtime.block_on(serve(sockets, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.

@@ -6,10 +6,11 @@
 use cel::common::ast::{ComprehensionExpr, EntryExpr, Expr};
 use cel::common::types::{CelList, CelMap, CelString};
 use cel::common::value::Val;
-use cel::{Context, ExecutionError, IdedExpr, Value};
+use cel::{Context, ExecutionError, IdedExpr};
 
 use crate::error::{EvalProblem, shorten};
 use crate::functions::{CHARGE, REPEAT, SEARCH, with_step_limit};
+use crate::interpreter::interpret;
 use crate::output;
 use crate::rewrite::{operands, selected_from};
 
@@ -69,7 +70,7 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn fails(&self, tree: &IdedExpr, context: &Context<'_, '_>) -> bool {
-        Value::resolve_val(tree, context).err().as_ref() == Some(self.error)
+        interpret(tree, context).err().as_ref() == Some(self.error)
     }
 
     /// Finds the innermost operation of `tree` that fails.
@@ -86,10 +87,10 @@ impl<'a> Search<'a> {
     }
 
     fn descend_into_loop<'v>(&mut self, node: &'a ComprehensionExpr, context: &Context<'_, 'v>) {
-        let Ok(init) = Value::resolve_val(&node.accu_init, context) else {
+        let Ok(init) = interpret(&node.accu_init, context) else {
             return;
         };
-        let Ok(range) = Value::resolve_val(&node.iter_range, context) else {
+        let Ok(range) = interpret(&node.iter_range, context) else {
             return;
         };
         let Some(elements) = range.downcast_ref::<CelList<'v>>() else {
@@ -102,7 +103,7 @@ impl<'a> Search<'a> {
             if !self.fails(&node.loop_step, &scope) {
                 continue;
             }
-            let collection = Value::resolve_val(without_charges(&node.iter_range), context);
+            let collection = interpret(without_charges(&node.iter_range), context);
             let is_map = collection.is_ok_and(|value| value.downcast_ref::<CelMap<'_>>().is_some());
             let selector = if is_map {
                 selector(element.as_ref())
@@ -143,7 +144,7 @@ impl<'a> Search<'a> {
         match expr {
             Expr::Select(select) => Some(format!("{container}.{}", select.field)),
             _ => {
-                let index = Value::resolve_val(operands(expr).get(1)?, context).ok()?;
+                let index = interpret(operands(expr).get(1)?, context).ok()?;
                 Some(container + &selector(index.as_ref()))
             }
         }
@@ -184,5 +185,5 @@ fn key_of(value: &IdedExpr, parent: &Expr, context: &Context<'_, '_>) -> Option<
         EntryExpr::MapEntry(entry) if std::ptr::eq(&entry.value, value) => Some(&entry.key),
         EntryExpr::MapEntry(_) | EntryExpr::StructField(_) => None,
     })?;
-    output::text(Value::resolve_val(key, context).ok()?.as_ref()).ok()
+    output::text(interpret(key, context).ok()?.as_ref()).ok()
 }

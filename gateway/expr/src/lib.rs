@@ -11,6 +11,7 @@
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
 //! | `functions` | arithmetic and comparison of mixed numbers, compiled patterns and the step limit |
+//! | `interpreter` | calls the interpreter, and states the stack that it needs |
 //! | `library` | functions for binary data and maps |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
@@ -29,6 +30,7 @@ mod failure;
 mod functions;
 #[doc(hidden)]
 pub mod fuzzing;
+mod interpreter;
 mod library;
 mod lookup;
 mod order;
@@ -47,6 +49,7 @@ mod types;
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
 pub use expression::Expression;
 pub use functions::steps_on_thread;
+pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};

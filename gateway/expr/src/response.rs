@@ -5,12 +5,13 @@ use std::sync::Arc;
 use cel::common::types::{CelBool, CelInt, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
-use cel::{Context, ExecutionError, Value};
+use cel::{Context, ExecutionError};
 use weida_engine::{ResponseEvaluator, ResponseStatus};
 
 use crate::document::{self, Document};
 use crate::error::{CompileError, EvalProblem};
 use crate::functions::{ENV, with_step_limit};
+use crate::interpreter::interpret;
 use crate::{Expression, output};
 
 /// The status of an answer that does not say whether the message or the server is at fault.
@@ -95,7 +96,7 @@ impl Response<'_> {
     fn evaluate(&self) -> Result<Option<ResponseStatus>, EvalProblem> {
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(self);
-        let result = with_step_limit(|| Value::resolve_val(&self.expression.0.tree, &context));
+        let result = with_step_limit(|| interpret(&self.expression.0.tree, &context));
         match (result.ok_or(EvalProblem::TooExpensive)?, self.json) {
             (Ok(value), _) => convert(value.as_ref()),
             (Err(ExecutionError::UndeclaredReference(_)), Some(Err(invalid))) => {

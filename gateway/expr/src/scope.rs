@@ -6,12 +6,13 @@ use std::sync::{Arc, OnceLock};
 use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
-use cel::{Context, ExecutionError, Value};
+use cel::{Context, ExecutionError};
 use weida_engine::{Envelope, Principal};
 
 use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
+use crate::interpreter::interpret;
 use crate::{Expression, Lookup, MessageType, failure, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
@@ -64,7 +65,7 @@ impl<'a> Scope<'a> {
         };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&resolver);
-        match with_step_limit(|| Value::resolve_val(&expression.0.tree, &context)) {
+        match with_step_limit(|| interpret(&expression.0.tree, &context)) {
             Some(Ok(value)) => convert(value.as_ref()),
             // The key names the field, unless it is that of a table.
             Some(Err(error @ ExecutionError::NoSuchKey(_)))

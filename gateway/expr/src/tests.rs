@@ -568,7 +568,7 @@ fn deep_expression_is_reported_as_too_deep() {
 }
 
 #[test]
-fn deep_input_does_not_overflow_a_small_stack() {
+fn deep_input_fits_into_half_of_the_stack() {
     let run = || {
         let nest = |open: &str, close: &str, n| open.repeat(n) + "json" + &close.repeat(n);
         let shapes = [
@@ -604,9 +604,8 @@ fn deep_input_does_not_overflow_a_small_stack() {
             fuzzing::payload(&vec![byte; 100_000]);
         }
     };
-    // Half the stack of a tokio worker.
-    let thread = std::thread::Builder::new().stack_size(1 << 20).spawn(run);
-    thread.unwrap().join().unwrap();
+    let thread = std::thread::Builder::new().stack_size(crate::THREAD_STACK_BYTES / 2);
+    thread.spawn(run).unwrap().join().unwrap();
 }
 
 fn expression_text() -> impl Strategy<Value = String> {

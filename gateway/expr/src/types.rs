@@ -12,10 +12,11 @@ use cel::common::types::{
     CelString, CelUInt,
 };
 use cel::common::value::Val;
-use cel::{Context, ExecutionError, IdedExpr, Value};
+use cel::{Context, ExecutionError, IdedExpr};
 
 use crate::error::{CompileProblem, EvalProblem};
 use crate::functions::{CHARGE, ENV, MATCHES, REPEAT, SEARCH};
+use crate::interpreter::interpret;
 use crate::order::{GREATEST, LEAST, SORT_BY};
 use crate::time;
 
@@ -281,7 +282,7 @@ fn try_samples(
             context.add_variable_as_val(name.as_str(), samples[combination % samples.len()].1());
             combination /= samples.len();
         }
-        results |= match Value::resolve_val(&probe, &context) {
+        results |= match interpret(&probe, &context) {
             Ok(value) => Types::of(value.as_ref()).0,
             Err(
                 ExecutionError::NoSuchOverload(_)

@@ -102,6 +102,7 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, Exit> {
         builder.worker_threads(config.gateway.worker_threads.get());
     }
     builder
+        .thread_stack_size(weida_expr::THREAD_STACK_BYTES)
         .enable_all()
         .build()
         .map_err(|error| terminal::fail_with(format!("failed to start the async runtime: {error}")))
