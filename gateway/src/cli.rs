@@ -271,6 +271,12 @@ impl GlobalArgs {
         if self.log.is_some() {
             logging::pin_filter();
         }
+        if cfg!(debug_assertions) {
+            tracing::warn!(
+                code = "LIF015",
+                "this build is not optimized; for real use, build with --release"
+            );
+        }
         Ok(())
     }
 
