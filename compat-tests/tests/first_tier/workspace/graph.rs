@@ -203,24 +203,71 @@ fn store_and_tower_are_optional_for_programs() {
     }
 }
 
+/// `.ci/run` also checks the result: after the tests are built, the demo compiles nothing.
+#[test]
+fn demo_selects_the_features_of_the_tests() {
+    let config: toml::Table = super::read(".cargo/config.toml").parse().unwrap();
+    let alias = config["alias"]["demo"].as_str().unwrap();
+    assert!(
+        alias.starts_with("run --example gateway -- "),
+        "a package, a feature or a profile would give the demo a build of its own: {alias}"
+    );
+    assert_eq!(
+        BTreeSet::from_iter(metadata().workspace_default_members.iter()),
+        BTreeSet::from_iter(&metadata().workspace_members),
+        "the demo gets the features of the default members, and the tests those of all members"
+    );
+}
+
+#[test]
+fn installed_programs_have_no_test_features() {
+    for folder in ["gateway", "weida/runtime"] {
+        let tree = tree(folder, &["--format", "{p} {f}"]);
+        assert!(tree.contains("rt-multi-thread"), "{tree}");
+        for line in tree.lines().filter(|line| line.contains("test-util")) {
+            // `tryhard`, a dependency of async-nats, always enables this feature of tokio.
+            let is_forced = line.starts_with("tokio ") && tree.contains("\ntryhard ");
+            assert!(is_forced, "{folder} is built with {line}");
+        }
+    }
+    for package in metadata().workspace_packages() {
+        for dependency in &package.dependencies {
+            let is_shipped =
+                dependency.kind != DependencyKind::Development && package.name != "weida-testkit";
+            let features = &dependency.features;
+            assert!(
+                !is_shipped || features.iter().all(|feature| feature != "test-util"),
+                "{} enables {}/test-util outside its dev-dependencies",
+                package.name,
+                dependency.name
+            );
+        }
+    }
+}
+
 /// Returns the names of the crates that the crate in `folder` is built from.
 fn dependencies(folder: &str, features: &[&str]) -> BTreeSet<String> {
+    let tree = tree(folder, features);
+    let names = tree.lines().filter_map(|line| line.split(' ').next());
+    names.map(ToOwned::to_owned).collect()
+}
+
+/// Returns the output of `cargo tree` for the crate in `folder`, without its dev-dependencies.
+fn tree(folder: &str, options: &[&str]) -> String {
     let output = std::process::Command::new(env!("CARGO"))
         .args(["tree", "-e", "normal,build", "--manifest-path"])
         .arg(format!("{folder}/Cargo.toml"))
         .args(["--prefix", "none", "--locked", "--offline"])
-        .args(features)
+        .args(options)
         // These would unify the features of the workspace.
         .env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION")
         .env_remove("CARGO_UNSTABLE_FEATURE_UNIFICATION")
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .output()
         .expect("cargo runs");
-    let text = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
-    let names = text.lines().filter_map(|line| line.split(' ').next());
-    names.map(ToOwned::to_owned).collect()
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Test dependencies are exempt: rumqttd uses another `axum`.

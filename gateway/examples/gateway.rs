@@ -1,0 +1,10 @@
+//! The `weida-gateway` command as an example, which `cargo demo` runs.
+//!
+//! Cargo builds an example with the features that the tests enable, and a binary without them. So
+//! `cargo test --workspace` reuses every crate that was compiled for this program.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    weida_gateway::cli::main()
+}
