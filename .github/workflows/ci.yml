@@ -22,6 +22,8 @@ jobs:
             steps: format licences lints docs
           - name: first tier
             steps: first-tier
+          - name: timers and floods
+            steps: second-tier alone
           - name: brokers
             steps: second-tier mqtt nats amqp rabbitmq4 zmq http faults
           - name: Java brokers
