@@ -5,7 +5,7 @@
 mod admin_commands;
 mod check;
 mod cli;
-#[path = "../common/mod.rs"]
+#[path = "../common/fixtures.rs"]
 mod common;
 mod config;
 mod contract;

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod alone;
-#[path = "../common/mod.rs"]
+#[path = "../common/fixtures.rs"]
 mod common;
 
 use std::time::Duration;

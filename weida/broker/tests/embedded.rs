@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
+#[path = "common/fixtures.rs"]
 mod common;
 
 use std::sync::Arc;

@@ -5,14 +5,14 @@ mod alone;
 #[path = "../integration/reload.rs"]
 mod reload;
 
-#[allow(dead_code, reason = "the first tier uses the rest")]
+#[expect(dead_code, reason = "the first tier uses the rest")]
 #[path = "../integration/nodes"]
 mod nodes {
     pub(crate) mod broker;
     pub(crate) mod harness;
 }
 
-#[allow(dead_code, reason = "the first tier uses the rest")]
+#[expect(dead_code, reason = "the first tier uses the rest")]
 #[path = "../integration/scripted"]
 mod scripted {
     pub(crate) mod broker;

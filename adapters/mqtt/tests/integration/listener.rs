@@ -1,6 +1,6 @@
 //! Listener tests over loopback sockets with an in-memory route table.
 
-#[path = "../common/mod.rs"]
+#[path = "../common/fixtures.rs"]
 mod common;
 
 mod access;

@@ -3,6 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod alone;
-#[allow(dead_code, reason = "the first tier uses the rest")]
-#[path = "../common/mod.rs"]
+#[expect(dead_code, reason = "the first tier uses the rest")]
+#[path = "../common/fixtures.rs"]
 mod common;

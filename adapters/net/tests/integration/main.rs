@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
-#[path = "../common/mod.rs"]
+#[path = "../common/fixtures.rs"]
 mod common;
 mod dial;
 mod http;

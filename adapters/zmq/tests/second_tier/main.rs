@@ -2,6 +2,6 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod alone;
-#[allow(dead_code, reason = "the first tier uses the rest")]
+#[expect(dead_code, reason = "the first tier uses the rest")]
 #[path = "../integration/sockets/support.rs"]
 mod support;

@@ -3,5 +3,5 @@
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
 mod alone;
-#[path = "../common/mod.rs"]
+#[path = "../common/fixtures.rs"]
 mod common;

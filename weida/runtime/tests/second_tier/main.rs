@@ -5,7 +5,7 @@
 mod alone;
 
 #[path = "../integration"]
-#[allow(unused, reason = "the first tier uses the other fixtures")]
+#[expect(unused, reason = "the first tier uses the other fixtures")]
 mod fixtures {
     pub(crate) mod common;
     pub(crate) mod cli {

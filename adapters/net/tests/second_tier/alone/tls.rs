@@ -1,6 +1,6 @@
 //! Client certificates that expire by the system clock.
 
-#[allow(dead_code, reason = "the first tier uses the rest")]
+#[expect(dead_code, reason = "the first tier uses the rest")]
 #[path = "../../../src/server/tests/fixture.rs"]
 mod fixture;
 

@@ -1,6 +1,6 @@
 //! The fixtures that the programs of both tiers share.
 
-#![allow(dead_code, reason = "each program uses a part of the fixtures")]
+#![expect(dead_code, reason = "each program uses a part of the fixtures")]
 
 pub(crate) mod brokers;
 pub(crate) mod chain;
