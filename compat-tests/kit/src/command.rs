@@ -1,10 +1,12 @@
 //! Runs short-lived commands.
 
+use std::ffi::OsStr;
+
 use crate::{Process, TIMEOUT};
 
 /// Runs a command to completion, and returns its exit code, stdout and stderr.
 pub async fn run_command(
-    program: impl AsRef<std::ffi::OsStr>,
+    program: impl AsRef<OsStr>,
     arguments: &[&str],
     stdin: &[u8],
 ) -> (Option<i32>, String, String) {

@@ -12,6 +12,7 @@ use crate::{Process, Signal, TIMEOUT, free_port};
 mod admin;
 mod builder;
 mod metrics;
+mod subscriptions;
 
 pub use admin::{http_get, http_request};
 pub use builder::GatewayBuilder;
@@ -180,15 +181,24 @@ impl Gateway {
             gateway.admin.insert_str(0, "http://");
             gateway.find_listeners().await;
         }
+        if gateway.builder.awaits_subscriptions {
+            gateway.wait_for_subscriptions().await;
+        }
         gateway
     }
 
-    async fn find_listeners(&mut self) {
+    async fn try_status(&self) -> Option<Value> {
         // A test may protect the admin API with TLS or a token that the fixture does not have.
         let Ok((200, status)) = self.try_request("GET", "/api/v1/status").await else {
+            return None;
+        };
+        Some(serde_json::from_str(&status).expect("the status is JSON"))
+    }
+
+    async fn find_listeners(&mut self) {
+        let Some(status) = self.try_status().await else {
             return;
         };
-        let status: Value = serde_json::from_str(&status).expect("the status is JSON");
         if let Some(address) = listener_address(&status, "protocol", "mqtt") {
             self.mqtt_port = port_of(address);
         }

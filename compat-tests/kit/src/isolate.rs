@@ -1,6 +1,6 @@
 //! Process isolation for tests that use process-wide state.
 
-use std::process::Command;
+use crate::clean_command;
 
 /// Returns `true` if the calling test is the only one in its process. Otherwise, runs the test in a
 /// child process and returns `false`, and the caller should return immediately.
@@ -21,7 +21,7 @@ pub fn in_own_process() -> bool {
     }
     let output = std::env::current_exe()
         .and_then(|test| {
-            Command::new(test)
+            clean_command(test)
                 .args([name, "--exact"])
                 .env(CHILD, "1")
                 .output()

@@ -11,6 +11,7 @@
 //! | Script an MQTT client | [`raw_mqtt`] |
 //! | Script a NATS server or client | [`nats_wire`] |
 //! | Wait for a condition | [`eventually`] |
+//! | Use virtual time with real sockets | [`SteppedClock`] |
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
 //! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
 //! | Record events for failure output | [`Transcript`] |
@@ -21,7 +22,10 @@
 
 pub mod book;
 pub mod certs;
+mod clock;
 mod command;
+mod environment;
+mod folder;
 pub mod gateway;
 mod isolate;
 pub mod load;
@@ -39,7 +43,10 @@ pub mod transcript;
 mod wait;
 
 pub use certs::{TestCa, TestCert};
+pub use clock::SteppedClock;
 pub use command::run_command;
+pub use environment::clean_command;
+pub use folder::private_dir;
 pub use gateway::{Gateway, GatewayBuilder, http_get, http_request};
 pub use isolate::in_own_process;
 pub use nats::{NatsServer, NatsVersion};

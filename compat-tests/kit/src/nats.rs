@@ -7,14 +7,10 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::{Process, Ready, Signal, eventually, free_port};
-
-/// How long a server may take to start.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{Process, Ready, Signal, TIMEOUT, eventually, free_port};
 
 /// The nats-server version to run. Versions differ in features and error replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

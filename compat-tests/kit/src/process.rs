@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::transcript::Transcript;
 use crate::wait::{eventually, eventually_some};
+use crate::{TIMEOUT, clean_command};
 
 mod binary;
 
@@ -74,7 +75,7 @@ impl Process {
             cwd: None,
             dir: None,
             ready: Ready::Started,
-            ready_within: Duration::from_secs(10),
+            ready_within: TIMEOUT,
             grace: Duration::from_secs(3),
         }
     }
@@ -183,7 +184,7 @@ impl Process {
         let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.child.try_wait()? {
-                self.join_readers();
+                self.join_readers(OUTPUT_AFTER_EXIT);
                 return Ok(Some(status));
             }
             if Instant::now() >= deadline {
@@ -220,7 +221,7 @@ impl Process {
         self.transcript.note(HARNESS, "SIGKILL");
         self.child.kill()?;
         let status = self.child.wait()?;
-        self.join_readers();
+        self.join_readers(OUTPUT_AFTER_KILL);
         Ok(status)
     }
 
@@ -269,11 +270,10 @@ impl Process {
             })
     }
 
-    fn join_readers(&mut self) {
+    fn join_readers(&mut self, max_wait: Duration) {
+        // Limit the wait, because a grandchild may keep the pipes open.
+        let mut polls_left = max_wait.as_millis() / POLL_INTERVAL.as_millis();
         for reader in self.readers.drain(..) {
-            // Limit the wait, because a grandchild may keep the pipe open.
-            let max_wait = Duration::from_millis(500);
-            let mut polls_left = max_wait.as_millis() / POLL_INTERVAL.as_millis();
             while !reader.is_finished() && polls_left > 0 {
                 std::thread::park_timeout(POLL_INTERVAL);
                 polls_left -= 1;
@@ -297,7 +297,7 @@ impl Process {
         }
         let _: io::Result<()> = self.child.kill(); // fails if it has already exited
         let _: io::Result<ExitStatus> = self.child.wait();
-        self.join_readers();
+        self.join_readers(OUTPUT_AFTER_KILL);
     }
 }
 
@@ -330,7 +330,7 @@ impl ProcessBuilder {
         self
     }
 
-    /// Sets an environment variable. Other variables are inherited.
+    /// Sets an environment variable. Others are inherited as with [`clean_command`].
     pub fn env(mut self, key: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {
         self.envs
             .push((key.as_ref().to_owned(), value.as_ref().to_owned()));
@@ -355,7 +355,7 @@ impl ProcessBuilder {
         self
     }
 
-    /// Sets how long the process may take to become ready. The default is 10 s.
+    /// Sets how long the process may take to become ready. The default is [`TIMEOUT`].
     pub fn ready_within(mut self, timeout: Duration) -> Self {
         self.ready_within = timeout;
         self
@@ -396,7 +396,7 @@ impl ProcessBuilder {
             (None, None) => PathBuf::from("."),
         };
         let transcript = Transcript::new(&name);
-        let mut child = Command::new(&self.program)
+        let mut child = clean_command(&self.program)
             .args(&self.args)
             .envs(self.envs)
             .current_dir(&cwd)
@@ -445,6 +445,11 @@ impl Process {
     ) -> Result<(), SpawnError> {
         let deadline = Instant::now() + within;
         loop {
+            // Checked first, because a process may print the expected line and exit at once.
+            let exit_status = self.child.try_wait().ok().flatten();
+            if exit_status.is_some() {
+                self.join_readers(OUTPUT_AFTER_EXIT);
+            }
             let is_ready = match &mut ready {
                 Ready::Started => true,
                 Ready::Line(text) => self
@@ -458,8 +463,7 @@ impl Process {
                 return Ok(());
             }
             let text = || self.transcript.to_string();
-            if let Ok(Some(status)) = self.child.try_wait() {
-                self.join_readers();
+            if let Some(status) = exit_status {
                 let program = self.name.clone();
                 let transcript = self.transcript.to_string();
                 return Err(SpawnError::Exited {
@@ -594,6 +598,10 @@ const ERR: &str = "err";
 /// The transcript label of entries that this harness adds, such as the signals that it sends.
 const HARNESS: &str = "kit";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long to wait for the last output of a process that has exited, on which tests assert.
+const OUTPUT_AFTER_EXIT: Duration = Duration::from_secs(5);
+/// The same for a killed process, which is more likely to leave children behind.
+const OUTPUT_AFTER_KILL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The time limit for one step.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit for one step. It only ends a hung test, so it is generous.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether `WEIDA_LONG` is set, which runs the same assertions with larger workloads.
 pub fn is_long() -> bool {

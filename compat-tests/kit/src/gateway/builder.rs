@@ -11,7 +11,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::{CONFIG_FILE, Gateway};
-use crate::{Process, ProcessBuilder, Ready, SpawnError, TIMEOUT, bin};
+use crate::{Process, ProcessBuilder, Ready, SpawnError, TIMEOUT, bin, clean_command};
 
 /// The folder and the command line of a [`Gateway`]. It can start the gateway more than once.
 ///
@@ -26,6 +26,7 @@ pub struct GatewayBuilder {
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     pub(super) token: Option<String>,
+    pub(super) awaits_subscriptions: bool,
     ready_within: Duration,
     grace: Duration,
 }
@@ -41,6 +42,7 @@ impl GatewayBuilder {
             arguments: to_os_strings(arguments.split(' ')),
             environment: Vec::new(),
             token: None,
+            awaits_subscriptions: true,
             ready_within: TIMEOUT,
             grace: Duration::from_secs(12),
         }
@@ -76,8 +78,17 @@ impl GatewayBuilder {
 
     /// Replaces the arguments, which default to
     /// `--config gateway.toml --log-format json --log info run`.
+    ///
+    /// This implies [`skip_subscription_wait`](Self::skip_subscription_wait).
     pub fn arguments<A: AsRef<OsStr>>(mut self, arguments: impl IntoIterator<Item = A>) -> Self {
         self.arguments = to_os_strings(arguments);
+        self.skip_subscription_wait()
+    }
+
+    /// Makes [`start`](Self::start) skip [`Gateway::wait_for_subscriptions`]. Use it if a broker
+    /// accepts connections but stays silent, or if the test plays the broker itself.
+    pub fn skip_subscription_wait(mut self) -> Self {
+        self.awaits_subscriptions = false;
         self
     }
 
@@ -132,7 +143,7 @@ impl GatewayBuilder {
     /// environment. `arguments` is split at spaces.
     #[must_use]
     pub fn command(&self, arguments: &str) -> Command {
-        let mut command = Command::new(self.binary());
+        let mut command = clean_command(self.binary());
         command
             .args(["--config", CONFIG_FILE])
             .args(arguments.split(' '))
@@ -150,7 +161,8 @@ impl GatewayBuilder {
     }
 
     /// Starts the gateway, and waits until it logs that it is ready, or until `quickstart --json`
-    /// prints its addresses.
+    /// prints its addresses. With the default arguments, it also
+    /// [waits for subscriptions](Gateway::wait_for_subscriptions).
     pub async fn start(&self) -> Gateway {
         let started = self.try_start().await;
         started.unwrap_or_else(|error| panic!("{error}"))

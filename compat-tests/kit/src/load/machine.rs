@@ -28,6 +28,10 @@ impl Machine {
     /// Describes the current machine.
     #[must_use]
     pub fn detect() -> Self {
+        Self::with_commit(commit())
+    }
+
+    pub(super) fn with_commit(commit: String) -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let value_of = |text: &str, key: &str| {
             let line = text.lines().find(|line| line.starts_with(key));
@@ -49,7 +53,7 @@ impl Machine {
             memory_bytes: memory_kib * 1024,
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             load,
-            commit: commit(),
+            commit,
             release: !cfg!(debug_assertions),
         }
     }

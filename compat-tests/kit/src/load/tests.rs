@@ -93,7 +93,7 @@ async fn errors_and_hangs_end_a_run_and_are_counted() {
 
 #[test]
 fn machine_is_detected() {
-    let machine = Machine::detect();
+    let machine = Machine::with_commit(String::new());
     assert!(machine.cpus >= 1 && machine.memory_bytes > 0, "{machine}");
     assert_eq!(machine.release, !cfg!(debug_assertions));
 }

@@ -2,8 +2,6 @@
 
 use super::*;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-
 fn shell(script: &str) -> ProcessBuilder {
     Process::builder("/bin/sh").args(["-c", script])
 }
@@ -149,7 +147,8 @@ async fn stdin_environment_and_directory_reach_the_process() {
 
 #[tokio::test]
 async fn stop_and_cont_signals_reach_the_process() {
-    let mut process = shell("echo ready; exec sleep 60")
+    // An `exec` would reset the memory statistics at an unknown time.
+    let mut process = shell("echo ready; read line")
         .ready(Ready::Line("ready".into()))
         .spawn()
         .await
@@ -169,8 +168,9 @@ async fn stop_and_cont_signals_reach_the_process() {
     assert!(eventually(|| state(pid) == 'T', TIMEOUT).await);
     process.signal(Signal::Cont).unwrap();
     assert!(eventually(|| state(pid) != 'T', TIMEOUT).await);
-    assert!(process.resident_bytes().unwrap() > 0);
-    assert!(process.peak_resident_bytes().unwrap() >= process.resident_bytes().unwrap());
+    let resident = process.resident_bytes().unwrap();
+    assert!(resident > 0);
+    assert!(process.peak_resident_bytes().unwrap() >= resident);
 }
 
 #[tokio::test]

@@ -1,9 +1,7 @@
 //! Tests of the TCP relay.
 
 use super::*;
-use crate::wait::eventually;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::{TIMEOUT, eventually};
 
 /// Starts an echo server and returns its address.
 async fn start_echo_server() -> (SocketAddr, JoinSet<()>) {
@@ -38,9 +36,14 @@ async fn round_trip(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
 /// Returns whether nothing arrives for 200 ms.
 async fn stays_silent(socket: &mut TcpStream) -> bool {
     let mut byte = [0];
-    tokio::time::timeout(Duration::from_millis(200), socket.read(&mut byte))
-        .await
-        .is_err()
+    // The relay runs on this thread, and gets a turn in each wait even if the thread stalls.
+    for _ in 0..10 {
+        let read = tokio::time::timeout(Duration::from_millis(20), socket.read(&mut byte));
+        if read.await.is_ok() {
+            return false;
+        }
+    }
+    true
 }
 
 #[tokio::test]
@@ -209,6 +212,10 @@ async fn unreachable_server_resets_the_client() {
 
 #[tokio::test]
 async fn dropping_the_relay_resets_its_connections_and_frees_its_port() {
+    // A child process that another test is spawning would keep the listener open until its exec.
+    if !crate::in_own_process() {
+        return;
+    }
     let (relay, _echo) = relay_to_echo().await;
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, b"x").await.unwrap();

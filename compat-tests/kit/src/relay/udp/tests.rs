@@ -1,9 +1,7 @@
 //! Tests of the UDP relay.
 
 use super::*;
-use crate::wait::eventually;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::{TIMEOUT, eventually};
 
 struct Fixture {
     server: UdpSocket,
@@ -203,6 +201,7 @@ async fn freeze_delays_and_cut_drops_datagrams() {
     assert_eq!(&buffer[..length], b"frozen");
     fixture.relay.cut();
     fixture.client.send(b"lost").await.unwrap();
+    assert!(eventually(|| fixture.relay.counts(Direction::Up).lost > 0, TIMEOUT).await);
     assert!(fixture.stays_silent().await);
     fixture.relay.restore();
     fixture.client.send(b"after").await.unwrap();
@@ -219,6 +218,7 @@ async fn one_direction_can_be_cut() {
     let mut buffer = [0; 16];
     let (_, relay) = fixture.server.recv_from(&mut buffer).await.unwrap();
     fixture.server.send_to(b"pong", relay).await.unwrap();
+    assert!(eventually(|| fixture.relay.counts(Direction::Down).lost > 0, TIMEOUT).await);
     let reply =
         tokio::time::timeout(Duration::from_millis(200), fixture.client.recv(&mut buffer)).await;
     assert!(reply.is_err());
