@@ -23,7 +23,7 @@ jobs:
           - name: first tier
             steps: first-tier
           - name: timers and floods
-            steps: second-tier alone
+            steps: second-tier alone seeds
           - name: brokers
             steps: second-tier mqtt nats amqp rabbitmq4 zmq http faults
           - name: Java brokers
