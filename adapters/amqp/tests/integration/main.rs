@@ -2,7 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
-mod clock;
 mod codec;
 mod listener;
 mod nodes;

@@ -4,7 +4,8 @@
 //! packets. tokio's paused clock has the same effect: it jumps to the next timer whenever the test
 //! waits for a socket. This clock instead advances in small steps, and the runtime polls its
 //! sockets and tasks after each one. It is never faster than the real clock, and it stops while the
-//! thread does not run.
+//! thread does not run. Unlike `weida_testkit::SteppedClock`, it also advances while a blocking task
+//! runs.
 
 use std::cell::RefCell;
 use std::time::Duration;

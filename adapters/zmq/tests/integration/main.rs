@@ -4,8 +4,6 @@
 
 #[cfg(feature = "bridge")]
 mod bridge;
-#[path = "../../../amqp/tests/integration/clock.rs"]
-mod clock;
 mod examples;
 mod options;
 mod props;

@@ -64,7 +64,7 @@ impl Fixture {
             edits: Vec::new(),
             probe_address: free_address(),
             running: None,
-            folder: tempfile::tempdir().unwrap(),
+            folder: weida_testkit::private_dir(),
         };
         fixture.write("identity.pem", &identity.to_pem().unwrap());
         fixture.write("token.key", std::str::from_utf8(&TOKEN_KEY).unwrap());

@@ -93,7 +93,7 @@ async fn clients_move_to_a_successor_process() {
         request_once(&late).await
     });
     // The handover state is secret; the temporary directory is private to this user.
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let pem = identity.to_pem().unwrap();
     std::fs::write(dir.path().join("identity.pem"), pem).unwrap();
     let mut file = std::fs::File::create(dir.path().join("held")).unwrap();

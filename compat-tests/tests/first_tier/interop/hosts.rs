@@ -38,7 +38,7 @@ macro_rules! host {
                         }
                     }
                     Transport::Unix => {
-                        let dir = tempfile::tempdir().unwrap();
+                        let dir = weida_testkit::private_dir();
                         let socket = dir.path().join("w.sock");
                         let binding = listener.bind_unix(&socket).unwrap();
                         let encoded = socket.to_str().unwrap().replace('/', "%2F");

@@ -318,7 +318,7 @@ async fn peers_connect_only_with_equal_guarantees() {
 /// The sequence restarts with each new client connection.
 #[tokio::test]
 async fn pushes_are_numbered_over_a_unix_socket() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     for guarantees in [
         Guarantees::Detect,
         Guarantees::Reassemble,

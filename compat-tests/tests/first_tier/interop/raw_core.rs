@@ -37,7 +37,7 @@ impl Server {
                 ((Box::new(binding), None), base)
             }
             Transport::Unix => {
-                let dir = tempfile::tempdir().unwrap();
+                let dir = weida_testkit::private_dir();
                 let socket = dir.path().join("w.sock");
                 let binding = listener.bind_unix(&socket).unwrap();
                 let encoded = socket.to_str().unwrap().replace('/', "%2F");

@@ -76,7 +76,7 @@ async fn requests_of_any_size_are_echoed() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let _serving =
         tokio::task::JoinSet::from_iter([echo(server.listener.replier("/echo").unwrap())]);
@@ -124,7 +124,7 @@ async fn requests_of_any_size_are_echoed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_rejection_maps_to_its_error() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let replier = server.listener.replier("/x").unwrap();
     let _puller = server.listener.puller("/pull").unwrap();
@@ -197,7 +197,7 @@ async fn pushes_arrive_once_with_the_senders_identity() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
     let client = client_runtime();
@@ -268,7 +268,7 @@ async fn pushes_arrive_once_with_the_senders_identity() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_push_fails_the_reader() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
     let client = client_runtime();
@@ -301,7 +301,7 @@ async fn pushes_are_delivered_after_the_pusher_exits() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
     let client = client_runtime();
@@ -351,7 +351,7 @@ async fn publish_until_received(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_are_delivered_by_filter() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let client = client_runtime();
     let subscriber = client.subscriber(trust());
@@ -382,7 +382,7 @@ async fn messages_are_delivered_by_filter() {
 
 #[tokio::test]
 async fn client_reconnects_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let first = server.listener.publisher("/md").unwrap();
     let client = client_runtime();
@@ -426,7 +426,7 @@ async fn client_reconnects_after_a_restart() {
 /// The report needs a parked connection, which the alpha.11 pusher does not provide.
 #[tokio::test]
 async fn push_over_a_socket_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();
     let client = client_runtime();
@@ -478,7 +478,7 @@ async fn order_is_kept_over_sockets() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
+    let dir = weida_testkit::private_dir();
     let mut config = server::RuntimeConfig::default();
     config.guarantees.ordering = server::OrderingMode::PerProducerReassemble;
     let runtime = server::Runtime::new(config).unwrap();

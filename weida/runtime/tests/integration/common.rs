@@ -1,12 +1,10 @@
 //! Shared test fixtures: a loopback server, a client runtime and timeout helpers.
 
-pub(crate) mod clock;
 pub(crate) mod raw;
 pub(crate) mod relay;
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use weida::{
@@ -14,6 +12,7 @@ use weida::{
     RuntimeConfig, Trust,
 };
 use weida_testkit::free_address;
+pub(crate) use weida_testkit::private_dir;
 
 /// Timeout for operations that are expected to succeed.
 pub(crate) const TEST_TIMEOUT: Duration = weida_testkit::TIMEOUT;
@@ -81,15 +80,6 @@ impl Server {
 
 pub(crate) fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
-}
-
-/// Creates a temporary directory that `bind_unix` accepts, whatever the umask is.
-pub(crate) fn private_dir() -> tempfile::TempDir {
-    let owner_only = std::fs::Permissions::from_mode(0o700);
-    tempfile::Builder::new()
-        .permissions(owner_only)
-        .tempdir()
-        .unwrap()
 }
 
 /// Returns the default configuration without lingering, which would delay the end of every test

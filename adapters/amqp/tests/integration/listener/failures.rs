@@ -8,8 +8,8 @@ use weida_amqp::amqp10::TerminusRegistry;
 use weida_amqp::amqp10::codec::{Condition, Performative};
 use weida_amqp::amqp10::config::listener::DurableTerminus;
 use weida_engine::{MemoryRouteTable, MemoryStore, Outcome, Pattern};
+use weida_testkit::SteppedClock;
 
-use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config, time};
 use crate::listener::receiving::envelope;

@@ -14,9 +14,8 @@ use weida_engine::{
     AckAction, ConnectionState, Envelope, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable,
     SourceHandle, Topic, WEIDA,
 };
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config, time};
 use crate::reload::reload;

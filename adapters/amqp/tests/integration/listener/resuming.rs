@@ -13,9 +13,8 @@ use weida_amqp::amqp10::codec::{
 use weida_amqp::amqp10::config::listener::DurableTerminus;
 use weida_engine::adapter::memory::EgressProbe;
 use weida_engine::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config};
 use crate::listener::receiving::envelope;

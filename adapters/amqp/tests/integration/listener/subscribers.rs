@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{DeliveryState, Source};
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_testkit::SteppedClock;
 
-use crate::clock::SteppedClock;
 use crate::listener::client::{Client, payload};
 use crate::listener::harness::{Harness, TIMEOUT, config};
 use crate::listener::receiving::envelope;

@@ -6,9 +6,8 @@ use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody};
 use weida_engine::config::Time;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern};
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, message};
 use crate::nodes::harness::{Harness, TIMEOUT, envelope, sink, source};
 

@@ -8,9 +8,8 @@ use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode, Target};
 use weida_amqp::amqp10::state::Event;
 use weida_engine::adapter::status::BrokerState;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::Broker;
 use crate::nodes::harness::{Harness, TIMEOUT, short_attach_timeout, sink, source};
 

@@ -8,8 +8,8 @@ use weida_amqp::amqp10::codec::{Condition, DeliveryState, ErrorBody, Role, Value
 use weida_amqp::amqp10::state::{Event, LinkId};
 use weida_engine::config::Count;
 use weida_engine::{DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Reply};
+use weida_testkit::SteppedClock;
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, Peer, message, payload};
 use crate::nodes::harness::{Harness, TIMEOUT, envelope, short_attach_timeout, sink, source};
 

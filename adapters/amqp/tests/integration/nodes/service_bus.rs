@@ -3,8 +3,8 @@
 
 use tokio::time::timeout;
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
+use weida_testkit::SteppedClock;
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::{LOCK, locked_message, message};
 use crate::nodes::harness::{Harness, source};
 

@@ -11,9 +11,8 @@ use weida_engine::{
     AckAction, ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, RouteTable,
     SourceHandle,
 };
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, Peer, payload};
 use crate::nodes::harness::{Harness, TIMEOUT, envelope, sink};
 use crate::reload::reload;

@@ -14,9 +14,8 @@ use weida_engine::engine::{DeadLetterTarget, OversizeSlot};
 use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
 };
-use weida_testkit::eventually;
+use weida_testkit::{SteppedClock, eventually};
 
-use crate::clock::SteppedClock;
 use crate::nodes::broker::{Broker, message};
 use crate::nodes::harness::{Harness, TIMEOUT, source};
 

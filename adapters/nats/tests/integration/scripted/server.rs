@@ -7,11 +7,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weida_testkit::SteppedClock;
 use weida_testkit::nats_wire::{
     ClientOp, Decoded, Decoder, Json, Limits, Message, Op, Publish, ServerOp,
 };
 
-use crate::clock::SteppedClock;
 pub(crate) use crate::support::TIMEOUT;
 
 pub(crate) const INFO: &str =

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, RouteTable};
-use weida_testkit::wait_for;
+use weida_testkit::{SteppedClock, wait_for};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::metrics::DisconnectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -15,7 +15,6 @@ use crate::bridge::support::{
     TIMEOUT, TestAdapter, envelope, listener, principal, sink_listener, source_listener,
     source_route, with_timeout,
 };
-use crate::clock::SteppedClock;
 
 const SENT: Outcome = Outcome::Published {
     copies: 1,

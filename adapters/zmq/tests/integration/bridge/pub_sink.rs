@@ -8,7 +8,7 @@ use weida_engine::{
     DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable, RouteTableError,
     SinkHandle, SourceHandle, Topic,
 };
-use weida_testkit::wait_for;
+use weida_testkit::{SteppedClock, wait_for};
 use weida_zmq::bridge::config::settings::Side;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, ZEROMQ};
@@ -18,7 +18,6 @@ use crate::bridge::support::{
     TIMEOUT, TestAdapter, TestConfig, envelope, listener, plain, prefixes, principal, sink_route,
     with_timeout,
 };
-use crate::clock::SteppedClock;
 use crate::sockets::support::RawPeer;
 
 fn publisher() -> TestConfig {

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use weida_engine::adapter::ComponentContext;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
-use weida_testkit::{TIMEOUT, wait_for};
+use weida_testkit::{SteppedClock, TIMEOUT, wait_for};
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -19,7 +19,6 @@ use crate::bridge::pub_sink::ReloadedRouteTable;
 use crate::bridge::support::{
     TestAdapter, TestConfig, envelope, sink_listener, source_listener, with_timeout,
 };
-use crate::clock::SteppedClock;
 use crate::sockets::support::RawPeer;
 
 fn reply_outcome(payload: &'static str) -> Outcome {

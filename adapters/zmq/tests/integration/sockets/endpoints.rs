@@ -4,10 +4,9 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use weida_testkit::{free_address, wait_until};
+use weida_testkit::{SteppedClock, free_address, wait_until};
 use weida_zmq::{Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket};
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 async fn assert_delivers(push: &PushSocket, pull: &PullSocket) {

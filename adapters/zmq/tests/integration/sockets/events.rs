@@ -1,13 +1,12 @@
 //! Monitor events, ROUTER notifications, peer metadata, connection messages and split sockets.
 
 use bytes::Bytes;
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, EventKind, Message, PairSocket, PullSocket, PushSocket,
     RouterEvent, RouterSocket, SocketOptions, SubSocket, XPubSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, wait_for_event, with_timeout};
 
 #[tokio::test]

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::time::Instant;
-use weida_testkit::{TIMEOUT, free_address, wait_until};
+use weida_testkit::{SteppedClock, TIMEOUT, free_address, wait_until};
 use weida_zmq::{
     Context, DealerSocket, DuplicatePolicy, EndpointState, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, RouterSocket, SocketOptions, SubSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, wait_for_event, with_timeout};
 
 fn fast_reconnect() -> SocketOptions {

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 use weida_zmq::{
     Context, EventKind, MonitorStream, PullSocket, RepSocket, ReqSocket, SocketOptions, SubSocket,
     XPubSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 struct Fixture {

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, PairSocket, ProxyCommand, PubSocket, PullSocket, PushSocket,
     RepSocket, ReqSocket, RouterSocket, SocketOptions, SubSocket, XPubEvent, XPubSocket,
     XSubSocket, proxy, proxy_steerable,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::with_timeout;
 
 /// Regression test for zeromq/libzmq#3927.

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use weida_testkit::{TIMEOUT, wait_until};
+use weida_testkit::{SteppedClock, TIMEOUT, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PubSocket, PullSocket, PushSocket, RepSocket, ReqSocket,
     SocketOptions, SubOverflow, SubSocket, XPubSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, with_timeout};
 
 fn options_with_hwm(send: usize, recv: usize) -> SocketOptions {

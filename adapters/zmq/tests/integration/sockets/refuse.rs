@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 use weida_zmq::{
     Context, EndpointState, Error, EventKind, RefuseOutcome, SocketOptions, SubSocket, XPubEvent,
     XPubSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, wait_for_event, with_timeout};
 
 async fn next_subscription(xpub: &mut XPubSocket) -> (bytes::Bytes, weida_zmq::EventToken) {

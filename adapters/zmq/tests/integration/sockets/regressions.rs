@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use weida_testkit::{free_address, wait_until};
+use weida_testkit::{SteppedClock, free_address, wait_until};
 use weida_zmq::{
     Context, CurveAuth, DealerSocket, DuplicatePolicy, Error, EventKind, Message, PubSocket,
     PullSocket, PushSocket, RepSocket, ReqSocket, RouterSocket, Security, SocketOptions, SubSocket,
     XPubSocket, curve_keypair,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{GREETING, RawPeer, ready_command, wait_for_event, with_timeout};
 
 fn heartbeat_options() -> SocketOptions {

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use weida_testkit::{TIMEOUT, wait_until};
+use weida_testkit::{SteppedClock, TIMEOUT, wait_until};
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PushSocket, RepSocket, ReqSocket,
     RouterSocket,
 };
 
-use crate::clock::SteppedClock;
 use crate::sockets::support::{RawPeer, options_with, with_timeout};
 
 /// The encoded READY property that announces the routing ID `ann`.

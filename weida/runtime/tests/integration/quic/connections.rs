@@ -9,9 +9,8 @@ use weida::{
     PeerEvent, PeerIdentity, Resolved, Resolver, Runtime, RuntimeConfig, ServerTls, SharedResolver,
     TransferMeta, Trust, TrustSource,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::{HELLO, RawClient, RawServer, close_code, send_uni};
 use crate::common::relay::Relay;
 use crate::common::{Server, client, stays_pending, test_config, with_timeout};

@@ -9,9 +9,8 @@ use weida::{
     Acknowledgement, CursorLevel, Cursors, Error, Limits, Pusher, ReportMode, RuntimeConfig,
     TransferMeta, Trust,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer, stop_code};
 use crate::common::{Server, client, raw, stays_pending, test_config, with_timeout};
 

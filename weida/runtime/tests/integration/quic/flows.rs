@@ -8,9 +8,8 @@ use quinn::SendStream;
 use weida::{
     Acceptor, Flow, FlowMeta, Incoming, IncomingFlow, Limits, Runtime, RuntimeConfig, Trust,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer};
 use crate::common::{Server, raw, stays_pending, test_config, with_timeout};
 

@@ -6,9 +6,8 @@ use weida::{
     Discovery, Drained, Error, Identity, Limits, LossCause, OutboxFull, ReconnectPolicy, Runtime,
     RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::{
     Server, TEST_TIMEOUT, client, stays_pending, test_config, with_timeout, write_until_error,
 };

@@ -7,9 +7,8 @@ use weida::{
     Error, Limits, LossCause, PeerEvent, PeerEvents, ReconnectPolicy, Runtime, RuntimeConfig,
     TransferMeta, Trust,
 };
-use weida_testkit::UdpRelay;
+use weida_testkit::{SteppedClock, UdpRelay};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
 use crate::common::{test_config, with_timeout};
 

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use weida::{Error, Limits, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::{Server, client, stays_pending, test_config, with_timeout, write_until_error};
 
 #[tokio::test]

@@ -6,9 +6,8 @@ use weida::{
     ClientTls, Error, GiveUp, Identity, LossCause, OutboxFull, PeerEvent, PeerEvents,
     ReconnectPolicy, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, TrustSource,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
 use crate::common::relay::Relay;
 use crate::common::{Server, client, private_dir, stays_pending, test_config, with_timeout};

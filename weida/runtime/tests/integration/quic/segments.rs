@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use quinn::{Connection, RecvStream};
 use weida::{Dish, Error, JoinTerms, Peer, Radio, Received, Runtime, SegmentTerms, Trust};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer, next_frame};
 use crate::common::{Server, raw, stays_pending, test_config, with_timeout};
 use crate::quic::flows::datagram_config;

@@ -7,9 +7,8 @@ use weida::{
     BusMember, Error, ErrorCode, IncomingRequest, Limits, Paired, Respondent, Runtime, Surveyor,
     TransferMeta,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::{client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{
     Fixture, Transport, fast_reconnect_client, on_every_transport, trust,

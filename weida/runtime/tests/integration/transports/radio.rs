@@ -10,9 +10,8 @@ use weida::{
     Dish, Error, IncomingTransfer, JoinTerms, Limits, Radio, Received, ReconnectPolicy, Runtime,
     RuntimeConfig, SegmentTerms, TopicDrops,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::{TEST_TIMEOUT, client, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{Fixture, Transport, on_every_transport, trust};
 

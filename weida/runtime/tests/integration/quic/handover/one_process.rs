@@ -7,9 +7,8 @@ use weida::{
     Error, Handoff, Identity, Listener, LossCause, PeerEvent, PeerEvents, ReconnectPolicy, Replier,
     Requester, Runtime, RuntimeConfig, TransferMeta, Trust,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 
 /// Replies to one request with `body`.

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use super::fixture::{
     DETECT, PullFixture, REASSEMBLE, config, config_with_limits, deduplicated, message,
     without_gaps,
 };
-use crate::common::clock::SteppedClock;
 use crate::common::raw::stop_code;
 use crate::common::{stays_pending, with_timeout};
 

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use weida::{Admission, Error, Limits, OrderingMode, RuntimeConfig, TransferMeta, Trust};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
-use crate::common::clock::SteppedClock;
 use crate::common::raw::RawServer;
 use crate::common::{Server, client, stays_pending, test_config, with_timeout};
 

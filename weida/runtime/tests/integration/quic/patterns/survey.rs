@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use weida::{TransferMeta, Trust};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use super::{config_with_limits, data_frame};
-use crate::common::clock::SteppedClock;
 use crate::common::raw::{RawClient, RawServer};
 use crate::common::{Server, client, raw, stays_pending, with_timeout};
 

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use weida::{Error, Limits};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use super::fixture::Fixture;
 use super::raw::RawPeer;
-use crate::common::clock::SteppedClock;
 use crate::common::{TEST_TIMEOUT, with_timeout};
 
 fn limits_with_budget(bytes: usize) -> Limits {

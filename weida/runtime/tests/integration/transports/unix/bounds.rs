@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
+use weida_testkit::SteppedClock;
 
 use super::Server;
-use crate::common::clock::SteppedClock;
 use crate::common::{test_config, with_timeout};
 use crate::transports::raw::{RawPeer, data, is_idle, read_remaining};
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt as _;
 use weida::{Error, JoinTerms, Limits, ReconnectPolicy, Runtime, RuntimeConfig};
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use super::{Server, short_timeouts};
-use crate::common::clock::SteppedClock;
 use crate::common::{client, private_dir, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{chunk, frame, read_remaining};

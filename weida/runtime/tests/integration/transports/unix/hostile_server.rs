@@ -15,9 +15,9 @@ use weida::{
     ReconnectPolicy, Requester, Runtime, RuntimeConfig, Subscriber, TransferMeta,
 };
 use weida_protocol::{DataHeader, Decoded, decode_head};
+use weida_testkit::SteppedClock;
 
 use super::RESET_CANCELED;
-use crate::common::clock::SteppedClock;
 use crate::common::{private_dir, stays_pending, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{

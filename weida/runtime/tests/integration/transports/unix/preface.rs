@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
+use weida_testkit::SteppedClock;
 
 use super::{RESET_CANCELED, Server, short_timeouts};
-use crate::common::clock::SteppedClock;
 use crate::common::{stays_pending, test_config, with_timeout};
 use crate::transports::raw::{
     HELLO, RawPeer, chunk, data, frame, hex, is_idle, open, read_remaining,
