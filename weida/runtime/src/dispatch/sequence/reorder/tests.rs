@@ -44,8 +44,8 @@ fn scope_starting_at_zero_waits_for_number_zero() {
         std::mem::take(&mut out)
     };
     let mut buffer = ReorderBuffer::new(1, 8);
-    assert_eq!(from_zero(&mut buffer, "/a", 2), []);
-    assert_eq!(from_zero(&mut buffer, "/a", 1), []);
+    assert_eq!(from_zero(&mut buffer, "/a", 2), [0_u64; 0]);
+    assert_eq!(from_zero(&mut buffer, "/a", 1), [0_u64; 0]);
     assert_eq!(from_zero(&mut buffer, "/a", 0), [0, 1, 2]);
     // The table is full, so a new scope may have been evicted earlier.
     assert_eq!(from_zero(&mut buffer, "/b", 7), [7]);
