@@ -5,6 +5,10 @@
 
 use std::process::ExitCode;
 
+/// The allocator of `src/main.rs`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     weida_gateway::cli::main()
 }

@@ -26,6 +26,21 @@ async fn peers_and_refuse_examples_run_to_completion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn program_of_cargo_demo_delivers_messages_and_stops() {
+    let config = include_str!("../../../../.cargo/config.toml");
+    let config: toml::Table = config.parse().unwrap();
+    let alias = config["alias"]["demo"].as_str().unwrap();
+    let (_, arguments) = alias.split_once(" -- ").unwrap();
+    let arguments =
+        format!("{arguments} --json --mqtt 127.0.0.1:0 --weida 127.0.0.1:0 --admin 127.0.0.1:0");
+    let builder = Gateway::builder().program(bin("examples/gateway").unwrap());
+    let mut gateway = builder.arguments(arguments.split(' ')).start().await;
+    let line: serde_json::Value = serde_json::from_str(&gateway.process.stdout()[0]).unwrap();
+    assert!(line["demo"][0]["arrived"].is_string(), "{line}");
+    gateway.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn example_bridges_both_ports_of_rumqttd() {
     let (code, stdout, stderr) = run_command(bin("examples/rumqttd").unwrap(), &[], b"").await;
     assert_eq!(code, Some(0), "{stderr}");
