@@ -592,7 +592,8 @@ impl Engine {
         result.ok()
     }
 
-    /// Is separate from `update`, which is compiled again for each of its callers.
+    /// Closes the route after a panic, and wakes its tasks. Unlike `update`, this is not generic,
+    /// so it is compiled only once.
     fn finish_update(&self, mut shared: MutexGuard<'_, Shared>, panicked: bool, now: Instant) {
         if panicked {
             error!(code = "RTE015", route = %self.0.id,
