@@ -77,9 +77,9 @@ async fn assert_delivery_in_both_directions(
 }
 
 /// Returns whether Mosquitto logged our connection as MQTT 5.0 (`p5`) and not as 3.1.1 (`p2`).
-fn negotiated_v5(mosquitto: &Mosquitto) -> bool {
-    let lines = mosquitto.process.stderr();
-    let connect_line = lines.iter().find(|line| line.contains(" as gw-")).unwrap();
+async fn negotiated_v5(mosquitto: &Mosquitto) -> bool {
+    let logged = mosquitto.process.wait_for_line(" as gw-", TIMEOUT);
+    let connect_line = logged.await.unwrap();
     assert!(
         connect_line.contains("(p5") || connect_line.contains("(p2"),
         "{connect_line}"
@@ -92,7 +92,7 @@ async fn mosquitto_in_5_0_both_ways() {
     let mosquitto = Mosquitto::start().await;
     let port = mosquitto.port;
     assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V5).await;
-    assert!(negotiated_v5(&mosquitto));
+    assert!(negotiated_v5(&mosquitto).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,7 +100,7 @@ async fn mosquitto_in_3_1_1_both_ways() {
     let mosquitto = Mosquitto::start().await;
     let port = mosquitto.port;
     assert_delivery_in_both_directions(port, VersionChoice::V311, Version::V311).await;
-    assert!(!negotiated_v5(&mosquitto));
+    assert!(!negotiated_v5(&mosquitto).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -243,11 +243,16 @@ async fn overlapping_filters_at_mosquitto_give_one_copy_per_route() {
         for n in 0..5 {
             mosquitto.publish("a/b", &n.to_string(), 1).await;
         }
-        mosquitto.publish("a/last", "", 1).await;
-        for _ in 0..6 {
-            timeout(TIMEOUT, wide.next()).await.unwrap();
+        mosquitto.publish("a/c", "wide", 1).await;
+        // Each route delivers in its own task. A surplus copy would arrive before this message.
+        mosquitto.publish("a/b", "end", 1).await;
+        for (route, payloads) in [(&wide, "0 1 2 3 4 wide end"), (&narrow, "0 1 2 3 4 end")] {
+            for payload in payloads.split(' ') {
+                let message = timeout(TIMEOUT, route.next()).await.unwrap();
+                assert_eq!(message.payload, payload, "{version:?}");
+            }
         }
-        assert_eq!((wide.seen(), narrow.seen()), (6, 5), "{version:?}");
+        assert_eq!((wide.seen(), narrow.seen()), (7, 6), "{version:?}");
         client.stop().await;
     }
 }
