@@ -111,7 +111,7 @@ async fn retire_fails_until_the_spool_is_delivered() {
     let relay = TcpRelay::start(fixture.destination(), 0).await.unwrap();
     relay.freeze();
     let spilling = fixture.tables(SHARED_CONSUMER, relay.addr()) + "overflow = 'spill'";
-    let mut leaving = Worker::start(&spilling).await;
+    let mut leaving = Worker::spawn(&spilling).await;
     fixture.send_until(&leaving, "route_queued").await;
     let (code, output) = leaving.command(&["retire", "--timeout", "1s"]).await;
     assert_eq!(code, Some(1), "{output}");

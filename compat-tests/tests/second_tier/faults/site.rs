@@ -32,7 +32,10 @@ impl Site {
             fingerprint: identity.fingerprint().unwrap().to_string(),
             dir: parent.join(name),
             admin: free_address(),
-            builder: Gateway::builder_in(parent.join(name)).token(TOKEN),
+            // A gateway may be restarted while its links are silent.
+            builder: Gateway::builder_in(parent.join(name))
+                .token(TOKEN)
+                .skip_subscription_wait(),
             running: None,
         };
         std::fs::create_dir(&gateway.dir).unwrap();

@@ -312,10 +312,18 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) async fn start(tables: &str) -> Self {
+        let worker = Self::spawn(tables).await;
+        worker.gateway.wait_for_subscriptions().await;
+        worker
+    }
+
+    /// Starts the gateway without waiting for its brokers to respond.
+    pub(crate) async fn spawn(tables: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let base = base_config("[store]\nmin_free_disk = '0B'");
         let base = base.replace("[gateway]", "[gateway]\nallow_inline_secrets = true");
-        let gateway = Gateway::run_in(folder.path().into(), &format!("{base}{tables}")).await;
+        let builder = Gateway::builder_in(folder.path()).config(&format!("{base}{tables}"));
+        let gateway = builder.skip_subscription_wait().start().await;
         Self {
             gateway,
             base,
