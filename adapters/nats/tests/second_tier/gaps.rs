@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use weida_engine::adapter::Process;
 use weida_engine::adapter::memory::IngressProbe;
 use weida_engine::store::{KeyRange, MemoryStore};
-use weida_testkit::eventually_some;
+use weida_testkit::{eventually_some, wait_until};
 
 use crate::fixture::{
     Fixture, Server, TIMEOUT, TestClient, Version, broker_config, durable, next, stream_source,
@@ -140,6 +140,7 @@ async fn expiry_is_reported_without_a_later_message(version: Version) {
 
     let (fixture, probe) = start(&server);
     wait_for_pulling(&client, true).await;
+    wait_until(|| missed(&probe).is_some()).await;
     assert_eq!(missed(&probe), Some(3));
     client.stream_publish("orders.new", "later").await;
     assert_eq!(next(&probe).await.payload, "later");

@@ -286,6 +286,7 @@ async fn lame_duck_server_is_left_for_another(version: Version) {
         "{} of {expected}",
         probe.seen()
     );
+    assert!(eventually(|| fixture.count(&BROKER_CONNECTS) > 1, TIMEOUT).await);
     assert!(probe.seen() <= expected, "no duplicates");
     assert_eq!(fixture.count(&BROKER_CONNECTS), 2);
     fixture.stop().await;

@@ -145,10 +145,8 @@ async fn memory_alarm_pauses_only_sinks(rabbit: &Rabbit, client: &Client) {
         assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
     }
     harness.wait_connected("a13").await;
-    assert_eq!(
-        harness.metrics.status.snapshot().state,
-        BrokerState::Running
-    );
+    let is_running = || harness.metrics.status.snapshot().state == BrokerState::Running;
+    assert!(eventually(is_running, TIMEOUT).await);
     harness.stop().await;
     assert_eq!(client.ready("a13").await, 2);
 }

@@ -25,8 +25,7 @@ use weida_mqtt::codec::{TopicFilter, Version};
 use weida_mqtt::config::VersionChoice;
 use weida_testkit::{Process, Ready, eventually, free_port, mosquitto};
 
-/// The time limit for one step.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) use weida_testkit::TIMEOUT;
 
 /// Debian's Mosquitto. Its folder is not removed when it stops.
 pub(crate) struct Mosquitto {

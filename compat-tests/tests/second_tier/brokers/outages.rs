@@ -115,7 +115,8 @@ async fn mosquitto_with_a_receive_maximum_of_one() {
     let write = route_table.add_egress("out", 256);
     let config = broker(&format!("mqtt://127.0.0.1:{port}"), VersionChoice::V5);
     let client = TestClient::start(config, route_table, Vec::new(), vec![sink("out", 2)]).await;
-    assert_eq!(client.scope.value(&BROKER_SEND_WINDOW, &[]), Some(1.0));
+    let window = || client.scope.value(&BROKER_SEND_WINDOW, &[]);
+    assert!(eventually(|| window() == Some(1.0), TIMEOUT).await);
     let mut pending = Vec::new();
     for n in 0..200 {
         let message = envelope("a", &n.to_string());

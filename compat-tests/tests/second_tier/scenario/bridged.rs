@@ -216,7 +216,10 @@ bind = "127.0.0.1:{admin}"
             .await
             .is_some()
     );
-    let mut copies = 0;
+    let first_copy =
+        async { while next(&up).await.is_none_or(|(_, payload)| payload != "ours") {} };
+    tokio::time::timeout(TIMEOUT, first_copy).await.unwrap();
+    let mut copies = 1;
     while let Some((_, payload)) = next(&up).await {
         copies += usize::from(payload == "ours");
     }

@@ -53,7 +53,9 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
     let code = status.expect("the publisher exits").code();
     assert_eq!(code, Some(0), "{:?}", publisher.stderr());
     assert_eq!(publisher.stdout().len(), MESSAGES, "all acknowledged");
-    assert_eq!(peer.distinct(), MESSAGES);
+    // The receipt comes from the transport, before the peer has read the message.
+    let has_all = eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await;
+    assert!(has_all, "{} of {MESSAGES}", peer.distinct());
     gateway.assert_counters_balance().await;
     report(
         &format!(

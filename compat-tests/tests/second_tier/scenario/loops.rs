@@ -178,6 +178,8 @@ async fn message_passes_a_ring_of_three_gateways_once() {
         one.publish(&payload).await;
         let series = r#"weida_gateway_loop_suppressed_total{route="down",how="via"}"#;
         origin.wait_for_metric(series, before + 1.0).await;
+        let has_arrived = || one.copies(&payload) > 0 && other.copies(&payload) > 0;
+        assert!(eventually(has_arrived, TIMEOUT).await);
         assert_eq!((one.copies(&payload), other.copies(&payload)), (1, 1));
     }
     println!("5 messages round 3 gateways, each once at both brokers");

@@ -108,7 +108,7 @@ fn state(route: &str, state: &str) -> String {
 }
 
 /// Waits until a gauge drops to zero, and returns the elapsed time.
-async fn wait_for_zero(gateway: &Gateway, series: &str) -> Duration {
+pub(crate) async fn wait_for_zero(gateway: &Gateway, series: &str) -> Duration {
     let start = Instant::now();
     let check = || async { gateway.metric(series).await.filter(|now| *now < 0.5) };
     let dropped = eventually_some(check, TIMEOUT).await;

@@ -39,6 +39,9 @@ async fn message_goes_from_mqtt_to_weida() {
         .await
         .expect("a message arrives");
     assert_eq!(subscriber.stdout(), ["21.5"]);
+    // Stdout and stderr are recorded independently.
+    let topic = subscriber.wait_for_line("plant.7.temp", TIMEOUT).await;
+    assert!(topic.is_some(), "{:?}", subscriber.stderr());
     let stderr = subscriber.stderr();
     assert_eq!(stderr[0], "subscribed");
     assert_eq!(stderr[stderr.len() - 1], "plant.7.temp");

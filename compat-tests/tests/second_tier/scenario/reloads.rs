@@ -132,7 +132,7 @@ bind = "127.0.0.1:{admin}"
     gateway
         .wait_for_metric(&reloads_series("unchanged"), 1.0)
         .await;
-    assert_eq!(gateway.metric(succeeded).await, Some(1.0));
+    gateway.wait_for_metric(succeeded, 1.0).await;
 }
 
 /// One route changes while a second is under load and a third cannot deliver. The second loses
@@ -366,9 +366,10 @@ bind = "127.0.0.1:{admin}"
     assert_eq!(ended.unwrap().code(), Some(0), "{:?}", publisher.stderr());
     let has_all = eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await;
     assert!(has_all, "{} of {MESSAGES}", peer.distinct());
+    // The last message can arrive before the connection that the last reload opens.
+    gateway.wait_for_metric(connects, 4.0).await;
     let connects = gateway.metric(connects).await;
     println!("all of {MESSAGES} arrived over {connects:?} connections to the broker");
-    assert!(connects >= Some(4.0), "{connects:?}");
     gateway.assert_counters_balance().await;
 }
 

@@ -121,6 +121,7 @@ timeout = "20s"
     let arguments = [&identity_arguments[..], &["--topic", "press.7", &url]].concat();
     let (code, out, stderr) = run_command(bin("weida").unwrap(), &arguments, b"state?").await;
     assert_eq!((code, out.as_str()), (Some(0), "STATE?"), "{stderr}");
+    assert!(device.wait_for_line("rpc/", TIMEOUT).await.is_some());
     assert_eq!(device.stdout(), ["ready", "rpc/press/7"]);
     let delivered = r#"weida_gateway_route_delivered_total{route="devices"}"#;
     gateway.wait_for_metric(delivered, 1.0).await;
@@ -224,6 +225,7 @@ timeout = "20s"
     let arguments = [&identity_arguments[..], &["--topic", "press.7", &url]].concat();
     let (code, out, stderr) = run_command(bin("weida").unwrap(), &arguments, b"state?").await;
     assert_eq!((code, out.as_str()), (Some(0), "STATE?"), "{stderr}");
+    assert!(device.wait_for_line("rpc/", TIMEOUT).await.is_some());
     assert_eq!(device.stdout(), ["ready", "rpc/press/7"]);
     gateway.assert_counters_balance().await;
 }

@@ -160,12 +160,17 @@ async fn restart_mid_flow(signal: Signal, threshold: usize) -> usize {
     );
     let acked = acked(&publisher);
     assert_eq!(acked.len(), MESSAGES);
+    // The receipt comes from the transport, before the peer has read the message.
+    let has_all = eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await;
     let seen = peer.seen();
     let missing: Vec<_> = acked
         .iter()
         .filter(|number| !seen.contains_key(number))
         .collect();
-    assert!(missing.is_empty(), "acknowledged and missing: {missing:?}");
+    assert!(
+        has_all && missing.is_empty(),
+        "acknowledged and missing: {missing:?}"
+    );
     let duplicates: usize = seen.values().map(|count| *count as usize - 1).sum();
     assert!(
         duplicates <= WINDOW,

@@ -64,6 +64,10 @@ impl Hop {
         };
         let arrives = || async {
             hop.publish(&["-t", "t/x"]).await;
+            // A probe that is counted late would leave a second copy at the reader.
+            for pending in ["route_queued", "route_in_flight"] {
+                while hop.gateway.sum(pending).await > 0.0 {}
+            }
             let delivered = hop.gateway.sum("route_delivered_total").await;
             (delivered > 0.0).then_some(())
         };

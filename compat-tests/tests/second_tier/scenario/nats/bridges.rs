@@ -303,6 +303,7 @@ async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
     local.publish("local/v1.0/door", "open", &["-r"]).await;
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     remote.wait_for_message("site/v1.0/door", "open").await;
+    local.wait_for_message("local/v1.0/door", "open").await;
     sleep(QUIET_PERIOD).await;
     for (broker, topic) in [(&local, "local/v1.0/door"), (&remote, "site/v1.0/door")] {
         assert_eq!(broker.copies(topic, "closed"), 1, "{topic}");

@@ -336,7 +336,7 @@ async fn topic_without_a_subscriber_does_not_stall_the_others() {
     ];
     let gateway = fixture.start(&routes).await;
     let socket = subscribe(&gateway, "in.wanted").await;
-    let limit = TIMEOUT + Duration::from_secs(20);
+    let limit = Duration::from_secs(50);
     timeout(limit, socket.recv()).await.unwrap().unwrap();
     timeout(limit, subject.next()).await.unwrap().unwrap();
     assert!(gateway.sum("route_dropped_total").await < 0.5);

@@ -17,6 +17,7 @@ use weida_compat_tests::report;
 use weida_testkit::{Gateway, NatsServer, NatsVersion, TIMEOUT, eventually, free_port, is_long};
 
 use super::{NatsClient, runtime};
+use crate::scenario::outages::wait_for_zero;
 
 /// The number of times that the server and the gateway are each killed.
 const KILLS: u32 = 5;
@@ -174,7 +175,7 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
     let max_duplicates = (2 * KILLS * 256) as usize;
     assert!(duplicates <= max_duplicates, "{duplicates} duplicates");
     let unacked = r#"weida_gateway_broker_in_flight{broker="n"}"#;
-    assert_eq!(running.metric(unacked).await, Some(0.0));
+    wait_for_zero(&running, unacked).await;
     running.assert_counters_balance().await;
     report(
         "NATS: numbered messages each way, server and gateway killed five times each",
