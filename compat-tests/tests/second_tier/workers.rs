@@ -209,7 +209,10 @@ async fn commands_for_other_gateways_are_not_a_loss() {
     assert_eq!(code, Some(0));
     assert!(!output.contains("warning["), "{output}");
     worker.stop().await;
-    let log = worker.gateway.process.stderr().join("\n").to_lowercase();
+    let mut lines = worker.gateway.process.stderr();
+    // Every unoptimized build logs this warning.
+    lines.retain(|line| !line.contains("LIF015"));
+    let log = lines.join("\n").to_lowercase();
     assert!(
         log.contains("\"info\"") && !log.contains("\"warn\""),
         "{log}"

@@ -39,3 +39,13 @@ fn log_line_is_one_flat_json_object() {
     );
     assert_eq!(lines.last().unwrap()["code"], "LIF004");
 }
+
+#[test]
+fn only_an_unoptimized_build_warns_once_at_its_start() {
+    let mut gateway = BlockingGateway::run(MQTT);
+    gateway.stop();
+    let log = gateway.log();
+    let warnings = log.iter().filter(|line| line["code"] == "LIF015");
+    let expected = if cfg!(debug_assertions) { 1 } else { 0 };
+    assert_eq!(warnings.count(), expected, "{log:?}");
+}

@@ -72,8 +72,13 @@ async fn demo_outlasts_idle_timeouts_and_pauses_without_drops_or_warnings() {
         assert_eq!(route["dropped"], serde_json::json!({}), "{route}");
     }
     gateway.signal(Signal::Int);
-    // A client that had to reconnect would have printed a line.
-    assert_eq!(gateway.output().await, (Some(0), String::new()));
+    let (code, stderr) = gateway.output().await;
+    assert_eq!(code, Some(0), "{stderr}");
+    // A client that had to reconnect would have printed a line. LIF015 is about the build profile.
+    assert!(
+        stderr.lines().all(|line| line.contains("LIF015")),
+        "{stderr}"
+    );
 }
 
 #[tokio::test]
