@@ -2,6 +2,7 @@
 
 mod brokers;
 mod clients;
+mod expressions;
 mod http;
 mod logs;
 mod operators;
