@@ -15,7 +15,7 @@ pub(super) fn local_brokers() -> Vec<UrlArgument> {
     let urls = adapters
         .iter()
         .filter_map(|adapter| UrlArgument::at(adapter, "localhost", None));
-    urls.filter(speaks_protocol).collect()
+    urls.filter(|url| speaks_protocol(url, TIMEOUT)).collect()
 }
 
 /// Opens a TCP connection to the broker.
@@ -25,12 +25,12 @@ pub(super) fn connect(url: &UrlArgument) -> Option<TcpStream> {
 }
 
 /// Returns whether the server at `url` speaks the URL's protocol.
-fn speaks_protocol(url: &UrlArgument) -> bool {
+fn speaks_protocol(url: &UrlArgument, read_timeout: Duration) -> bool {
     let exchange = || {
         let greeting = url.setup.greeting?;
         let mut stream = connect(url)?;
         let mut response = vec![0; greeting.response.len()];
-        stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+        stream.set_read_timeout(Some(read_timeout)).ok()?;
         stream.write_all(greeting.request).ok()?;
         stream.read_exact(&mut response).ok()?;
         Some(response == greeting.response)
@@ -59,7 +59,11 @@ mod tests {
                     stream.write_all(response).unwrap();
                     stream
                 });
-                assert_eq!(speaks_protocol(&url), is_found, "{url}");
+                assert_eq!(
+                    speaks_protocol(&url, weida_testkit::TIMEOUT),
+                    is_found,
+                    "{url}"
+                );
                 served.join().unwrap();
             }
         }
