@@ -37,7 +37,6 @@ fn log_line_is_one_flat_json_object() {
             && violation["session"].is_u64(),
         "{violation}"
     );
-    assert_eq!(lines.last().unwrap()["code"], "LIF004");
 }
 
 #[test]

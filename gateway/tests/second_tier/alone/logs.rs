@@ -1,4 +1,4 @@
-//! Tests that a blocked log output does not block the gateway.
+//! Tests of the thread that writes the log.
 
 use std::net::TcpStream;
 
@@ -34,4 +34,13 @@ fn unread_log_does_not_block_the_gateway() {
     assert!(reader.receive(0x30).ends_with(b"x"));
     drop((reader, writer));
     gateway.stop();
+}
+
+/// The process waits only half a second for its last lines, which a busy machine can exceed.
+#[test]
+fn log_ends_with_the_result_of_the_drain() {
+    let mut gateway = BlockingGateway::run(MQTT);
+    gateway.client("client").ping();
+    gateway.stop();
+    assert_eq!(gateway.log().last().unwrap()["code"], "LIF004");
 }

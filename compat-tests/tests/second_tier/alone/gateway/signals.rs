@@ -24,3 +24,13 @@ async fn sigquit_dumps_the_state_and_exits_immediately() {
     let has_route = || dumped("conservation") || dumped("difference");
     assert!(eventually(has_route, TIMEOUT).await, "a route");
 }
+
+/// The process waits only half a second for its last log lines, which a busy machine can exceed.
+#[tokio::test(flavor = "multi_thread")]
+async fn sigint_drains_and_logs_the_result() {
+    let mut gateway = Gateway::quickstart(&[]).await;
+    gateway.process.signal(Signal::Int).unwrap();
+    assert_eq!(gateway.wait_for_exit(TIMEOUT).await, Some(0));
+    let line = gateway.process.wait_for_line("delivered", TIMEOUT).await;
+    assert!(line.is_some(), "{:?}", gateway.process.stderr());
+}
