@@ -1,4 +1,4 @@
-//! Tests that `cargo test` runs only when this program is named.
+//! Tests that need a quiet machine. `compat-tests/run alone` runs them.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 

@@ -1,7 +1,7 @@
 //! The same attacks against every listener and the admin API.
 //!
-//! `ann` is the user who loses her access, `bob` a bystander who must not notice, and `eve` a user
-//! who can log in but holds no permission. To add a protocol, add it to [`Listener`].
+//! `ann` is the user who loses her access, and `bob` a bystander who must not notice. To add a
+//! protocol, add it to [`Listener`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

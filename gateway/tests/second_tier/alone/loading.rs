@@ -1,4 +1,4 @@
-//! Loads thousands of damaged configurations.
+//! Loads thousands of damaged configurations, which takes too long for the first tier.
 
 use weida_gateway::config::load;
 

@@ -1,5 +1,5 @@
 //! Checks the table of delivery guarantees in `docs/reference/pairs.md` against the configuration
-//! loader.
+//! loader. That takes too much processor time for the first tier.
 
 use std::path::Path;
 
