@@ -64,3 +64,18 @@ fn one_file_opens_http_connections() {
     files.dedup();
     assert_eq!(files, ["adapters/net/src/http.rs"]);
 }
+
+/// The gateway fixture would silently stop waiting for subscriptions if an adapter reworded these.
+#[test]
+fn reasons_that_the_fixture_waits_for_exist_in_the_adapters() {
+    for reason in [
+        "the broker was not reached yet",
+        "waiting for the broker to acknowledge the subscription",
+    ] {
+        let places = find(&[reason]);
+        for folder in ["compat-tests/kit/", "adapters/mqtt/src/"] {
+            let is_used = places.iter().any(|place| place.starts_with(folder));
+            assert!(is_used, "{folder} does not have {reason:?}");
+        }
+    }
+}
