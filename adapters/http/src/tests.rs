@@ -19,9 +19,11 @@ use weida_engine::adapter::{
 use weida_engine::config::{Config, Diagnostics, Section, testing};
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_engine::{ComponentContext, Route, Template};
-use weida_testkit::TIMEOUT;
 
 use crate::routes::topic::TOPICS;
+
+/// Shorter than the timers that the tests [`skip`], so that it cannot outlast a wrong one.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn parse<T: Config>(toml: &str) -> T {
     let mut out = Diagnostics::default();

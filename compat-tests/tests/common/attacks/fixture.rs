@@ -21,6 +21,9 @@ use crate::common::config::TestConfig as _;
 pub(crate) const MEMORY_MAX_MIB: u64 = 160;
 /// How long to wait for one message.
 const ROUND: Duration = Duration::from_millis(200);
+/// For how many rounds a client may keep its access. On a quiet machine that is 8 s, which is
+/// shorter than the idle timeouts. Unlike a deadline, a stall uses up only one round.
+const REVOCATION_ROUNDS: u32 = 40;
 
 pub(crate) struct Fixture {
     pub(crate) listener: Listener,
@@ -278,35 +281,27 @@ impl Fixture {
 
     /// Asserts that the messages of `denied` stop, while later ones of `permitted` pass.
     pub(crate) async fn assert_only_served(&mut self, permitted: &mut Client, denied: &mut Client) {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        for _ in 0..REVOCATION_ROUNDS {
             let payload = unique();
             let is_sent = self.send(denied, &payload).await.is_some();
             self.assert_served(permitted).await;
             if !is_sent || !self.arrives(denied, &payload).await {
                 return;
             }
-            assert!(
-                Instant::now() < deadline,
-                "{:?} still serves ann",
-                self.listener
-            );
             sleep(ROUND).await;
         }
+        panic!("{:?} still serves ann", self.listener);
     }
 
     /// Asserts that the gateway closes the connection, or with HTTP rejects its requests.
     pub(crate) async fn assert_disconnected(&self, client: &mut Client) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !(self.listener.is_http() && client.send("").await.is_none()
-            || client.is_closed(ROUND).await)
-        {
-            assert!(
-                Instant::now() < deadline,
-                "{:?} keeps ann connected",
-                self.listener
-            );
+        for _ in 0..REVOCATION_ROUNDS {
+            let is_rejected = self.listener.is_http() && client.send("").await.is_none();
+            if is_rejected || client.is_closed(ROUND).await {
+                return;
+            }
         }
+        panic!("{:?} keeps ann connected", self.listener);
     }
 
     pub(crate) async fn assert_locked_out(&self, credential: &Credential) {

@@ -17,7 +17,10 @@ struct Fixture {
 }
 
 fn new_fixture(context: &Context) -> Fixture {
-    fixture_with(context, SocketOptions::default())
+    let mut options = SocketOptions::default();
+    // Only the input may close the connection.
+    options.handshake_ivl = Duration::from_secs(3600);
+    fixture_with(context, options)
 }
 
 fn fixture_with(context: &Context, mut options: SocketOptions) -> Fixture {
@@ -169,7 +172,7 @@ async fn slow_greeting_hits_the_handshake_timeout() {
         tokio::time::sleep(Duration::from_millis(20)).await; // slow on purpose
     }
     raw.read_to_end().await;
-    assert!(start.elapsed() >= Duration::from_secs(1));
+    assert_eq!(start.elapsed().as_secs(), 1);
     let failed = wait_for_event(&mut fixture.monitor, EventKind::HANDSHAKE_FAILED_NO_DETAIL).await;
     assert_eq!(failed.detail, "timeout");
     assert_still_serves(&fixture).await;

@@ -249,6 +249,7 @@ async fn closed_binding_frees_its_port() {
 
 #[tokio::test]
 async fn dropped_runtime_closes_everything() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let runtime = client();
     let peer = runtime.peer(Trust::by_address());
@@ -260,7 +261,10 @@ async fn dropped_runtime_closes_everything() {
         ..
     } = server;
     drop((serving, listener, binding));
+    let dropped = tokio::time::Instant::now();
     wait_until(|| peer.peer_count() == 0).await;
+    // The idle timeout would close the connection later.
+    assert!(dropped.elapsed() < Duration::from_secs(20));
 }
 
 #[tokio::test]
