@@ -130,10 +130,3 @@ async fn start<A: Adapter>(
     tasks.spawn(async move { task.run(CancellationToken::new()).await.unwrap() });
     (component, tasks)
 }
-
-/// Lets `time` pass at once. The clock must otherwise run, because the sockets are real.
-async fn skip(time: Duration) {
-    tokio::time::pause();
-    tokio::time::advance(time).await;
-    tokio::time::resume();
-}

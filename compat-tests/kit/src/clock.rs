@@ -43,3 +43,13 @@ impl SteppedClock {
         Self { _task: task }
     }
 }
+
+/// Moves the Tokio clock forward by `duration`, and lets it run on in real time.
+///
+/// # Panics
+/// If the runtime has worker threads, or its clock is paused, as it is by a [`SteppedClock`].
+pub async fn skip_time(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+}

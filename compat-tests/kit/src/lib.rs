@@ -11,7 +11,7 @@
 //! | Script an MQTT client | [`raw_mqtt`] |
 //! | Script a NATS server or client | [`nats_wire`] |
 //! | Wait for a condition | [`eventually`] |
-//! | Use virtual time with real sockets | [`SteppedClock`] |
+//! | Use virtual time with real sockets | [`SteppedClock`], [`skip_time`] |
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
 //! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
 //! | Record events for failure output | [`Transcript`] |
@@ -43,7 +43,7 @@ pub mod transcript;
 mod wait;
 
 pub use certs::{TestCa, TestCert};
-pub use clock::SteppedClock;
+pub use clock::{SteppedClock, skip_time};
 pub use command::run_command;
 pub use environment::clean_command;
 pub use folder::private_dir;

@@ -10,7 +10,7 @@ use weida_gateway::cli::Exit;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::process::{ExitStatus, Started};
 use weida_gateway::start;
-use weida_testkit::{TIMEOUT, wait_until};
+use weida_testkit::{TIMEOUT, skip_time, wait_until};
 
 fn configure(folder: &Path, weida: &str) -> Config {
     let file = folder.join("gateway.toml");
@@ -61,13 +61,6 @@ bind = "127.0.0.1:0"
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.unwrap()
-}
-
-/// Moves the clock forward, and lets it run on in real time.
-async fn skip(duration: Duration) {
-    tokio::time::pause();
-    tokio::time::advance(duration).await;
-    tokio::time::resume();
 }
 
 /// All listeners are bound before the gateway is ready. The identity is created on the first start
@@ -193,7 +186,7 @@ async fn password_files_are_polled_every_minute() {
                 .filter(|event| event.kind == "reload")
                 .count()
         };
-        let advance_one_minute = || skip(Duration::from_secs(61));
+        let advance_one_minute = || skip_time(Duration::from_secs(61));
         advance_one_minute().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(reloads(), 0, "nothing has changed");
@@ -228,7 +221,7 @@ async fn listeners_stay_open_during_the_drain_delay() {
         assert!(!started.state.is_ready());
         let address = started.listeners[1].address.ip().unwrap();
         tokio::net::TcpStream::connect(address).await.unwrap();
-        skip(delay).await;
+        skip_time(delay).await;
     };
     let both = Box::pin(async { tokio::join!(running, watching) });
     let (report, ()) = tokio::time::timeout(delay + TIMEOUT, both).await.unwrap();

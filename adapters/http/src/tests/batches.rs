@@ -1,10 +1,10 @@
 use std::time::Duration;
 
 use weida_engine::DropCause;
-use weida_testkit::eventually;
+use weida_testkit::{eventually, skip_time};
 
+use super::TIMEOUT;
 use super::server::{Webhook, message};
-use super::{TIMEOUT, skip};
 
 #[tokio::test]
 async fn batch_is_sent_when_it_is_full_or_due() {
@@ -14,7 +14,7 @@ async fn batch_is_sent_when_it_is_full_or_due() {
     assert_eq!(request.get("content-type"), Some("application/json"));
     request.respond("200");
     hook.assert_silent().await;
-    skip(Duration::from_secs(60)).await;
+    skip_time(Duration::from_secs(60)).await;
     hook.expect("[3]").await;
     assert_eq!(
         hook.dead_letters(1).await,
@@ -131,7 +131,7 @@ async fn each_message_of_a_batch_gets_the_outcome_that_the_response_gives_it() {
         [("2".into(), DropCause::RefusedByDestination)]
     );
     assert!(eventually(|| hook.status().contains("slow down, ***"), TIMEOUT).await);
-    skip(Duration::from_secs(1)).await;
+    skip_time(Duration::from_secs(1)).await;
     hook.expect("[3]").await.respond_with(200, "201");
     hook.assert_silent().await;
 }

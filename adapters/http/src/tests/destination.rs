@@ -2,10 +2,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use http::{HeaderMap, StatusCode};
 use weida_engine::{Adapter, DropCause, Outcome, RequestFailure};
-use weida_testkit::{eventually, free_address};
+use weida_testkit::{eventually, free_address, skip_time};
 
 use super::server::{Webhook, message};
-use super::{TIMEOUT, check, component, sink_caps, skip};
+use super::{TIMEOUT, check, component, sink_caps};
 use crate::adapter::HttpBroker;
 use crate::client::response::pause;
 
@@ -183,9 +183,9 @@ async fn retry_after_pauses_every_topic() {
     hook.next().await.respond("429\r\nretry-after: 120");
     assert!(eventually(|| hook.status().contains("429"), TIMEOUT).await);
     hook.send("b", &["2"]).await;
-    skip(Duration::from_secs(90)).await;
+    skip_time(Duration::from_secs(90)).await;
     hook.assert_silent().await;
-    skip(Duration::from_secs(30)).await;
+    skip_time(Duration::from_secs(30)).await;
     let first = hook.next().await;
     let second = hook.next().await;
     assert_ne!(first.body, second.body);
@@ -254,7 +254,7 @@ async fn hanging_server_causes_retries_and_no_dead_letter() {
     let mut unanswered = Vec::new();
     for _ in 0..10 {
         unanswered.push(hook.expect("1").await);
-        skip(Duration::from_secs(30)).await;
+        skip_time(Duration::from_secs(30)).await;
     }
     hook.expect("1").await.respond("200");
     assert_eq!(hook.dead_letters(0).await, []);
@@ -267,7 +267,7 @@ async fn at_most_once_message_is_not_sent_again_after_a_timeout() {
     first.at_most_once = true;
     hook.send_all([first, message("t", "2")]).await;
     let _unanswered = hook.expect("1").await;
-    skip(Duration::from_secs(30)).await;
+    skip_time(Duration::from_secs(30)).await;
     hook.expect("2").await;
 }
 

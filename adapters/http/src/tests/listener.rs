@@ -15,10 +15,10 @@ use weida_engine::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
 use weida_engine::{
     Component, DropCause, Headers, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure,
 };
-use weida_testkit::eventually;
+use weida_testkit::{eventually, skip_time};
 
 use super::server::HttpMessage;
-use super::{TIMEOUT, TOPICS, component, parse, route_end, skip, start};
+use super::{TIMEOUT, TOPICS, component, parse, route_end, start};
 use crate::adapter::{HttpListener, ListenerHandle};
 
 /// The login `ann:secret`.
@@ -226,7 +226,7 @@ async fn message_that_gets_503_is_not_delivered_later() {
     listener.route.stall();
     client.send("/in/full", "").await;
     client.assert_silent().await;
-    skip(Duration::from_secs(25)).await;
+    skip_time(Duration::from_secs(25)).await;
     assert_eq!(
         client.response().await.unwrap().get("retry-after"),
         Some("1")
@@ -381,11 +381,11 @@ async fn slow_clients_are_disconnected() {
         .await;
     assert_eq!(idle.post("/in/a", "").await, 202);
     body.assert_silent().await;
-    skip(Duration::from_secs(10)).await;
+    skip_time(Duration::from_secs(10)).await;
     assert!(head.response().await.is_none());
     assert_eq!(body.status().await, 408);
     assert_eq!(idle.post("/in/a", "").await, 202);
-    skip(Duration::from_secs(75)).await;
+    skip_time(Duration::from_secs(75)).await;
     assert!(idle.response().await.is_none());
 }
 

@@ -16,6 +16,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use weida_engine::config::{BrokerConfig, Diagnostics, Secret, testing};
 use weida_net::oauth::TokenSource;
+use weida_testkit::skip_time;
 
 #[derive(Default)]
 struct Endpoint {
@@ -72,12 +73,6 @@ async fn token(tokens: &TokenSource) -> String {
     }
 }
 
-async fn skip(seconds: u64) {
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(seconds)).await;
-    tokio::time::resume();
-}
-
 #[tokio::test]
 async fn callers_share_a_token_that_is_renewed_before_it_expires() {
     let (tokens, endpoint, _tasks) = start().await;
@@ -88,9 +83,9 @@ async fn callers_share_a_token_that_is_renewed_before_it_expires() {
     let expected = (Some(format!("Basic {login}")), form.to_owned());
     assert_eq!(endpoint.lock().requests, [expected]);
     assert_eq!(Secret::redact_all("bad Token-1"), "bad ***");
-    skip(700).await;
+    skip_time(Duration::from_secs(700)).await;
     assert_eq!(token(&tokens).await, "Token-1");
-    skip(100).await;
+    skip_time(Duration::from_secs(100)).await;
     assert_eq!(token(&tokens).await, "Token-2");
 }
 
@@ -99,12 +94,12 @@ async fn old_token_is_used_while_the_endpoint_is_down_but_not_after_it_expires()
     let (tokens, endpoint, _tasks) = start().await;
     assert_eq!(token(&tokens).await, "Token-1");
     endpoint.lock().response = Some((503, ""));
-    skip(800).await;
+    skip_time(Duration::from_secs(800)).await;
     assert_eq!(token(&tokens).await, "Token-1");
-    skip(200).await;
+    skip_time(Duration::from_secs(200)).await;
     assert!(token(&tokens).await.contains("503 Service Unavailable"));
     endpoint.lock().response = None;
-    skip(1).await;
+    skip_time(Duration::from_secs(1)).await;
     assert_eq!(token(&tokens).await, "Token-4");
 }
 
@@ -115,11 +110,11 @@ async fn rejected_token_is_replaced_at_once_but_rejections_do_not_flood_the_endp
     tokens.reject(&first);
     assert_eq!(token(&tokens).await, "Token-2");
     tokens.reject(&first);
-    skip(2).await;
+    skip_time(Duration::from_secs(2)).await;
     assert_eq!(token(&tokens).await, "Token-2");
     for _ in 0..300 {
         tokens.reject(&tokens.token().await.unwrap());
-        skip(1).await;
+        skip_time(Duration::from_secs(1)).await;
     }
     let requests = endpoint.lock().requests.len();
     assert!((8..16).contains(&requests), "{requests}");
@@ -130,7 +125,7 @@ async fn login_moves_to_the_body_for_a_server_without_basic_authentication() {
     let (tokens, endpoint, _tasks) = start().await;
     endpoint.lock().refuses_basic = true;
     assert_eq!(token(&tokens).await, "Token-2");
-    skip(800).await;
+    skip_time(Duration::from_secs(800)).await;
     assert_eq!(token(&tokens).await, "Token-3");
     let (_, form) = endpoint.lock().requests.pop().unwrap();
     assert!(form.contains("client_id=a%3Ab&client_secret=S3+cret%2B"));
@@ -149,6 +144,6 @@ async fn error_has_the_servers_words_without_the_secret() {
         let error = tokens.token().await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
         assert_eq!(error.needs_operator, response.0 == 401);
-        skip(1).await;
+        skip_time(Duration::from_secs(1)).await;
     }
 }

@@ -12,7 +12,7 @@ use weida_engine::access::auth::{ClientInfo, LoginError};
 use weida_engine::config::AuthMethod::{Jwt, Password};
 use weida_engine::config::Secret;
 use weida_login::{CredentialConfig, JwtConfig};
-use weida_testkit::{TIMEOUT, eventually};
+use weida_testkit::{TIMEOUT, eventually, skip_time};
 
 use crate::server::Server;
 use crate::{LoginFixture, fixture, passwords};
@@ -21,9 +21,7 @@ const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Skips the shortest time between two fetches of the keys. No fetch may be in progress.
 async fn skip_fetch_interval() {
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(2)).await;
-    tokio::time::resume();
+    skip_time(Duration::from_secs(2)).await;
 }
 
 fn now() -> u64 {

@@ -1,7 +1,6 @@
 //! Tests that inspect both ends of a connection on every transport.
 
 use std::any::Any;
-use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use quinn::congestion::{Bbr, Controller, NewReno};
@@ -29,9 +28,7 @@ impl RuntimePair {
             };
             Runtime::new(config).unwrap()
         });
-        let dir = tempfile::tempdir().unwrap();
-        // A umask of 002 lets the group write, which `bind_unix` rejects.
-        std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700)).unwrap();
+        let dir = weida_testkit::private_dir();
         let socket = dir.path().join("s");
         let identity = Identity::generate().unwrap();
         let key = identity.fingerprint().unwrap();

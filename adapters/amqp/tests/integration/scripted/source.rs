@@ -7,7 +7,7 @@ use weida_amqp::amqp091::{Declarations, Queue, Topology};
 use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DropCause, Envelope, Outcome, SinkHandle,
 };
-use weida_testkit::eventually;
+use weida_testkit::{eventually, skip_time};
 
 use crate::scripted::broker::{
     ACK, CANCEL, CHANNEL_CLOSE, CONSUME, Method, NACK, Peer, Settlement,
@@ -39,13 +39,6 @@ fn accept(sink: &SinkHandle, deliveries: &[Delivery]) {
             .iter()
             .map(|delivery| (delivery.id, Outcome::Accepted)),
     );
-}
-
-/// Moves the clock forward. It must keep running, because `lapin` has its own thread.
-async fn skip(duration: Duration) {
-    tokio::time::pause();
-    tokio::time::advance(duration).await;
-    tokio::time::resume();
 }
 
 async fn assert_no_consumer_method(peer: &mut Peer) {
@@ -101,7 +94,7 @@ async fn paused_route_returns_nothing_before_a_slow_destination_has_finished() {
     harness.route_table.route("r").set_paused(true);
     assert_no_consumer_method(&mut peer).await;
     let beyond_grace_period = Duration::from_secs(6);
-    skip(beyond_grace_period).await;
+    skip_time(beyond_grace_period).await;
     assert_no_consumer_method(&mut peer).await;
     sink.complete([(deliveries[0].id, Outcome::Indeterminate)]);
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CHANNEL_CLOSE);
@@ -120,7 +113,7 @@ async fn resumed_route_consumes_while_the_sink_still_has_a_message() {
     route.set_paused(false);
     tokio::task::yield_now().await;
     let grace_period = Duration::from_secs(5);
-    skip(grace_period).await;
+    skip_time(grace_period).await;
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CANCEL);
     assert_eq!(peer.next_settlement().await, Settlement::Requeue(2));
     assert_eq!(peer.next_settlement().await, Settlement::Requeue(3));
@@ -154,7 +147,7 @@ async fn outage_returns_messages_once_and_consuming_resumes_after_it() {
     let start = Instant::now();
     sink.set_state(ConnectionState::Reconnecting("down".into()));
     deliver(&harness, &mut peer, 3).await;
-    skip(Duration::from_secs(9)).await;
+    skip_time(Duration::from_secs(9)).await;
     assert_eq!(peer.wait_for_method(CONSUMER_METHODS).await, CHANNEL_CLOSE);
     assert!(
         start.elapsed() >= Duration::from_secs(10),
