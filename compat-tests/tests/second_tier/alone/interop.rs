@@ -12,27 +12,18 @@ mod control {
     use ::weida as server;
     /// Selects the expected result where the implementations differ.
     const SERVER_IS_OURS: bool = true;
+    #[path = "../../second_tier/alone/interop/deadlines.rs"]
+    mod deadlines;
     mod handover;
     mod hosts;
     mod ordering;
     mod patterns;
     mod radio;
     mod raw_core;
-    mod suite;
-    mod unix;
-}
-
-#[path = "../../first_tier/interop"]
-mod workspace_only {
-    use ::weida as client;
-    use ::weida as server;
-
-    #[path = "../../second_tier/alone/interop/deadlines.rs"]
-    mod deadlines;
-    #[expect(dead_code, reason = "the first tier uses the rest")]
-    mod hosts;
     #[path = "../../second_tier/alone/interop/reports.rs"]
     mod reports;
+    mod suite;
+    mod unix;
 }
 
 #[path = "../../first_tier/interop"]
