@@ -22,7 +22,7 @@ use weida_engine::{ComponentContext, Route, Template};
 
 use crate::routes::topic::TOPICS;
 
-/// Shorter than the timers that the tests [`skip`], so that it cannot outlast a wrong one.
+/// Shorter than the timers that the tests skip, so that it cannot outlast a wrong one.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn parse<T: Config>(toml: &str) -> T {

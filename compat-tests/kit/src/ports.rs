@@ -17,7 +17,7 @@ const OFFSET: u16 = 30_000;
 /// The number of ports that stay reserved against other processes. Each takes an open file.
 const MAX_RESERVATIONS: usize = 128;
 
-/// Returns a loopback port for TCP and UDP that no other test gets.
+/// Returns a loopback port for TCP and UDP, reserved for the next 128 calls in this process.
 ///
 /// Use it for a server that cannot report its port, starts late or restarts, and for an address
 /// that must refuse connections. Port 0 does not work there: once its socket closes, the system may
