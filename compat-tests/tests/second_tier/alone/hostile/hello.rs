@@ -1,7 +1,8 @@
 //! Tests of the timeouts for HELLO and for the head of a frame.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use weida_core::codes;
 
 use crate::common::hostile::fixture::{Case, Fixture};
