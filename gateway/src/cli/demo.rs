@@ -282,7 +282,11 @@ impl Flow {
             Receiver::Mqtt(..) | Receiver::Amqp(..) | Receiver::Nats(..) => true,
         };
         let (route_state, _reason) = route.state(Instant::now());
-        matches!(route_state, RouteState::Flowing | RouteState::Idle)
+        // A route to MQTT is also blocked while a message of the user waits for a subscriber. That
+        // does not hold up the flow's own topic.
+        let waits_for_user =
+            route_state == RouteState::Blocked && matches!(self.receiver, Receiver::Mqtt(..));
+        (matches!(route_state, RouteState::Flowing | RouteState::Idle) || waits_for_user)
             && has_subscriber
             && self.progress.subscribed.get()
             && !state.is_draining()

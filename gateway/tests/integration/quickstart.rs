@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
-use weida_testkit::{Gateway, Signal, TIMEOUT};
+use weida::{Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::{Gateway, Signal, TIMEOUT, eventually_some};
 
 use crate::common::quickstart::{Api, Quickstart, edit, quickstart};
 
@@ -329,4 +330,27 @@ async fn commands_find_the_demo_from_its_working_directory_and_its_data_director
         }
     }
     assert!(gateway.stop().await.success());
+}
+
+#[tokio::test]
+async fn demo_continues_while_a_message_of_the_user_waits_for_a_subscriber() {
+    let mut gateway = Gateway::quickstart(&["--demo"]).await;
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let pusher = runtime.pusher(Trust::by_address());
+    let url = format!("{}/to-mqtt", gateway.weida);
+    pusher.connect(&url).await.unwrap();
+    let meta = TransferMeta::default().with_topic("cmd.7.open");
+    pusher.send_with(meta, b"open".as_slice()).await.unwrap();
+
+    let count = async |field: &str| gateway.get("routes/weida-to-mqtt").await[field].as_u64();
+    let before = count("delivered").await.unwrap();
+    let has_continued = || async { count("delivered").await.filter(|now| *now > before + 10) };
+    assert!(eventually_some(has_continued, TIMEOUT).await.is_some());
+    assert!(count("delivered").await < count("received").await);
+
+    // The message is kept, and the demo starts only when each flow has delivered.
+    gateway.signal(Signal::Term);
+    gateway.wait_for_exit(TIMEOUT).await;
+    gateway.restart().await;
+    runtime.close_now().await;
 }
