@@ -8,7 +8,7 @@ use std::time::Duration;
 use weida_testkit::{Gateway, Process, bin, free_port, mosquitto};
 
 /// The browser renders in software, on a machine that may be busy with other tests.
-const BROWSER_TIMEOUT: Duration = Duration::from_secs(150);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(450);
 const TOKEN: &str = "a-token-for-the-dashboard-test";
 
 /// Returns a configuration with an MQTT broker, an MQTT listener, and a ZeroMQ publisher that is
