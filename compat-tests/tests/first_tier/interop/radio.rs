@@ -2,10 +2,12 @@
 //!
 //! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
 //! segments, and a dish receives them. See `docs/internals/wire-protocol.md#segments`.
+//!
+//! The tests use virtual time, because a superseded segment has only about 50 ms to be acknowledged.
 
 use std::time::Duration;
 
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use super::hosts::{ServerHost, client_runtime, connect_dish, default_options, read_segment};
 use super::{client, server};
@@ -21,6 +23,7 @@ on_quic_and_unix! {
 }
 
 async fn segments_reach_a_dish(transport: Transport) {
+    let _clock = SteppedClock::start();
     let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let runtimes = [client_runtime(), client_runtime()];
@@ -61,6 +64,7 @@ async fn segments_reach_a_dish(transport: Transport) {
 }
 
 async fn datagrams_and_streams_share_a_sequence(transport: Transport) {
+    let _clock = SteppedClock::start();
     let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let runtime = client_runtime();
@@ -95,6 +99,7 @@ async fn datagrams_and_streams_share_a_sequence(transport: Transport) {
 }
 
 async fn radio_admits_and_evicts_dishes(transport: Transport) {
+    let _clock = SteppedClock::start();
     let remote = ServerHost::start(transport).await;
     let radio = remote.listener.radio("/r").unwrap();
     let radio = radio.with_admission(|join| join.filter != "secret");
@@ -131,6 +136,7 @@ async fn radio_admits_and_evicts_dishes(transport: Transport) {
 }
 
 async fn client_segment_arrives_by_layer(transport: Transport) {
+    let _clock = SteppedClock::start();
     let remote = ServerHost::start(transport).await;
     let puller = remote.listener.puller("/cam").unwrap();
     let runtime = client_runtime();

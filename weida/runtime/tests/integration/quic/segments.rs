@@ -83,6 +83,7 @@ async fn stop_code_for(connection: &Connection, bytes: &[u8]) -> Option<u64> {
 /// The expected bytes were captured from alpha.11.
 #[tokio::test]
 async fn radio_and_dish_have_the_expected_wire_format() {
+    let _clock = SteppedClock::start();
     let server = Server::start().await;
     let radio: Radio = server.listener.radio("/radio").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;

@@ -3,6 +3,8 @@
 //! A segment is a numbered piece of live data that the next one makes obsolete, and it may have
 //! several layers. A radio sends a copy of each segment to every dish that has joined a matching
 //! filter. See `docs/internals/wire-protocol.md#segments`.
+//!
+//! The tests use virtual time, because a superseded segment has only about 50 ms to be acknowledged.
 
 use std::time::Duration;
 
@@ -89,6 +91,7 @@ fn drops(radio: &Radio, topic: &str) -> TopicDrops {
 }
 
 async fn radio_sends_one_copy_to_each_matching_dish(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     assert_eq!((radio.path(), radio.dish_count()), ("/r", 0));
@@ -146,6 +149,7 @@ async fn radio_sends_one_copy_to_each_matching_dish(transport: Transport) {
 }
 
 async fn layers_are_sent_up_to_each_dishs_maximum(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtimes = [datagram_runtime(), datagram_runtime()];
@@ -207,6 +211,7 @@ async fn layers_are_sent_up_to_each_dishs_maximum(transport: Transport) {
 }
 
 async fn new_segment_supersedes_an_unfinished_one(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtime = datagram_runtime();
@@ -332,6 +337,7 @@ async fn copies_expire_after_max_age(transport: Transport) {
 }
 
 async fn full_buffer_drops_upper_layers_first(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(
         transport,
         datagram_config(|limits| limits.subscriber_buffer_bytes = 1000),
@@ -388,6 +394,7 @@ async fn full_buffer_drops_upper_layers_first(transport: Transport) {
 }
 
 async fn dropped_segment_resets_its_unfinished_layers(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtime = datagram_runtime();
@@ -416,6 +423,7 @@ async fn dropped_segment_resets_its_unfinished_layers(transport: Transport) {
 }
 
 async fn full_dish_drops_new_segments_and_old_datagrams(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let config = RuntimeConfig {
@@ -451,6 +459,7 @@ async fn full_dish_drops_new_segments_and_old_datagrams(transport: Transport) {
 }
 
 async fn radio_datagrams_are_numbered_like_segments(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     assert_eq!(radio.datagram("v", "absent").unwrap(), 0);
@@ -503,6 +512,7 @@ async fn radio_datagrams_are_numbered_like_segments(transport: Transport) {
 }
 
 async fn radio_datagrams_do_not_fall_back_to_streams(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     // The first dish has datagrams disabled.
@@ -535,6 +545,7 @@ async fn radio_datagrams_do_not_fall_back_to_streams(transport: Transport) {
 }
 
 async fn radio_admission_rejects_joins_silently(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(
         transport,
         datagram_config(|limits| limits.max_subscriptions = 2),
@@ -593,6 +604,7 @@ async fn radio_admission_rejects_joins_silently(transport: Transport) {
 }
 
 async fn dish_rejoins_after_a_restart(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtime = datagram_runtime();
@@ -639,6 +651,7 @@ async fn dish_rejoins_after_a_restart(transport: Transport) {
 }
 
 async fn client_can_send_segments_to_any_endpoint(transport: Transport) {
+    let _clock = SteppedClock::start();
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let puller = fixture.listener.puller("/cam").unwrap();
     let runtime = datagram_runtime();

@@ -7,7 +7,7 @@ use weida::{
     ClientTls, ClientTrust, Dish, Identity, JoinTerms, Limits, PeerIdentity, Radio, Received,
     Runtime, SegmentTerms, ServerTls, Trust,
 };
-use weida_testkit::wait_until;
+use weida_testkit::{SteppedClock, wait_until};
 
 use crate::common::{loopback, with_timeout};
 use crate::quic::pubsub::fixture::Fixture;
@@ -43,6 +43,7 @@ async fn next_topic(dish: &Dish) -> String {
 
 #[tokio::test]
 async fn radio_admits_and_evicts_by_authenticated_key() {
+    let _clock = SteppedClock::start();
     let server = Identity::generate().unwrap();
     let tls = ServerTls::new(server.clone()).require_client(ClientTrust::AnyKey);
     let fixture = Fixture::bind(Limits::default(), tls, server, loopback()).await;
