@@ -107,6 +107,10 @@ fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     sink.set_state(ConnectionState::Reconnecting("refused".into()));
     assert!(alarms(0).is_empty() && alarms(59).is_empty());
     assert_eq!(alarms(61), ["route_stuck"]);
+    assert_eq!(
+        state.monitor().alarms()[0].message,
+        "retrying for more than a minute: refused"
+    );
     sink.set_state(ConnectionState::Connected);
     state.reloads().record_file_check(false);
     fake_state.store_fails.store(true, Ordering::Relaxed);

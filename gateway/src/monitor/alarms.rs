@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 use weida_engine::RouteId;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{Incident, SiteInfo};
-use weida_engine::metrics::{RefusedCause, RouteState, STORE_ERRORS};
+use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
 use super::GatewayState;
@@ -84,7 +84,7 @@ impl Alarms {
     pub(super) fn evaluate(
         &mut self,
         state: &GatewayState,
-        stuck: &[(RouteId, RouteState)],
+        stuck: &[(RouteId, String)],
         now: Instant,
     ) {
         let mut current = topology_alarms(state, stuck, now);
@@ -208,17 +208,10 @@ pub(crate) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
 }
 
 /// Returns the alarms of the routes and components.
-fn topology_alarms(
-    state: &GatewayState,
-    stuck: &[(RouteId, RouteState)],
-    now: Instant,
-) -> Vec<Alarm> {
+fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Instant) -> Vec<Alarm> {
     let mut current: Vec<_> = stuck
         .iter()
-        .map(|(id, route_state)| {
-            let message = format!("{} for more than a minute", route_state.as_str());
-            alarm("route_stuck", id.as_str(), message)
-        })
+        .map(|(id, message)| alarm("route_stuck", id.as_str(), message.clone()))
         .collect();
     for broker in state.brokers() {
         if !broker.is_running() && now >= broker.since + ALARM_DELAY {

@@ -136,6 +136,7 @@ impl Monitor {
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
         let all = state.routes();
         let mut rates = Vec::new();
+        let mut stuck = Vec::new();
         let mut routes = self.routes.lock();
         // A reload may have removed routes.
         routes.retain(|id, _| all.iter().any(|route| route.id() == id));
@@ -175,16 +176,16 @@ impl Monitor {
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
                 state.events().push("state", event);
             }
+            if is_stuck(route_state) && now >= sample.since + ALARM_DELAY {
+                let mut message = format!("{} for more than a minute", route_state.as_str());
+                if let Some(reason) = &reason {
+                    message = format!("{message}: {reason}");
+                }
+                stuck.push((route.name().clone(), message));
+            }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
                 rates.push((route.name().clone(), rate, sample.history.latest_drops()));
-            }
-        }
-        let mut stuck = Vec::new();
-        for route in all.iter() {
-            let sample = &routes[route.id()];
-            if is_stuck(sample.state) && now >= sample.since + ALARM_DELAY {
-                stuck.push((route.name().clone(), sample.state));
             }
         }
         drop(routes);
