@@ -33,7 +33,6 @@ pub(super) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         stop: CancellationToken::new(),
         drain: Duration::ZERO,
         is_only_server: true,
-        server: None,
     };
     let route = None;
     let (mut connection, found) = match connect(spec, &context).await {

@@ -36,7 +36,6 @@ impl RouteConnector {
             stop,
             drain,
             is_only_server: true,
-            server: None,
         };
         Self {
             broker,
@@ -84,7 +83,6 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
     async fn serve(&mut self, connection: R::Connection, open: OpenConnection<'_>) -> Disconnect {
         let opened = Instant::now();
         self.route.context.is_only_server = !self.route.broker.pool.has_alternative(open.url);
-        self.route.context.server = Some((Arc::clone(&self.route.broker), open.url.clone()));
         let disconnect = tokio::select! {
             biased;
             () = open.status.reconnect_requested() => Disconnect::REQUESTED,

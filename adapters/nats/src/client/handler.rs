@@ -6,14 +6,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{ConnectionState, Untrusted};
-use weida_net::{BrokerUrl, Disconnect};
+use weida_net::Disconnect;
 
-use super::broker::{Broker, Connect};
+use super::broker::Connect;
 use super::connection::{Connection, Event};
 use super::library::{ClientHandle, ConnectionEvent, LibraryConnection};
 use super::notice::ServerNotice;
@@ -61,21 +60,9 @@ pub(crate) struct ConnectionContext {
     pub(crate) drain: Duration,
     /// Whether no other server is known.
     pub(crate) is_only_server: bool,
-    /// The server that the handler is connected to.
-    pub(crate) server: Option<(Arc<Broker>, BrokerUrl)>,
 }
 
 impl ConnectionContext {
-    /// Opens a further connection to the handler's server.
-    pub(crate) fn connect_again(&self) -> BoxFuture<'static, Result<Connection, Disconnect>> {
-        let server = self.server.clone();
-        let metrics = Arc::clone(&self.metrics);
-        Box::pin(async move {
-            let (broker, url) = server.ok_or(reason::LOST)?;
-            broker.connect(&url, &metrics).await
-        })
-    }
-
     /// Counts and logs a notice. Fails if the server is shutting down and another one is known.
     pub(crate) fn record(&self, notice: &ServerNotice) -> Result<(), Disconnect> {
         match notice {

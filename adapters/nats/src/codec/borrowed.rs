@@ -72,7 +72,7 @@ impl<'a> MessageRef<'a> {
 pub(crate) struct MessageHead<'a> {
     pub(crate) subject: &'a [u8],
     sid: &'a [u8],
-    pub(crate) reply: Option<&'a [u8]>,
+    reply: Option<&'a [u8]>,
     header_bytes: usize,
     /// The size of the headers and the payload.
     pub(crate) total_bytes: usize,

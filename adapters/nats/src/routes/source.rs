@@ -6,16 +6,16 @@
 //! | `subscribe` | reads core subjects and replies to requesters |
 //! | `later_replies` | keeps the further replies to requests across a reload |
 //! | `fetcher` | sends pull requests to a consumer |
-//! | `download` | receives one large message on a connection of its own |
+//! | `losses` | decides how to continue when a message ends the connection |
 //! | `consume` | reads a durable consumer, acknowledging after the route |
 //! | `watch` | reads the values of a bucket |
 
 mod advisory;
 mod consume;
 mod convert;
-mod download;
 mod fetcher;
 mod later_replies;
+mod losses;
 mod subscribe;
 mod watch;
 

@@ -5,14 +5,10 @@
 //!               │                     ^  │
 //!               │                     └──┘ no confirmation: sent again
 //!               └──mark_returned──> Returned ──take_returned──> (removed)
-//!
-//! postpone ──> Postponed ──insert──> Routed
-//!                  └──remove_postponed──> (removed)
 //! ```
 //!
 //! The table is kept across reconnects, because an acknowledgement can be sent on any connection.
 
-use std::collections::btree_map::Entry::Vacant;
 use std::collections::{BTreeMap, VecDeque};
 
 use tokio::time::Instant;
@@ -31,8 +27,6 @@ pub(crate) struct PendingAcks {
     entries: BTreeMap<u64, Entry>,
     /// The number of entries that are `Returned`.
     returned: usize,
-    /// The number of entries that are `Postponed`.
-    postponed: usize,
     /// Messages whose acknowledgement has to be sent.
     unsent: VecDeque<u64>,
     /// The deadline, sequence and attempt number of each sent acknowledgement, oldest first.
@@ -56,18 +50,12 @@ struct Entry {
 enum State {
     Routed,
     Returned,
-    /// The server has sent the message, but it did not arrive in one piece.
-    Postponed,
-    Acking {
-        kind: AckKind,
-        attempts: u32,
-    },
+    Acking { kind: AckKind, attempts: u32 },
 }
 
 impl PendingAcks {
-    /// Returns whether no message is held, except postponed ones.
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.len() == self.postponed
+        self.entries.is_empty()
     }
 
     pub(crate) fn contains(&self, seq: u64) -> bool {
@@ -81,7 +69,7 @@ impl PendingAcks {
 
     /// Returns how many more messages fit below `limit`.
     pub(crate) fn capacity(&self, limit: u32) -> u32 {
-        let held = self.entries.len() - self.postponed;
+        let held = self.entries.len();
         limit.saturating_sub(u32::try_from(held).unwrap_or(u32::MAX))
     }
 
@@ -101,7 +89,6 @@ impl PendingAcks {
     /// was recently acknowledged.
     pub(crate) fn insert(&mut self, ack_subject: AckSubject) -> bool {
         let seq = ack_subject.stream_seq;
-        self.remove_postponed(seq);
         let existing = self.entries.get(&seq).map(|entry| entry.state);
         let existing = existing.or_else(|| {
             // A first delivery comes from a consumer that was reset in order to replay the stream.
@@ -126,48 +113,11 @@ impl PendingAcks {
         existing.is_none()
     }
 
-    /// Holds a message that did not arrive, so that it does not count as missing. It takes no
-    /// capacity. Does nothing if an earlier delivery of the message has arrived.
-    pub(crate) fn postpone(&mut self, ack_subject: AckSubject) {
-        let seq = ack_subject.stream_seq;
-        self.remove_postponed(seq);
-        if let Vacant(vacant) = self.entries.entry(seq) {
-            vacant.insert(Entry {
-                ack_subject,
-                state: State::Postponed,
-                is_unknown_to_server: false,
-            });
-            self.postponed += 1;
-        }
-    }
-
-    /// Returns the postponed messages, in stream order.
-    pub(crate) fn postponed(&self) -> impl Iterator<Item = &AckSubject> {
-        let entries = self.entries.values();
-        let postponed = entries.filter(|entry| entry.state == State::Postponed);
-        postponed
-            .take(self.postponed)
-            .map(|entry| &entry.ack_subject)
-    }
-
-    pub(crate) fn is_postponed(&self, seq: u64) -> bool {
-        let entry = self.entries.get(&seq);
-        entry.is_some_and(|entry| entry.state == State::Postponed)
-    }
-
-    /// Forgets a message if it is postponed.
-    pub(crate) fn remove_postponed(&mut self, seq: u64) {
-        if self.postponed > 0 && self.is_postponed(seq) {
-            self.entries.remove(&seq);
-            self.postponed -= 1;
-        }
-    }
-
     /// Returns the messages that the server has delivered and that are not acknowledged, in stream
     /// order.
     pub(crate) fn unacked(&self) -> impl Iterator<Item = &AckSubject> {
         self.entries.values().filter_map(|entry| match entry.state {
-            State::Routed | State::Returned | State::Postponed => {
+            State::Routed | State::Returned => {
                 (!entry.is_unknown_to_server).then_some(&entry.ack_subject)
             }
             State::Acking { .. } => None,
@@ -183,9 +133,7 @@ impl PendingAcks {
 
     /// Queues the final acknowledgement of a message.
     pub(crate) fn acknowledge(&mut self, seq: u64, kind: AckKind) {
-        if let Some(entry) = self.entries.get_mut(&seq)
-            && entry.state != State::Postponed
-        {
+        if let Some(entry) = self.entries.get_mut(&seq) {
             if entry.state == State::Returned {
                 self.returned -= 1;
             }
@@ -316,21 +264,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn postponed_message_is_held_without_capacity_until_it_arrives() {
-        let mut pending = PendingAcks::default();
-        pending.postpone(ack_subject(1, 2, 7));
-        pending.postpone(ack_subject(1, 3, 7));
-        assert_eq!((pending.capacity(1), pending.is_empty()), (1, true));
-        assert_eq!(pending.unacked().count(), 1);
-        assert!(pending.routed().is_empty());
-
-        assert!(pending.insert(ack_subject(1, 4, 7)), "the route gets it");
-        pending.postpone(ack_subject(1, 5, 7));
-        assert_eq!((pending.capacity(1), pending.routed()), (0, vec![1]));
-        assert_eq!(pending.postponed().count(), 0);
-    }
 
     fn ack_subject(seq: u64, delivered: u64, timestamp: u64) -> AckSubject {
         AckSubject::parse(&format!(

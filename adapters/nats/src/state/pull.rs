@@ -111,11 +111,6 @@ impl PullTracker {
         self.room = Some(room);
     }
 
-    /// Returns whether the next request fits into `room` once no other one is open.
-    pub(crate) fn fits(&self, room: Room) -> bool {
-        room.fit(self.options.batch, 0, self.next_bytes).is_some()
-    }
-
     /// Returns the most bytes that the open requests may still bring.
     fn reserved_bytes(&self, max_payload: usize) -> usize {
         let bytes = |request: &OpenRequest| {

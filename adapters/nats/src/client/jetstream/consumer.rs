@@ -153,8 +153,6 @@ pub(crate) struct BoundConsumer {
     pub(crate) longest_wait: Duration,
     /// Maximum number of deliveries, or `None` for no limit.
     pub(crate) max_deliver: Option<u64>,
-    /// Maximum number of unacknowledged messages, for all clients together.
-    pub(crate) max_ack_pending: u32,
     /// The largest `max_bytes` that a pull request may have.
     pub(crate) max_request_bytes: usize,
 }
@@ -610,8 +608,6 @@ fn to_bound_consumer(
         return Err(reason::misconfigured(message));
     }
     let max_deliver = actual.get("max_deliver").and_then(Value::as_u64);
-    let max_ack_pending = actual.get("max_ack_pending").and_then(Value::as_u64);
-    let max_ack_pending = max_ack_pending.and_then(|messages| u32::try_from(messages).ok());
     let max_request_bytes = actual.get("max_bytes").and_then(Value::as_u64);
     let max_request_bytes = max_request_bytes.and_then(|bytes| usize::try_from(bytes).ok());
     Ok(BoundConsumer {
@@ -620,9 +616,6 @@ fn to_bound_consumer(
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|max_deliver| *max_deliver > 0),
-        max_ack_pending: max_ack_pending
-            .filter(|messages| *messages > 0)
-            .unwrap_or(u32::MAX),
         max_request_bytes: max_request_bytes
             .filter(|bytes| *bytes > 0)
             .unwrap_or(usize::MAX),
@@ -671,7 +664,6 @@ pub(crate) async fn create_watch_consumer(
         ack_wait: Duration::from_secs(30),
         longest_wait: Duration::from_secs(30),
         max_deliver: None,
-        max_ack_pending: u32::MAX,
         max_request_bytes: usize::MAX,
     })
 }

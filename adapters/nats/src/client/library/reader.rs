@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::handle::{ClientHandle, RequestError};
-use crate::codec::{HeaderBlock, HeaderError, HeaderList, MessageRef, QueueGroup};
+use crate::codec::{HeaderError, HeaderList, QueueGroup};
 
 /// A subject as async-nats received it.
 pub(crate) use async_nats::Subject as Name;
@@ -170,27 +170,6 @@ impl IncomingMessage {
             status: status.map(|code| (code, message.description.unwrap_or_default())),
             payload,
             size: message.length,
-        }
-    }
-}
-
-impl IncomingMessage {
-    /// Copies a consumer's delivery that has arrived on a direct connection.
-    pub(crate) fn from_delivery(message: MessageRef<'_>) -> Self {
-        let name = |bytes| Name::from(&*String::from_utf8_lossy(bytes));
-        let block = if message.headers.is_empty() {
-            Ok(HeaderBlock::default())
-        } else {
-            HeaderBlock::parse(message.headers)
-        };
-        Self {
-            subject: name(message.subject),
-            reply: message.reply.map(name),
-            header_error: block.as_ref().err().copied(),
-            headers: block.unwrap_or_default().headers,
-            status: None,
-            payload: Bytes::copy_from_slice(message.payload),
-            size: message.headers.len() + message.payload.len(),
         }
     }
 }

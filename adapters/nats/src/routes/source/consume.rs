@@ -3,11 +3,12 @@
 //! A message that waits in the route is kept alive with progress acknowledgements, which do not
 //! count toward `max_deliver`. Unacknowledged messages are kept across reconnects, because any
 //! connection can acknowledge them.
+//!
+//! A message arrives in response to a pull request. If no pull can bring it, `session::stored` reads
+//! it from the stream. Either way, it waits in `received` while an earlier one is missing.
 
 mod gap;
-mod large;
 mod max_deliver;
-mod poison;
 mod position;
 mod session;
 
@@ -15,21 +16,17 @@ use std::convert::Infallible;
 
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
-use tracing::warn;
 use weida_engine::adapter::source_state::{LastSeenRow, StateRecorder};
-use weida_engine::engine::Ordering;
 use weida_engine::{
     Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
 use self::gap::GapDetector;
-use self::large::LargeMessages;
 use self::max_deliver::ExhaustedMessages;
-pub(super) use self::poison::PoisonDetector;
 use self::session::ConsumerSession;
 use super::convert::{ConvertedMessage, Converter};
-use super::download::ADVICE;
+use super::losses::ConnectionLosses;
 use crate::client::{
     BoundConsumer, ConnectionContext, ConnectionHandler, ConsumerSpec, IncomingMessage,
     LibraryConnection,
@@ -49,8 +46,7 @@ pub(crate) struct StreamSource {
     recorder: StateRecorder,
     acks: Vec<Ack>,
     pending: PendingAcks,
-    /// Messages that have not been offered to the route, because earlier ones may be missing or
-    /// are postponed.
+    /// Messages that have not been offered to the route, because earlier ones may be missing.
     received: Vec<(u64, ConvertedMessage)>,
     /// Whether the route has been asked to give its messages back since the source last started
     /// pulling.
@@ -63,10 +59,7 @@ pub(crate) struct StreamSource {
     /// them.
     was_reset: bool,
     exhausted: ExhaustedMessages,
-    poison: PoisonDetector,
-    large: LargeMessages,
-    /// The highest stream sequence that has arrived.
-    newest_seq: u64,
+    losses: ConnectionLosses,
     gaps: GapDetector,
     /// Keeps the position of `gaps` across restarts.
     last_seen: LastSeenRow,
@@ -99,9 +92,7 @@ impl StreamSource {
             inbox: None,
             was_reset: false,
             exhausted: ExhaustedMessages::default(),
-            poison: PoisonDetector::default(),
-            large: LargeMessages::default(),
-            newest_seq: 0,
+            losses: ConnectionLosses::default(),
             last_seen,
         }
     }
@@ -138,53 +129,9 @@ impl StreamSource {
         }
     }
 
-    /// Lets messages overtake a postponed one of their subject before they keep the source from
-    /// pulling. `has_room` returns whether it can pull while it holds that many bytes.
-    fn limit_held_back(&mut self, bound: &BoundConsumer, has_room: impl Fn(usize) -> bool) {
-        if self.received.is_empty() || self.source.settings().ordering == Ordering::Total {
-            return;
-        }
-        // The other half of the window keeps the other subjects flowing.
-        let max_held = self.spec.in_flight.min(bound.max_ack_pending) as usize / 2;
-        let postponed = self.pending.postponed().count();
-        while let Some((_, newest)) = self.received.last()
-            && (self.received.len() + postponed > max_held || !has_room(self.received_bytes()))
-            && let Some(seq) = self
-                .large
-                .let_overtake(newest.envelope.topic.as_str(), &self.pending)
-        {
-            warn!(
-                stream = %bound.stream,
-                seq,
-                "later messages overtake a postponed one of their subject, because too many wait"
-            );
-            self.offer_received();
-            self.set_connected();
-        }
-    }
-
-    /// Reports that the source is connected, or that it has postponed messages.
-    fn set_connected(&self) {
-        let state = match self.pending.postponed().next() {
-            None => ConnectionState::Connected,
-            Some(first) => {
-                let effect = if self.large.is_overtaken(first.stream_seq) {
-                    "have overtaken it"
-                } else {
-                    "wait for it"
-                };
-                let reason = format!(
-                    "message {} of stream {} is too large to cross the line before the server \
-                     closes the connection, and later ones of its subject {effect} \
-                     ({} postponed); {ADVICE}",
-                    first.stream_seq,
-                    first.stream(),
-                    self.pending.postponed().count(),
-                );
-                ConnectionState::Reconnecting(reason.into())
-            }
-        };
-        self.source.set_state(state);
+    /// Reports that the source is connected, or that it waits for a message that is cut off.
+    fn set_connected(&self, bound: &BoundConsumer) {
+        self.source.set_state(self.losses.state(&bound.stream));
     }
 
     fn set_id_salt(&mut self, name: &str) {
@@ -215,9 +162,7 @@ impl StreamSource {
             self.was_reset = true;
             self.source = self.source.fork();
             self.pending = PendingAcks::default();
-            self.newest_seq = 0;
         }
-        self.newest_seq = self.newest_seq.max(ack_subject.stream_seq);
         let is_new = self.pending.insert(ack_subject.clone());
         if is_new {
             let mut converted =
@@ -236,27 +181,12 @@ impl StreamSource {
         Some((ack_subject, is_new))
     }
 
-    /// Offers the received messages to the route in stream order, except those that would overtake
-    /// a postponed one.
+    /// Offers the received messages to the route in stream order.
     fn offer_received(&mut self) {
         self.received.sort_by_key(|(seq, _)| *seq);
-        let is_total = self.source.settings().ordering == Ordering::Total;
-        let may_pass = |(seq, converted): &mut (u64, ConvertedMessage)| {
-            let subject = converted.envelope.topic.as_str();
-            let subject = (!is_total).then_some(subject);
-            !self.large.holds_back(*seq, subject, &self.pending)
-        };
-        for (seq, converted) in self.received.extract_if(.., may_pass) {
+        for (seq, converted) in self.received.drain(..) {
             converted.offer(&mut self.source, Some(seq));
         }
-    }
-
-    /// Returns the payload bytes of the messages that have not been offered to the route.
-    fn received_bytes(&self) -> usize {
-        let messages = self.received.iter();
-        messages
-            .map(|(_, message)| message.envelope.payload.len())
-            .sum()
     }
 
     fn apply_route_acks(&mut self) {
@@ -314,14 +244,12 @@ impl ConnectionHandler for StreamSource {
             Ok(session) => crate::routes::into_disconnect(session.run().await),
             Err(disconnect) => disconnect,
         };
-        if disconnect.kind == DisconnectKind::Lost {
-            self.poison.on_connection_lost(Instant::now());
-            if connection.client.is_in_long_download() {
-                self.large.on_lost_in_download(Instant::now());
-                // Its open requests would bring the message to the next connection too.
-                self.inbox = None;
-            }
+        let is_cut_off = connection.client.is_in_long_download();
+        if is_cut_off && disconnect.kind == DisconnectKind::Lost {
+            // Its open requests would bring the message to the next connection too.
+            self.inbox = None;
         }
+        let disconnect = self.losses.record(disconnect, is_cut_off, Instant::now());
         connection.client.flush().await;
         self.save_position().await;
         disconnect

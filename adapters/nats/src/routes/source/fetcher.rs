@@ -1,13 +1,10 @@
 //! Sends pull requests to a consumer, and handles its status messages.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use weida_engine::SourceHandle;
 use weida_net::{Disconnect, SlowStart};
 
 use super::advisory::is_advisory;
-use super::download::DownloadRequest;
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionEvent, IncomingMessage, JetStreamApi, Received,
     RequestError, ServerDetails, ServerNotice, SubscriptionReader, reason, subscribe_denied,
@@ -66,21 +63,6 @@ impl Fetcher {
                 .map_err(|_closed| reason::LOST)?;
         }
         Ok(())
-    }
-
-    /// Prepares the download of the next message on a connection of its own.
-    pub(super) fn download(
-        &self,
-        client: &ClientHandle,
-        ack_wait: Option<Duration>,
-        source: &SourceHandle,
-    ) -> DownloadRequest {
-        DownloadRequest {
-            pull_subject: self.pull_subject.clone(),
-            inbox: client.new_inbox(),
-            ack_wait,
-            route: source.fork(),
-        }
     }
 
     pub(super) fn on_message(&mut self, pull: &mut PullTracker, now: Instant) {

@@ -21,7 +21,6 @@ use weida_engine::{
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
-use super::download::{ADVICE, describe};
 use super::later_replies::LaterReplies;
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
@@ -417,9 +416,12 @@ impl ConnectionHandler for SubjectSource {
             } else if disconnect.kind == DisconnectKind::Lost
                 && let Some(head) = connection.incomplete_message()
             {
+                let subject = String::from_utf8_lossy(head.subject);
                 let reason = format!(
-                    "the connection ended in a message of {}; if the line is slow, {ADVICE}",
-                    describe(head)
+                    "the connection ended in a message of {} bytes to {:?}; if the line is slow, \
+                     raise `write_deadline` in the server's configuration",
+                    head.total_bytes,
+                    Untrusted(&subject)
                 );
                 self.source.report_gap(None, reason);
             }

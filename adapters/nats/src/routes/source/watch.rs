@@ -21,14 +21,13 @@ use tracing::{debug, info};
 use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Resent, ResyncRequests, SourceHandle, Topic,
 };
-use weida_net::{Disconnect, DisconnectKind};
+use weida_net::Disconnect;
 
 pub(super) use self::forwarded::ForwardedKeys;
 use self::forwarded::MAX_KEYS;
-use super::consume::PoisonDetector;
 use super::convert::{ConvertedMessage, Converter};
-use super::download::{self, ADVICE, CutOffMessage, Downloaded};
 use super::fetcher::{Fetcher, on_status, room};
+use super::losses::ConnectionLosses;
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
     LibraryConnection, RequestError, create_watch_consumer, reason,
@@ -46,6 +45,8 @@ const MAX_IN_FLIGHT: u32 = 256;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Added to the interval for each key after the keys were listed, which limits that traffic.
 const LISTING_DELAY: Duration = Duration::from_micros(500);
+/// The status with which a consumer shows that it is alive.
+const IDLE_HEARTBEAT: u16 = 100;
 
 /// The source of a route that watches a bucket.
 pub(crate) struct BucketSource {
@@ -81,12 +82,11 @@ pub(crate) struct BucketSource {
     has_lost_all: bool,
     /// Whether the next check replaces the watch, to send values again.
     must_restart: bool,
-    poison: PoisonDetector,
+    losses: ConnectionLosses,
     /// The revision of the last delivery of any watch.
     last_delivered: u64,
-    /// Set after a connection was lost in a long download. Up to the first revision above this one,
-    /// each value is downloaded on a connection of its own.
-    download_past: Option<u64>,
+    /// The value of `last_delivered` when a connection last ended in a long download.
+    cut_off_after: u64,
 }
 
 impl BucketSource {
@@ -121,9 +121,9 @@ impl BucketSource {
             is_resyncing: false,
             has_lost_all: false,
             must_restart: false,
-            poison: PoisonDetector::default(),
+            losses: ConnectionLosses::default(),
             last_delivered: 0,
-            download_past: None,
+            cut_off_after: 0,
         }
     }
 
@@ -140,6 +140,7 @@ impl BucketSource {
         let filter = filter
             .map_err(|_| reason::misconfigured("the watch pattern is not a valid subject"))?;
         self.forwarded.load().await;
+        self.wait_for_retry(connection, context).await?;
         self.extent = None;
         let may_check = match context.drive(connection, self.check(&api)).await? {
             Ok(_) => true,
@@ -164,8 +165,7 @@ impl BucketSource {
             {
                 *clock = ChangeClock::default();
             }
-            if self.poison.is_suspected(Instant::now(), Duration::ZERO) {
-                self.poison.reset();
+            if self.losses.take_read(Duration::ZERO, Instant::now()) {
                 let read = self.read_one_by_one(&api, &filter, after, &context.metrics);
                 match context.drive(connection, Box::pin(read)).await? {
                     Ok(()) => continue,
@@ -186,6 +186,23 @@ impl BucketSource {
         }
     }
 
+    /// Delays the next attempt at a value that is cut off.
+    async fn wait_for_retry(
+        &mut self,
+        connection: &mut LibraryConnection,
+        context: &ConnectionContext,
+    ) -> Result<(), Disconnect> {
+        let Some(retry_at) = self.losses.retry_at() else {
+            return Ok(());
+        };
+        self.source.set_state(self.losses.state(&self.stream));
+        tokio::select! {
+            () = context.stop.cancelled() => Err(Disconnect::SHUTDOWN),
+            waited = context.drive(connection, sleep_until(retry_at)) => waited,
+            never = self.idle() => match never {},
+        }
+    }
+
     /// Reads a watch until it has to be replaced.
     async fn watch(
         &mut self,
@@ -201,20 +218,15 @@ impl BucketSource {
         context.round_trip(connection).await?;
         let mut pull = PullTracker::new(PullOptions::new(MAX_IN_FLIGHT), Instant::now());
         let mut expected_seq = 1;
-        let mut download = None;
         let mut next_check = pin!(sleep(CHECK_INTERVAL));
-        self.source.set_state(ConnectionState::Connected);
+        self.source.set_state(self.losses.state(&self.stream));
         loop {
             self.forwarded.save().await;
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
             let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
             pull.set_room(room(&self.source, bound, &connection.server_info));
             fetcher.check_progress(client, &mut pull, &self.source);
-            if self.download_past.is_none() {
-                fetcher.request(client, &mut pull, capacity).await?;
-            } else if download.is_none() && self.source.backlog() == 0 {
-                download = Some(fetcher.download(client, None, &self.source).start(context));
-            }
+            fetcher.request(client, &mut pull, capacity).await?;
             let silent_at = pull.heartbeat_deadline();
             let watchdog = sleep_until(silent_at.unwrap_or_else(Instant::now));
             tokio::select! {
@@ -231,25 +243,16 @@ impl BucketSource {
                     let message = message.ok_or(reason::LOST)?;
                     if let Some((code, text)) = &message.status {
                         on_status(&mut pull, &message, *code, text)?;
+                        if *code == IDLE_HEARTBEAT {
+                            // The watch has nothing to send, so a value that was cut off is gone.
+                            self.end_wait();
+                        }
                         continue;
                     }
                     pull.on_bytes(message.size);
                     fetcher.on_message(&mut pull, Instant::now());
                     self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }
-                downloaded = download::finished(&mut download) => match downloaded {
-                    Downloaded::Complete(message) => {
-                        self.on_message(message, &mut expected_seq, &context.metrics)?;
-                    }
-                    Downloaded::CutOff(message) => {
-                        // The line is at fault if this connection has ended too.
-                        let echo = client.round_trip(client.response_timeout());
-                        context.drive(connection, echo).await?;
-                        expected_seq += 1;
-                        self.skip(&message);
-                    }
-                    Downloaded::Nothing => self.download_past = None,
-                },
                 () = &mut next_check => {
                     let checked = if may_check {
                         context.drive(connection, self.check(api)).await?
@@ -400,15 +403,10 @@ impl BucketSource {
         self.advance(ack_subject);
     }
 
-    /// Reports a value that is too large for the line, and continues after it.
-    fn skip(&mut self, message: &CutOffMessage) {
-        let reason = format!(
-            "skipped a value of {}, which is too large to cross the line before the server closes \
-             the connection; {ADVICE}",
-            message.description
-        );
-        self.source.report_gap(Some(1), reason);
-        self.advance(&message.ack_subject);
+    fn end_wait(&mut self) {
+        if self.losses.end_wait() {
+            self.source.set_state(ConnectionState::Connected);
+        }
     }
 
     /// Moves the watch's position past a delivery.
@@ -416,7 +414,9 @@ impl BucketSource {
         let revision = ack_subject.stream_seq;
         self.last_revision = self.last_revision.max(Some(revision));
         self.last_delivered = revision;
-        self.download_past.take_if(|past| revision > *past);
+        if revision > self.cut_off_after || ack_subject.pending == 0 {
+            self.end_wait();
+        }
         if ack_subject.pending == 0 {
             self.resending.clear();
             self.is_listing = false;
@@ -496,13 +496,11 @@ impl ConnectionHandler for BucketSource {
         context: &ConnectionContext,
     ) -> Disconnect {
         let disconnect = into_disconnect(self.run(&mut connection, context).await);
-        if disconnect.kind == DisconnectKind::Lost {
-            if connection.client.is_in_long_download() {
-                self.download_past = Some(self.last_delivered);
-            } else {
-                self.poison.on_connection_lost(Instant::now());
-            }
+        let is_cut_off = connection.client.is_in_long_download();
+        if is_cut_off {
+            self.cut_off_after = self.last_delivered;
         }
+        let disconnect = self.losses.record(disconnect, is_cut_off, Instant::now());
         self.forwarded.save().await;
         disconnect
     }

@@ -13,9 +13,9 @@ use tracing::{error, warn};
 
 use crate::client::{
     ApiError, BoundConsumer, ClientHandle, IncomingMessage, JetStreamApi, RequestError,
-    SubscriptionReader, consumer_state, get_message, next_message,
+    SubscriptionReader, consumer_state, next_message,
 };
-use crate::codec::{QueueGroup, Subject, matches};
+use crate::codec::{QueueGroup, Subject};
 use crate::routes::source::advisory::ADVISORIES;
 use crate::state::{ConsumerState, PendingAcks};
 
@@ -225,22 +225,4 @@ impl ExhaustedScan {
         }
         Ok(Some(found))
     }
-}
-
-/// Reads a message from the stream as if it had been delivered. Returns `None` if it is gone.
-pub(super) async fn fetch(
-    api: &JetStreamApi,
-    bound: &BoundConsumer,
-    filters: &[Subject],
-    seq: u64,
-) -> Result<Option<IncomingMessage>, ApiError> {
-    let Some(stored) = get_message(api, &bound.stream, seq).await? else {
-        return Ok(None);
-    };
-    let is_selected = |filter: &Subject| matches(filter.as_str(), &stored.subject);
-    if !filters.is_empty() && !filters.iter().any(is_selected) {
-        return Ok(None);
-    }
-    let reply = bound.ack_subject(bound.max_deliver.unwrap_or(1), seq, seq);
-    Ok(Some(stored.into_delivery(reply)))
 }

@@ -7,6 +7,8 @@
 //! Messages are returned to the server (with a NAK) only in `Idle`. In the other phases, the server
 //! would redeliver them to one of this client's own pull requests.
 
+mod stored;
+
 use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
@@ -20,18 +22,16 @@ use weida_engine::ConnectionState;
 use weida_net::Disconnect;
 
 use super::gap::Jump;
-use super::large::Attempt;
 use super::position::Backlog;
-use super::{StreamSource, max_deliver, poison};
+use super::{StreamSource, max_deliver};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
     LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
     watch_consumer,
 };
 use crate::codec::Subject;
-use crate::routes::source::download::{self, ADVICE, Download, Downloaded};
 use crate::routes::source::fetcher::{Fetcher, on_status, room};
-use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery, Room};
+use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.
 const BATCH_SIZE: usize = 256;
@@ -48,8 +48,6 @@ const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of stream sequences for which immediate redelivery is requested after a
 /// reconnect.
 const MAX_REDELIVERY_REQUESTS: u64 = 16_384;
-/// How long the server waits before it redelivers a postponed message, unless that is renewed.
-const HOLD_TIME: Duration = Duration::from_secs(300);
 
 enum Phase {
     /// Not subscribed. `since` is `None` at the start of a connection.
@@ -115,12 +113,6 @@ pub(super) struct ConsumerSession<'a> {
     /// Whether no other client reads the consumer. If so, its unacknowledged messages were lost in
     /// transit to this gateway, and their redelivery can be requested at once.
     is_sole_reader: bool,
-    /// A message that arrives on a connection of its own. The session does not pull meanwhile.
-    download: Option<Download>,
-    /// The postponed message that `download` has asked for.
-    retried_seq: Option<u64>,
-    /// When the redelivery of the postponed messages was last delayed.
-    held_at: Option<Instant>,
     /// Set at shutdown: the time until which the route may finish its messages.
     drain_until: Option<Instant>,
 }
@@ -176,17 +168,6 @@ impl<'a> ConsumerSession<'a> {
         let confirmations = client.subscribe(&format!("{ack_inbox}.*"), None).await;
         let confirmations = confirmations.map_err(|_closed| reason::LOST)?;
         context.round_trip(connection).await?;
-        if consumer.poison.is_suspected(Instant::now(), bound.ack_wait) {
-            // The JSON API would send a large message too, which would end this connection.
-            if consumer.pending.postponed().next().is_some() {
-                consumer.large.on_lost_in_download(Instant::now());
-            }
-            if !consumer.large.is_loss_unexplained() {
-                let fetching = poison::fetch_missing(consumer, &api, &bound, &context.metrics);
-                context.drive(connection, fetching).await?;
-            }
-            consumer.poison.reset();
-        }
         let advisories = max_deliver::subscribe(&client, &bound).await;
         // Read the state before sending any acknowledgement, which could move the ack floor past
         // exhausted messages.
@@ -202,7 +183,7 @@ impl<'a> ConsumerSession<'a> {
         if state.waiting_pulls == 0 {
             consumer.inbox = None;
         }
-        consumer.set_connected();
+        consumer.set_connected(&bound);
         Ok(Self {
             is_sole_reader: consumer.spec.exclusive || consumer.is_shared == Some(false),
             fetcher: Fetcher::new(&api, &bound)?,
@@ -215,9 +196,6 @@ impl<'a> ConsumerSession<'a> {
             bound,
             ack_inbox,
             confirmations,
-            download: None,
-            retried_seq: None,
-            held_at: None,
             drain_until: None,
         })
     }
@@ -281,11 +259,6 @@ impl<'a> ConsumerSession<'a> {
                 }
                 () = consumer.source.acks(&mut consumer.acks) => consumer.apply_route_acks(),
                 message = phase.next() => self.on_message(&mut phase, message).await?,
-                downloaded = download::finished(&mut self.download) => {
-                    if let Phase::Pulling(pulling) = &mut phase {
-                        self.on_downloaded(pulling, downloaded).await?;
-                    }
-                }
                 Some(advisory) = self.advisories.next() => {
                     consumer.exhausted.on_advisory(&self.bound, &advisory);
                 }
@@ -345,7 +318,6 @@ impl<'a> ConsumerSession<'a> {
             Phase::Pulling(mut pulling) if is_releasing => {
                 pulling.reader.unsubscribe(&self.client);
                 consumer.inbox = None;
-                self.download = None;
                 return Ok(Phase::Unsubscribing(pulling.reader));
             }
             Phase::Pulling(pulling) => pulling,
@@ -361,6 +333,7 @@ impl<'a> ConsumerSession<'a> {
                 // newer messages do not overtake it.
                 let may_resume = self.drain_until.is_none()
                     && !consumer.source.is_suspended()
+                    && consumer.losses.retry_at().is_none_or(|at| at <= now)
                     && has_waited(if is_settled { MIN_IDLE } else { MAX_IDLE });
                 if is_settled || has_timed_out {
                     self.return_messages().await?;
@@ -382,13 +355,11 @@ impl<'a> ConsumerSession<'a> {
         match phase {
             Phase::Idle { since } => {
                 steps = [RETURN_DELAY, MIN_IDLE, MAX_IDLE].map(|delay| Some((*since)? + delay));
+                due[1] = self.consumer.losses.retry_at().filter(|at| *at > now);
             }
             Phase::Pulling(pulling) => {
                 due[1] = pulling.pull.heartbeat_deadline();
-                // A download leaves little of the line for the requests of a recovery.
-                if self.download.is_none() {
-                    due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
-                }
+                due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
             }
             Phase::Unsubscribing(_) => {}
         }
@@ -456,6 +427,10 @@ impl<'a> ConsumerSession<'a> {
     }
 
     async fn start_pulling(&mut self) -> Result<Box<Pulling>, Disconnect> {
+        let losses = &mut self.consumer.losses;
+        if losses.take_read(self.bound.ack_wait, Instant::now()) {
+            self.read_missing().await?;
+        }
         // The server may not have noticed that the last connection is gone, and still serve its
         // pull requests. Subscribing to the same inbox receives those messages too.
         let inbox = self
@@ -470,11 +445,7 @@ impl<'a> ConsumerSession<'a> {
         };
         let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
         let is_sole_reader = std::mem::take(&mut self.is_sole_reader);
-        // A download must get the message that ended the connection, even if that repeats some
-        // that other clients hold.
-        let may_request =
-            is_sole_reader && state.waiting_pulls == 0 || self.consumer.large.is_loss_unexplained();
-        if recovery.is_some() && may_request {
+        if recovery.is_some() && is_sole_reader && state.waiting_pulls == 0 {
             self.request_redelivery(&state).await?;
         }
         self.consumer.is_shared.get_or_insert(false);
@@ -506,28 +477,11 @@ impl<'a> ConsumerSession<'a> {
     /// pending.
     async fn request_redelivery(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
         let last = state.last_stream_seq;
-        // A postponed message holds the ack floor back, far behind the messages in transit.
-        let StreamSource {
-            pending,
-            newest_seq,
-            ..
-        } = &*self.consumer;
-        let may_be_newer = state.missing(pending) <= last.saturating_sub(*newest_seq);
-        let floor = if may_be_newer && pending.postponed().next().is_some() {
-            *newest_seq
-        } else {
-            state.ack_floor
-        };
-        let first = floor.max(last.saturating_sub(MAX_REDELIVERY_REQUESTS)) + 1;
+        let oldest = last.saturating_sub(MAX_REDELIVERY_REQUESTS);
+        let first = state.ack_floor.max(oldest) + 1;
         let missing = (first..=last).filter(|seq| !self.consumer.pending.contains(*seq));
         let subjects = missing.map(|seq| self.bound.ack_subject(1, seq, state.last_consumer_seq));
         let mut subjects: Vec<Subject> = subjects.filter_map(|text| text.parse().ok()).collect();
-        if self.consumer.large.is_loss_unexplained() {
-            // Those that are already queued for redelivery would stay ahead of the large one.
-            for subject in &subjects {
-                delay_redelivery(&self.client, subject, self.bound.ack_wait).await?;
-            }
-        }
         let Some(last) = subjects.pop() else {
             return Ok(());
         };
@@ -557,13 +511,15 @@ impl<'a> ConsumerSession<'a> {
         }
         if let Some(recovery) = &mut pulling.recovery
             && recovery.check_at <= Instant::now()
-            && self.download.is_none()
         {
             let state = self.state().await?;
             if recovery.check(&state, &self.consumer.pending, Instant::now()) {
                 pulling.recovery = None;
-                self.consumer.set_connected();
-            } else if recovery.is_slow() && !self.consumer.received.is_empty() {
+                self.consumer.set_connected(&self.bound);
+            } else if recovery.is_slow()
+                && !self.consumer.received.is_empty()
+                && self.consumer.losses.retry_at().is_none()
+            {
                 let BoundConsumer { stream, name, .. } = &self.bound;
                 let missing = recovery.missing;
                 let reason = format!(
@@ -577,23 +533,17 @@ impl<'a> ConsumerSession<'a> {
         }
         if pulling.recovery.is_none() {
             // Exhausted messages must be delivered before the messages received during recovery.
-            self.fetch_exhausted(limit.saturating_mul(2)).await?;
+            self.read_exhausted(limit.saturating_mul(2)).await?;
+            if !self.consumer.exhausted.has_work(&self.bound) && self.consumer.losses.end_wait() {
+                self.consumer.set_connected(&self.bound);
+            }
         }
-        let is_recovering = pulling.recovery.is_some();
-        let is_downloading =
-            limit > 0 && self.download_if_due(&pulling.pull, is_recovering).await?;
         let now = Instant::now();
         let capacity = match &mut pulling.recovery {
-            Some(_) if is_downloading => 0,
             Some(recovery) if limit > 0 => recovery.pull_count(&self.consumer.pending, limit, now),
             Some(_) => 0,
             None => {
                 self.consumer.offer_received();
-                let server = &self.connection.server_info;
-                let room = room(&self.consumer.source, &self.bound, server);
-                let has_room = |held_bytes| pulling.pull.fits(Room { held_bytes, ..room });
-                self.consumer.limit_held_back(&self.bound, has_room);
-                let limit = if is_downloading { 0 } else { limit };
                 self.consumer.pending.capacity(limit)
             }
         };
@@ -623,143 +573,8 @@ impl<'a> ConsumerSession<'a> {
         // A redelivery that exceeds `max_bytes` loses its place in the order.
         if pulling.recovery.is_some() {
             room.max_request_bytes = 0;
-        } else {
-            room.held_bytes += self.consumer.received_bytes();
         }
         pulling.pull.set_room(room);
-    }
-
-    /// Starts a download that is due, once no pull request is open and the route has room. Returns
-    /// whether one is due or under way.
-    async fn download_if_due(
-        &mut self,
-        pull: &PullTracker,
-        is_recovering: bool,
-    ) -> Result<bool, Disconnect> {
-        if self.download.is_some() {
-            return Ok(true);
-        }
-        let StreamSource { large, pending, .. } = &*self.consumer;
-        let Some(attempt) = large.due(pending, self.bound.max_deliver, Instant::now()) else {
-            return Ok(false);
-        };
-        // The missing messages are queued for redelivery, and would arrive instead.
-        if attempt != Attempt::AfterLoss && is_recovering {
-            return Ok(false);
-        }
-        if pull.requested() > 0 || self.consumer.source.backlog() > 0 {
-            return Ok(true);
-        }
-        self.consumer.large.on_started(&attempt);
-        self.retried_seq = None;
-        if let Attempt::Retry(message) = attempt {
-            self.retried_seq = Some(message.stream_seq);
-            self.send_confirmed(message.subject, AckKind::Nak).await?;
-        }
-        let ack_wait = Some(self.bound.ack_wait);
-        let request = (self.fetcher).download(&self.client, ack_wait, &self.consumer.source);
-        self.download = Some(request.start(self.context));
-        Ok(true)
-    }
-
-    async fn on_downloaded(
-        &mut self,
-        pulling: &mut Pulling,
-        downloaded: Downloaded,
-    ) -> Result<(), Disconnect> {
-        let retried_seq = self.retried_seq.take();
-        if let Some(seq) = retried_seq {
-            self.consumer.pending.remove_postponed(seq);
-        }
-        let delivery = match downloaded {
-            Downloaded::Complete(message) => {
-                (self.consumer).receive(message, Instant::now(), &self.context.metrics)
-            }
-            Downloaded::CutOff(message) => {
-                // The line is at fault if this connection has ended too. A late reply is normal.
-                let client = self.client.clone();
-                self.request(client.round_trip(client.response_timeout()))
-                    .await?;
-                warn!(
-                    stream = %self.bound.stream,
-                    seq = message.ack_subject.stream_seq,
-                    content = %message.description,
-                    "postponed a message that the server cuts off on this line; {ADVICE}"
-                );
-                let StreamSource { large, pending, .. } = &mut *self.consumer;
-                pending.postpone(message.ack_subject.clone());
-                let max_deliver = self.bound.max_deliver;
-                large.set_subject(&message.ack_subject, message.subject, max_deliver, pending);
-                large.on_cut_off(Instant::now());
-                self.hold_postponed().await?;
-                Some((message.ack_subject, true))
-            }
-            Downloaded::Nothing => None,
-        };
-        // The retried message is gone, or the next pull brings it. Later ones must wait until then.
-        if retried_seq.is_some_and(|seq| !self.consumer.pending.contains(seq)) {
-            let state = self.state().await?;
-            let ack_wait = self.bound.ack_wait;
-            pulling.recovery =
-                Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
-        }
-        if self.consumer.pending.postponed().next().is_none() {
-            self.consumer.large.reset_delay();
-        }
-        self.consumer.set_connected();
-        let jump = delivery.and_then(|(ack_subject, is_new)| {
-            pulling.on_delivery(&ack_subject, is_new, &mut self.consumer.is_shared);
-            self.consumer.gaps.on_delivery(&ack_subject)
-        });
-        self.report_gaps(jump.as_slice()).await
-    }
-
-    /// Reads messages that have reached `max_deliver` directly from the stream.
-    async fn fetch_exhausted(&mut self, limit: u32) -> Result<(), Disconnect> {
-        // A large message that ends each connection must leave time for the others.
-        if !self.consumer.exhausted.has_work(&self.bound)
-            || self.consumer.large.was_lost_recently(Instant::now())
-        {
-            return Ok(());
-        }
-        let api = self.api.clone();
-        let bound = self.bound.clone();
-        let filters = self.consumer.spec.filters.clone();
-        if let Some(scan) = self.consumer.exhausted.scan(&self.consumer.pending) {
-            let found = self.request(scan.run(&api, &bound, &filters)).await?;
-            self.consumer.exhausted.on_scan(found);
-        }
-        let source = &self.consumer.source;
-        let mut free_bytes = source
-            .settings()
-            .window_bytes
-            .saturating_sub(source.backlog_bytes());
-        while self.consumer.pending.capacity(limit) > 0
-            && free_bytes > 0
-            && let Some(seq) = self.consumer.exhausted.first()
-        {
-            if !self.consumer.pending.contains(seq) && !self.consumer.pending.was_confirmed(seq) {
-                match self
-                    .request(max_deliver::fetch(&api, &bound, &filters, seq))
-                    .await?
-                {
-                    Ok(Some(message)) => {
-                        self.context.metrics.max_deliveries.inc();
-                        free_bytes = free_bytes.saturating_sub(message.size);
-                        self.consumer
-                            .receive(message, Instant::now(), &self.context.metrics);
-                    }
-                    Ok(None) => {}
-                    Err(error) => {
-                        debug!(%error, seq, "failed to fetch message that reached max_deliver");
-                        self.consumer.exhausted.pause();
-                        break;
-                    }
-                }
-            }
-            self.consumer.exhausted.remove(seq);
-        }
-        Ok(())
     }
 
     async fn on_message(
@@ -893,27 +708,10 @@ impl<'a> ConsumerSession<'a> {
     /// Restarts the `ack_wait` timer of all unacknowledged messages.
     async fn send_progress(&mut self) -> Result<(), Disconnect> {
         self.consumer.exhausted.resume();
-        let is_hold_due = self.held_at.is_none_or(|at| at.elapsed() >= HOLD_TIME / 3);
-        if is_hold_due && self.download.is_none() {
-            self.hold_postponed().await?;
-        }
-        let pending = &self.consumer.pending;
-        let held = pending
-            .unacked()
-            .filter(|message| !pending.is_postponed(message.stream_seq));
+        let held = self.consumer.pending.unacked();
         let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
         for subject in &subjects {
             send(&self.client, subject, AckKind::Progress, None).await?;
-        }
-        Ok(())
-    }
-
-    /// Keeps the server from redelivering the postponed messages, also across a reconnect.
-    async fn hold_postponed(&mut self) -> Result<(), Disconnect> {
-        self.held_at = Some(Instant::now());
-        let delay = HOLD_TIME + self.bound.ack_wait;
-        for message in Vec::from_iter(self.consumer.pending.postponed().cloned()) {
-            delay_redelivery(&self.client, &message.subject, delay).await?;
         }
         Ok(())
     }
