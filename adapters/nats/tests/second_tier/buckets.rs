@@ -6,13 +6,14 @@ use weida_testkit::eventually;
 
 use crate::fixture::{
     Fixture, Server, TIMEOUT, Table, Version, broker_config, bucket_source, connect_client,
-    envelope, next, publish_raw, push, request, request_sink, stream_sink,
+    durable, envelope, next, publish_raw, push, request, request_sink, stream_sink, stream_source,
 };
 use crate::with_both;
 
 with_both! {
     values_are_written_read_and_watched;
     malformed_header_does_not_block_the_watch;
+    last_value_above_the_bytes_of_a_pull_is_not_skipped;
 }
 
 async fn values_are_written_read_and_watched(version: Version) {
@@ -128,4 +129,38 @@ async fn malformed_header_does_not_block_the_watch(version: Version) {
     assert_eq!(next(&changes).await.payload, "3");
     assert_eq!(next(&changes).await.payload, "4");
     fixture.stop().await;
+}
+
+async fn last_value_above_the_bytes_of_a_pull_is_not_skipped(version: Version) {
+    // More than half of the source's window.
+    const LARGE_BYTES: usize = 9 << 20;
+    let server = Server::start_with(version, "max_payload: 32MB").await;
+    let client = connect_client(&server).await;
+    let config = json!({ "name": "KV_cfg", "subjects": ["$KV.cfg.>"], "max_msgs_per_subject": 5 });
+    client.api("STREAM.CREATE.KV_cfg", config).await;
+    let sizes = [1, LARGE_BYTES, 2];
+    for bytes in sizes {
+        client
+            .stream_publish(&format!("$KV.cfg.{bytes}"), &"x".repeat(bytes))
+            .await;
+    }
+    let config = json!({
+        "durable_name": "C", "ack_policy": "explicit", "deliver_policy": "last_per_subject",
+        "filter_subject": "$KV.cfg.>",
+    });
+    let request = json!({ "stream_name": "KV_cfg", "config": config });
+    client
+        .api("CONSUMER.DURABLE.CREATE.KV_cfg.C", request)
+        .await;
+    for mut source in [
+        bucket_source("in", "cfg", ">"),
+        stream_source("in", durable("KV_cfg", "C").with("subject = '$KV.cfg.>'")),
+    ] {
+        source.spec.route.max_message_bytes = 2 * LARGE_BYTES;
+        let (fixture, probe) = Fixture::with_source(&broker_config(&server), source);
+        for bytes in sizes {
+            assert_eq!(next(&probe).await.payload.len(), bytes);
+        }
+        fixture.stop().await;
+    }
 }

@@ -153,7 +153,7 @@ pub(crate) struct BoundConsumer {
     pub(crate) longest_wait: Duration,
     /// Maximum number of deliveries, or `None` for no limit.
     pub(crate) max_deliver: Option<u64>,
-    /// The largest `max_bytes` that a pull request may have.
+    /// The largest `max_bytes` that a pull request may have. With 0, no request has one.
     pub(crate) max_request_bytes: usize,
 }
 
@@ -610,15 +610,21 @@ fn to_bound_consumer(
     let max_deliver = actual.get("max_deliver").and_then(Value::as_u64);
     let max_request_bytes = actual.get("max_bytes").and_then(Value::as_u64);
     let max_request_bytes = max_request_bytes.and_then(|bytes| usize::try_from(bytes).ok());
+    // The server skips the last message of a subject for good if it exceeds a request's `max_bytes`.
+    let max_request_bytes = if actual["deliver_policy"] == "last_per_subject" {
+        0
+    } else {
+        max_request_bytes
+            .filter(|bytes| *bytes > 0)
+            .unwrap_or(usize::MAX)
+    };
     Ok(BoundConsumer {
         stream: spec.stream.clone(),
         name: name.into(),
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|max_deliver| *max_deliver > 0),
-        max_request_bytes: max_request_bytes
-            .filter(|bytes| *bytes > 0)
-            .unwrap_or(usize::MAX),
+        max_request_bytes,
     })
 }
 

@@ -224,7 +224,12 @@ impl BucketSource {
             self.forwarded.save().await;
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
             let capacity = MAX_IN_FLIGHT.saturating_sub(waiting);
-            pull.set_room(room(&self.source, bound, &connection.server_info));
+            let mut room = room(&self.source, bound, &connection.server_info);
+            if self.is_listing {
+                // The server skips an initial value for good if it exceeds a request's `max_bytes`.
+                room.max_request_bytes = 0;
+            }
+            pull.set_room(room);
             fetcher.check_progress(client, &mut pull, &self.source);
             fetcher.request(client, &mut pull, capacity).await?;
             let silent_at = pull.heartbeat_deadline();
