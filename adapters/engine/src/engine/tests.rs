@@ -175,6 +175,18 @@ async fn full_route_follows_its_overflow_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dropping_route_sends_its_spool_before_new_messages() {
+    for overflow in [Overflow::Reject, Overflow::DropNewest, Overflow::DropOldest] {
+        let store = Arc::<MemoryRouteStore>::default();
+        let rows = vec![(0, Arc::new(message("a", 1)))];
+        store.append(rows).await.unwrap();
+        let mut route = Route::with_store(store, |settings| settings.overflow = overflow);
+        route.send("a", [2]);
+        assert_eq!(route.accept_all().await, [1, 2], "{overflow:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn upload_keeps_only_a_busy_route_flowing() {
     let mut route = Route::new(|_| {});
     route.sink.report_progress();

@@ -293,6 +293,11 @@ impl RouteCore {
         if is_held || options.replay {
             return Admission::Wait;
         }
+        // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
+        // reader would load it a second time.
+        if !is_spool_drained && !self.is_expendable(&message.envelope) {
+            return Admission::Wait;
+        }
         self.apply_overflow(size, now)
     }
 
@@ -333,8 +338,7 @@ impl RouteCore {
         let overflow = self.settings.overflow;
         match overflow {
             Overflow::Block | Overflow::Spill => Admission::Wait,
-            // A source that never blocks does not wait for messages that an earlier configuration
-            // spooled.
+            // An at-most-once message does not wait for the spool.
             _ if self.has_capacity(size) => Admission::Queue,
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
             Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
