@@ -1,17 +1,21 @@
 //! A seeded simulation of the state machine in virtual time.
 //!
-//! A model queue feeds one route to model consumers, through a model store. The seed determines the
-//! route's settings and a sequence of faults. The invariants of `docs/guides/delivery.md` are
-//! checked after every step, and then again while the faults are repaired.
+//! The [`world`] runs one route, with settings and faults that the seed determines, and then repairs
+//! the faults. It records the [`history`] that can be observed from outside the route. The
+//! [`checker`] compares that history with `docs/guides/delivery.md`.
 //!
 //! `WEIDA_SEED=n` replays one seed and prints its steps. `WEIDA_SEEDS=n` runs the first `n`.
 
-mod model;
+mod checker;
+mod history;
+mod world;
 
-use std::time::Duration;
+use self::checker::{Checker, Promise, Violation};
+use self::world::{ABSENT_KEY, Fault, World};
 
-use self::model::{Fault, Simulation, Violation};
-
+const RANDOM_STEPS: u32 = 400;
+/// The steps within which a route must recover after a repair: ten minutes.
+const RECOVERY_STEPS: u32 = 6000;
 const DEFAULT_SEEDS: u64 = 40;
 /// The number of seeds within which each injected fault must be detected.
 const DETECTION_SEEDS: u64 = 150;
@@ -20,20 +24,45 @@ fn env_number(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
 }
 
+fn check_history(world: &mut World, checker: &mut Checker) -> Result<(), Violation> {
+    let mut history = world.take_history().into_iter();
+    history.try_for_each(|(at, event)| checker.observe(at, event))
+}
+
+/// Runs the world without new faults until `promise` holds.
+fn eventually(
+    world: &mut World,
+    checker: &mut Checker,
+    promise: fn(&World, &Checker) -> Result<(), Violation>,
+) -> Result<(), Violation> {
+    for step in 0..RECOVERY_STEPS {
+        world.healthy_step(step);
+        check_history(world, checker)?;
+        if promise(world, checker).is_ok() {
+            return Ok(());
+        }
+    }
+    world.log_route();
+    promise(world, checker)
+}
+
 fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
-    let mut simulation = Simulation::new(seed, fault, env_number("WEIDA_SEED").is_some());
-    for _ in 0..400 {
-        simulation.random_step()?;
+    let mut world = World::new(seed, fault, env_number("WEIDA_SEED").is_some());
+    let mut checker = Checker::default();
+    for _ in 0..RANDOM_STEPS {
+        world.random_step();
+        check_history(&mut world, &mut checker)?;
     }
     // One consumer stays disconnected for longer than every timer, and must not block the others.
-    simulation.repair(true);
-    simulation.run_until(
-        Duration::from_secs(600),
-        Simulation::have_healthy_keys_finished,
-    )?;
-    simulation.repair(false);
-    simulation.run_until(Duration::from_secs(600), Simulation::has_finished)?;
-    simulation.check_end()
+    world.repair(true);
+    eventually(&mut world, &mut checker, |_, checker| {
+        checker.keys_do_not_wait_for(ABSENT_KEY)
+    })?;
+    world.repair(false);
+    eventually(&mut world, &mut checker, |world, checker| {
+        checker.everything_finishes(world.backlog())
+    })?;
+    checker.newest_arrives_last()
 }
 
 #[test]
@@ -50,7 +79,7 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
         let result = std::panic::catch_unwind(|| simulate(seed, None));
         let result = result.unwrap_or_else(|_| panic!("panic; replay with WEIDA_SEED={seed}"));
         if let Err(violation) = result {
-            failures.push(format!("{violation:?}; replay with WEIDA_SEED={seed}"));
+            failures.push(format!("{violation}; replay with WEIDA_SEED={seed}"));
         }
         if failures.len() == 10 {
             break;
@@ -61,38 +90,36 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
 
 #[test]
 fn simulation_detects_injected_faults() {
-    type IsExpected = fn(&Violation) -> bool;
-    let faults: [(Fault, IsExpected); 8] = [
-        (Fault::UncertainCountsAsRejection, |v| {
-            matches!(v, Violation::DeadLetter(..))
-        }),
-        (Fault::OrderIsNotRestored, |v| {
-            matches!(v, Violation::NotResent(_))
-        }),
-        (Fault::NoSubscriberCountsAsDelivered, |v| {
-            matches!(v, Violation::Lost(_))
-        }),
-        (Fault::AppendIsNotSynced, |v| {
-            matches!(v, Violation::Lost(_))
-        }),
-        (Fault::SpoolIsReadBackwards, |v| {
-            matches!(v, Violation::OutOfOrder(..))
-        }),
-        (Fault::SlowDeliveryIsResent, |v| {
-            matches!(v, Violation::Duplicate(_))
-        }),
-        (Fault::FullQueueCountsAsRejection, |v| {
-            matches!(v, Violation::DeadLetter(..))
-        }),
-        (Fault::WaitingKeyIsNeverSpooled, |v| {
-            matches!(v, Violation::Stalled(_))
-        }),
+    let faults = [
+        (
+            Fault::UncertainCountsAsRejection,
+            Promise::WaitingIsNotFailing,
+        ),
+        (Fault::OrderIsNotRestored, Promise::NewestArrivesLast),
+        (
+            Fault::NoSubscriberCountsAsDelivered,
+            Promise::ReleasedOnlyWhenSafe,
+        ),
+        (Fault::AppendIsNotSynced, Promise::ReleasedOnlyWhenSafe),
+        (Fault::SpoolIsReadBackwards, Promise::KeysKeepTheirOrder),
+        (Fault::SlowDeliveryIsResent, Promise::NoNeedlessDuplicate),
+        (
+            Fault::FullQueueCountsAsRejection,
+            Promise::WaitingIsNotFailing,
+        ),
+        (
+            Fault::WaitingKeyIsNeverSpooled,
+            Promise::KeysDoNotWaitForEachOther,
+        ),
+        (Fault::PauseIsIgnored, Promise::PauseStopsTheRoute),
+        (Fault::NewestIsDropped, Promise::DropsOnlyTheOldestWhenFull),
+        (Fault::TimeoutIsIgnored, Promise::NothingIsSentLate),
     ];
-    for (fault, is_expected) in faults {
+    for (fault, promise) in faults {
         let mut violations =
             (0..DETECTION_SEEDS).filter_map(|seed| simulate(seed, Some(fault)).err());
         assert!(
-            violations.any(|violation| is_expected(&violation)),
+            violations.any(|violation| violation.promise == promise),
             "{fault:?} was not detected"
         );
     }
