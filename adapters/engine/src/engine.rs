@@ -13,7 +13,6 @@
 mod ack;
 mod counters;
 mod dedup;
-mod oversize;
 mod rate;
 mod request;
 pub mod route;
@@ -44,7 +43,6 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::oversize::OversizeSlot;
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{

@@ -4,9 +4,6 @@
 //! writes to its spool. If the pools of all routes do not fit into the budget, the largest ones
 //! are lowered to a common limit. No pool borrows from another, so a stalled route cannot take the
 //! memory of the others.
-//!
-//! A message above both its route's size limit and its pool is read only to be dead-lettered. All
-//! routes share one [slot](weida_engine::engine::OversizeSlot) for such messages.
 
 use std::sync::Arc;
 
@@ -18,7 +15,19 @@ use super::RouteConfig;
 
 /// The memory of an idle gateway.
 const IDLE_BYTES: u64 = 16 * MIB;
+/// The routes get half of the remaining memory. The other half is for encoded copies, sessions, the
+/// store and the allocator.
+const BUDGET_DIVISOR: u64 = 2;
+/// A source that cannot stop reading takes no message above a fifth of the budget. Its dead letter
+/// is copied twice on the way to the store, and the next such message can arrive meanwhile.
+const UNPACED_READ_DIVISOR: u64 = 5;
+/// The same limit if memory is ample. Two such messages take what one may at other sources.
+const MAX_UNPACED_READ_BYTES: usize = RouteSettings::MAX_READ_BYTES / 2;
+/// Such a message takes at most half of the dead-letter queue, so that it does not evict all others.
+const DEAD_LETTER_DIVISOR: u64 = 2;
+/// The budget under a limit that leaves almost nothing, so that the routes still work.
 const MIN_BUDGET: u64 = 4 * MIB;
+/// The smallest pool, which still holds a batch of small messages.
 const MIN_POOL_BYTES: usize = 64 << 10;
 const UNLIMITED: usize = 1 << (usize::BITS - 1);
 
@@ -45,8 +54,8 @@ impl Pools {
         let (window, largest_read) = match route.source.read_ahead {
             ReadAhead::Bytes => (route.source.buffer.1, 0),
             ReadAhead::BytesWithinShare => {
-                // One dead letter must not evict all others.
-                let letter = usize::try_from(route.dead_letter_bounds.max_bytes / 2);
+                let letter =
+                    usize::try_from(route.dead_letter_bounds.max_bytes / DEAD_LETTER_DIVISOR);
                 let letter = letter.unwrap_or(usize::MAX);
                 (route.source.buffer.1, oversized.min(letter))
             }
@@ -87,9 +96,8 @@ impl Pools {
 
 /// Lowers the pools of `routes` to what a process with this `memory_high` can hold.
 pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
-    // The other half is for encoded copies, sessions, the store and the allocator.
     let budget = memory_high.map_or(u64::MAX, |high| {
-        MIN_BUDGET.max(high.saturating_sub(IDLE_BYTES) / 2)
+        MIN_BUDGET.max(high.saturating_sub(IDLE_BYTES) / BUDGET_DIVISOR)
     });
     let total = |limit: usize| {
         let sizes = routes
@@ -105,47 +113,24 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     while limit > MIN_POOL_BYTES && total(limit) > budget {
         limit /= 2;
     }
-    // The slot is rarely in use, so it borrows from the other half. Its message is copied twice on
-    // the way to the store. In 128 MiB, it holds 16 MiB, a common limit of brokers.
-    let slot = usize::try_from(budget / 5 * 2).unwrap_or(usize::MAX);
-    // A source that waits for the slot may already hold `max_message_bytes`, even if its pool is
-    // smaller. With many routes, that leaves less for the slot's message and its two copies.
-    let excess = routes
-        .iter()
-        .filter(|route| route.source.read_ahead == ReadAhead::BytesOfAnySize)
-        .map(|route| route.route.max_message_bytes.saturating_sub(limit))
-        .fold(0, usize::saturating_add);
-    let slot = slot.saturating_sub(excess / 3);
-    let slot = slot.min(RouteSettings::MAX_READ_BYTES);
+    let unpaced_read = usize::try_from(budget / UNPACED_READ_DIVISOR).unwrap_or(usize::MAX);
+    let unpaced_read = unpaced_read.min(MAX_UNPACED_READ_BYTES);
     for route in routes {
         let pools = Pools::new(route, limit);
         Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer;
         route.window_bytes = pools.window;
         route.max_read_bytes = pools.largest_read;
         if route.source.read_ahead == ReadAhead::BytesWithinShare {
-            // A second such message can arrive while the first is copied to the store.
-            let largest = pools.largest_read.min(slot / 2);
+            let largest = pools.largest_read.min(unpaced_read);
             route.max_read_bytes = largest.max(route.route.max_message_bytes);
         }
-        route.max_oversize_bytes = match route.source.read_ahead {
-            ReadAhead::BytesOfAnySize | ReadAhead::Messages(_) => slot.max(pools.largest_read),
-            ReadAhead::Bytes | ReadAhead::BytesWithinShare | ReadAhead::MaxInFlight => {
-                route.max_read_bytes
-            }
-        };
     }
 }
 
 /// Returns the most payload bytes that `routes` hold in memory, except for what their sources
 /// [read whole](weida_engine::adapter::SourceCaps::reads_whole).
 pub(super) fn max_bytes(routes: &[RouteConfig]) -> u64 {
-    let slot = routes
-        .iter()
-        .filter(|route| route.max_oversize_bytes > route.max_read_bytes)
-        .map(|route| route.max_oversize_bytes as u64)
-        .max()
-        .unwrap_or(0);
-    routes.iter().map(own_bytes).fold(slot, u64::saturating_add)
+    routes.iter().map(own_bytes).fold(0, u64::saturating_add)
 }
 
 /// Returns the most payload bytes in the pools of a route.

@@ -126,8 +126,6 @@ pub struct RouteConfig {
     pub window_bytes: usize,
     /// See [`RouteSettings::max_read_bytes`].
     pub max_read_bytes: usize,
-    /// See [`RouteSettings::max_oversize_bytes`].
-    pub max_oversize_bytes: usize,
     /// The destination of undeliverable messages.
     pub dead_letter_to: DeadLetterTo,
     /// The limits of the dead-letter queue.
@@ -308,7 +306,6 @@ impl RouteConfig {
             window_bytes: self.window_bytes,
             max_message_bytes: route.max_message_bytes,
             max_read_bytes: self.max_read_bytes,
-            max_oversize_bytes: self.max_oversize_bytes,
             max_in_flight: if route.is_request {
                 self.max_in_flight.min(self.max_pending_replies)
             } else {

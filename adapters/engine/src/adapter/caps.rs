@@ -524,11 +524,11 @@ pub enum ReadAhead {
     /// As much as the route's buffer. The source does not read messages above the size limit.
     Bytes,
     /// Like `Bytes`, but the source reads messages up to
-    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes). It cannot wait for the
-    /// [`OversizeSlot`](crate::engine::OversizeSlot), because routes share its connection.
+    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes). It cannot leave a larger
+    /// one at the broker, nor stop reading, because routes share its connection.
     BytesWithinShare,
     /// Like `Bytes`, but the source reads messages up to
-    /// [`max_oversize_bytes`](crate::engine::RouteSettings::max_oversize_bytes).
+    /// [`max_read_bytes`](crate::engine::RouteSettings::max_read_bytes), and skips larger ones.
     BytesOfAnySize,
     /// Like `BytesOfAnySize`, but the source asks its broker for this many messages.
     Messages(usize),

@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::rate::{Rate, RateLimiter};
 
+/// A route that does not spill spools only messages that block others, so its writes get an eighth
+/// of the size of its buffer.
+const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
+
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone)]
 pub struct RouteSettings {
@@ -34,12 +38,8 @@ pub struct RouteSettings {
     /// The largest payload that the route delivers, in bytes.
     pub max_message_bytes: usize,
     /// The largest message that fits into the source's own share of the memory, in bytes. It is at
-    /// least `max_message_bytes`.
+    /// least `max_message_bytes`. The dead letter of a larger one has no payload.
     pub max_read_bytes: usize,
-    /// The largest message that a source reads while it holds the
-    /// [`OversizeSlot`](super::OversizeSlot), in bytes. It is at least `max_read_bytes`. The dead
-    /// letter of a larger one has no payload.
-    pub max_oversize_bytes: usize,
     /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
     /// The policy for a message that arrives while the buffer is full.
@@ -99,7 +99,6 @@ impl Default for RouteSettings {
             // With this, the window holds `max_in_flight` messages.
             max_message_bytes: 64 << 10,
             max_read_bytes: Self::MAX_READ_BYTES,
-            max_oversize_bytes: Self::MAX_READ_BYTES,
             max_in_flight: 256,
             overflow: Overflow::Block,
             store_first: false,
@@ -133,7 +132,7 @@ impl RouteSettings {
         if overflow == Overflow::Spill {
             buffer_bytes
         } else {
-            buffer_bytes / 8
+            buffer_bytes / OCCASIONAL_SPOOL_DIVISOR
         }
     }
 

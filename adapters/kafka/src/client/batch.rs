@@ -68,15 +68,6 @@ impl BatchReader {
         self.chunk_bytes + self.decoder.as_ref().map_or(0, |_| DECODER_BYTES)
     }
 
-    /// Returns how many bytes decompressing the next record takes. That is 0 if it is in memory.
-    pub(super) fn next_bytes(&mut self) -> krafka::Result<usize> {
-        if self.remaining <= 0 || self.decoder.is_none() {
-            return Ok(0);
-        }
-        let (length, fields) = self.peek()?;
-        Ok(if length > fields.len() { length } else { 0 })
-    }
-
     /// Discards the records before this offset, which is relative to the batch.
     pub(super) fn seek(&mut self, offset_delta: i64) -> krafka::Result<()> {
         while self.remaining > 0 {
@@ -310,11 +301,9 @@ mod tests {
     }
 
     #[test]
-    fn size_of_a_record_is_known_before_it_is_decompressed() {
+    fn large_record_is_decompressed_only_when_it_is_read() {
         let mut reader = open(&encode(Compression::Lz4)).unwrap();
-        assert_eq!(reader.next_bytes().unwrap(), 0);
         reader.seek(4).unwrap();
-        assert!(reader.next_bytes().unwrap() > 2 * LIMIT);
         assert!(reader.bytes() <= LIMIT + DECODER_BYTES);
         let (record, skipped) = reader.next(3 * LIMIT).unwrap().unwrap();
         assert_eq!((record.value.unwrap().len(), skipped), (2 * LIMIT, None));

@@ -78,15 +78,6 @@ impl FetchedRecords {
         self.batch.as_ref().map_or(0, BatchReader::bytes)
     }
 
-    /// Returns the least `max_bytes` with which [`next_record`](Self::next_record) keeps the content
-    /// of the next record.
-    pub(crate) fn next_bytes(&mut self) -> krafka::Result<usize> {
-        let Some(batch) = &mut self.batch else {
-            return Ok(0);
-        };
-        Ok(batch.next_bytes()?.saturating_sub(KEY_AND_HEADER_BYTES))
-    }
-
     /// Returns the next record of the open batch. Skips the content of a compressed one whose value
     /// exceeds `max_bytes`.
     pub(crate) fn next_record(

@@ -249,7 +249,6 @@ async fn temporary_queue_outlasts_a_message_that_is_too_large_to_read(
         let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
             max_read_bytes: 1000,
-            max_oversize_bytes: 2000,
             ..RouteSettings::default()
         };
         route_table.add_route(name, settings);

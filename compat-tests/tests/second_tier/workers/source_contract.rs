@@ -15,8 +15,6 @@ use super::fixture::{BATCH, Fixture, Source, Worker, create_stream};
 /// With this limit, the window of a source holds [`WINDOW_MIB`] messages of the default size.
 const LIMITS: &str = "[limits]\nmemory_high = '64MiB'\n";
 const WINDOW_MIB: usize = 8;
-/// The size of the slot for oversized messages with that limit, rounded down.
-const SLOT_MIB: usize = 9;
 /// It covers two reports of the lag.
 const NOTICED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -191,7 +189,7 @@ impl Route {
         let Some(client) = self.fixture.source.rabbit_client() else {
             return;
         };
-        for mebibytes in [2, SLOT_MIB, SLOT_MIB, SLOT_MIB + 1] {
+        for mebibytes in [2, WINDOW_MIB, WINDOW_MIB, WINDOW_MIB + 1] {
             client.put("in", &" ".repeat(mebibytes << 20)).await;
         }
         self.fixture.expect_all("oversized messages").await;

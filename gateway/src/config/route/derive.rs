@@ -355,7 +355,6 @@ impl<'a> RouteLoader<'a> {
         Some(RouteConfig {
             window_bytes: spec.source.buffer.1,
             max_read_bytes: spec.route.max_message_bytes,
-            max_oversize_bytes: spec.route.max_message_bytes,
             keeps_received: draft.keeps_received(),
             spec: Arc::new(spec),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),

@@ -187,11 +187,12 @@ fn largest_dead_letter_from_an_mqtt_broker_follows_the_memory_and_the_queue() {
 }
 
 #[test]
-fn slot_leaves_room_for_the_sources_that_wait_for_it() {
-    for (routes, mebibytes) in [(15, 16), (40, 6), (100, 1)] {
-        let mut text = "[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'\n[[broker]]\n\
-                        name = 'b'\nurl = 'amqp://127.0.0.1'\nprotocol = 'amqp10'\n"
-            .to_owned();
+fn handful_of_routes_read_messages_of_16_mib_unless_memory_is_short() {
+    for (memory, routes, mebibytes) in [("512MiB", 5, 16), ("96MiB", 1, 16), ("96MiB", 15, 1)] {
+        let mut text = format!(
+            "[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'\n[[broker]]\n\
+             name = 'b'\nurl = 'amqp://127.0.0.1'\nprotocol = 'amqp10'\n"
+        );
         text.extend((0..routes).map(|number| {
             format!(
                 "[[route]]\nname = 'r{number}'\nfrom = {{ broker = 'b', queue = 'q{number}' }}\n\
@@ -202,19 +203,17 @@ fn slot_leaves_room_for_the_sources_that_wait_for_it() {
             Ok((config, _)) => config,
             Err(report) => panic!("{}", report.to_text(false)),
         };
-        let slot = config.routes[0].settings().max_oversize_bytes;
-        assert_eq!(slot, mebibytes << 20, "{routes} routes");
+        let largest = config.routes[0].settings().max_read_bytes;
+        assert_eq!(largest, mebibytes << 20, "{routes} routes");
     }
 }
 
 #[test]
-fn memory_bound_has_the_shared_slot_and_names_what_a_broker_sizes() {
+fn memory_bound_names_what_a_broker_sizes() {
     let limits = "overflow = 'spill'\n[limits]\nmemory_high = '96MiB'\nmemory_max = '2GiB'";
-    let settings = route(QUEUE, TO_CLIENTS, limits).settings();
-    assert_eq!(settings.max_oversize_bytes, 16 << 20);
     // The buffer and the spool's writes have 9 MiB each, and the window with one message 16 MiB.
     for (from, end) in [
-        (QUEUE, " 50 MiB for route buffers"),
+        (QUEUE, " 34 MiB for route buffers"),
         (
             STREAM,
             " 34 MiB for route buffers, plus one NATS message per connection",

@@ -737,7 +737,6 @@ mod tests {
             let limits = WindowLimits {
                 total: 10,
                 body: 10,
-                oversize: 10,
             };
             let _window = stream.windows().open(1, limits);
             let mut out = Vec::new();

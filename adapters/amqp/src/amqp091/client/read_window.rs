@@ -2,23 +2,19 @@
 //!
 //! A prefetch count does not limit bytes, `lapin` buffers all that it reads, and other routes need
 //! the socket. So the frame sanitizer asks here for each content header, and skips a body that does
-//! not fit. `lapin` then sees an empty message. A body that exceeds the window by itself is read if
-//! the [`OversizeSlot`] is free.
+//! not fit. `lapin` then sees an empty message.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_engine::engine::OversizeSlot;
 
 /// What became of the body of a delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Body {
     /// It has this many bytes, and is in memory.
     Read(usize),
-    /// It is in memory, in the [`OversizeSlot`].
-    InSlot,
-    /// It has this many bytes, which would not fit even there.
+    /// It has this many bytes, which would not fit even into an empty window.
     TooLarge(usize),
     /// The window was full. The message must return to its queue.
     NoRoom,
@@ -31,8 +27,6 @@ pub(crate) struct WindowLimits {
     pub(crate) total: usize,
     /// The largest body that an empty window takes.
     pub(crate) body: usize,
-    /// The largest body that is read into the [`OversizeSlot`].
-    pub(crate) oversize: usize,
 }
 
 /// The windows of one connection, by channel.
@@ -54,12 +48,6 @@ struct State {
     largest_body: usize,
     /// Whether a body has found no room. Later ones are skipped too, so that none overtakes it.
     is_overrun: bool,
-    /// The slot, while no body has used it.
-    reserved_slot: Option<OversizeSlot>,
-    /// The slot, while a body is in it.
-    used_slot: Option<OversizeSlot>,
-    /// Whether a body has found the slot taken.
-    needs_slot: bool,
 }
 
 impl ReadWindows {
@@ -91,7 +79,7 @@ impl ReadWindows {
         state.last_tag += 1;
         let tag = state.last_tag;
         state.bodies.insert(tag, body);
-        matches!(body, Body::Read(_) | Body::InSlot)
+        matches!(body, Body::Read(_))
     }
 }
 
@@ -108,21 +96,9 @@ impl State {
         } else if fits_window {
             self.held_bytes += bytes;
             Body::Read(bytes)
-        } else if bytes <= self.limits.oversize {
-            self.place_in_slot()
         } else {
             Body::TooLarge(bytes)
         }
-    }
-
-    fn place_in_slot(&mut self) -> Body {
-        let Some(slot) = self.reserved_slot.take().or_else(OversizeSlot::try_acquire) else {
-            self.is_overrun = true;
-            self.needs_slot = true;
-            return Body::NoRoom;
-        };
-        self.used_slot = Some(slot);
-        Body::InSlot
     }
 }
 
@@ -138,20 +114,9 @@ impl ReadWindow {
         let body = state.bodies.remove(&tag)?;
         match body {
             Body::Read(bytes) => state.held_bytes -= bytes,
-            Body::InSlot => state.used_slot = None,
             Body::TooLarge(_) | Body::NoRoom => {}
         }
         Some(body)
-    }
-
-    /// Keeps the slot for the next body that needs it. `None` frees a slot that none has used.
-    pub(crate) fn reserve_slot(&self, slot: Option<OversizeSlot>) {
-        self.0.lock().reserved_slot = slot;
-    }
-
-    /// Returns whether a body has found the [`OversizeSlot`] taken.
-    pub(crate) fn needs_slot(&self) -> bool {
-        self.0.lock().needs_slot
     }
 
     /// If a body has found no room, reads bodies again and returns the size of the largest that
@@ -173,7 +138,6 @@ mod tests {
         let limits = WindowLimits {
             total: 100,
             body: 200,
-            oversize: 200,
         };
         let window = windows.open(1, limits);
         let admit = |tag, bytes| {
@@ -197,29 +161,5 @@ mod tests {
         assert!(windows.admit(2, 1000), "another channel");
         assert_eq!(window.take_overrun(), Some(150));
         assert_eq!(admit(8, 60), Body::Read(60));
-    }
-
-    #[test]
-    fn channels_take_turns_with_oversized_bodies() {
-        let windows = ReadWindows::default();
-        let limits = WindowLimits {
-            total: 100,
-            body: 100,
-            oversize: 500,
-        };
-        let [first, second] = [1, 2].map(|channel| windows.open(channel, limits));
-        assert!(windows.admit(1, 500));
-        assert!(windows.admit(1, 100), "the slot is not part of the window");
-        assert!(!windows.admit(2, 101));
-        assert_eq!(second.body(1), Some(Body::NoRoom));
-        assert!(second.needs_slot() && !first.needs_slot());
-
-        assert_eq!(first.release(1), Some(Body::InSlot));
-        second.reserve_slot(OversizeSlot::try_acquire());
-        second.take_overrun();
-        assert!(!windows.admit(1, 101));
-        assert!(windows.admit(2, 101));
-        assert!(!windows.admit(2, 501));
-        assert_eq!(second.body(3), Some(Body::TooLarge(501)));
     }
 }

@@ -11,7 +11,6 @@ mod acks;
 mod prefetch;
 mod session;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,11 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
-use weida_engine::engine::OversizeSlot;
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, Topic, Untrusted,
@@ -50,9 +48,6 @@ const REDECLARE_DELAY: Duration = Duration::from_secs(3);
 /// The prefetch count for which a source asks even if that many messages of the largest size would
 /// not fit into its window. It is lowered when they do not.
 const MIN_PREFETCH: usize = 16;
-/// How long a new channel keeps the [`OversizeSlot`] for a returned message, which another consumer
-/// may have taken.
-const SLOT_RESERVATION: Duration = Duration::from_secs(5);
 
 /// The source of one route.
 pub(crate) struct QueueConsumer {
@@ -76,8 +71,6 @@ pub(crate) struct QueueConsumer {
     had_own_queue: Option<bool>,
     /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
     needs_slow_pace: bool,
-    /// Whether the last channel has returned a message because the [`OversizeSlot`] was taken.
-    needs_slot: bool,
     /// Whether the channel holds a message that is [too large to read](crate::unread).
     holds_unread: Arc<AtomicBool>,
     /// Whether the broker was asked for the type of `from.exchange`.
@@ -118,7 +111,6 @@ impl QueueConsumer {
             has_created_queue: false,
             had_own_queue: None,
             needs_slow_pace: false,
-            needs_slot: false,
             holds_unread: Arc::default(),
             has_checked_exchange: false,
             config,
@@ -274,9 +266,6 @@ impl QueueConsumer {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<SessionEnd, ClientError> {
-        let Some(slot) = stop.run_until_cancelled(self.wait_for_slot()).await else {
-            return Ok(SessionEnd::Stopped);
-        };
         let Some(opened) = stop.run_until_cancelled(self.open(connection)).await else {
             return Ok(SessionEnd::Stopped);
         };
@@ -290,7 +279,6 @@ impl QueueConsumer {
         let mut session = ConsumeSession::new(self, connection, &channel, &window, &queue);
         let end = tokio::select! {
             biased;
-            never = reserve_slot(&window, slot) => match never {},
             end = session.run(stop, drain) => end,
             never = topology.watch(connection, &route), if is_watched => match never {},
             never = downloads => match never {},
@@ -300,40 +288,21 @@ impl QueueConsumer {
         channel.close().await;
         drop(session);
         self.lower_prefetch(&window);
-        self.needs_slot = window.needs_slot();
         self.needs_slow_pace = end.is_err() && connection.needs_slow_pace(&channel);
         end
     }
 
-    /// Waits for the [`OversizeSlot`] if a returned message needs it. Without this, the message
-    /// could use up its delivery limit while other routes have the slot.
-    async fn wait_for_slot(&mut self) -> Option<OversizeSlot> {
-        if !std::mem::take(&mut self.needs_slot) {
-            return None;
-        }
-        if let Some(slot) = OversizeSlot::try_acquire() {
-            return Some(slot);
-        }
-        let waiting = ConnectionState::Reconnecting(OversizeSlot::WAITING.into());
-        self.handle.set_state(waiting);
-        Some(OversizeSlot::acquire().await)
-    }
-
     fn window_limits(&self) -> WindowLimits {
         let settings = self.handle.settings();
-        let oversize = settings.max_oversize_bytes;
         // Messages cannot return to a queue that ends with its consumer.
-        if ends_with_consumer(&self.config) {
-            return WindowLimits {
-                total: usize::MAX,
-                body: oversize,
-                oversize,
-            };
-        }
+        let total = if ends_with_consumer(&self.config) {
+            usize::MAX
+        } else {
+            settings.window_bytes
+        };
         WindowLimits {
-            total: settings.window_bytes,
+            total,
             body: settings.max_read_bytes,
-            oversize,
         }
     }
 
@@ -343,12 +312,7 @@ impl QueueConsumer {
             return false;
         };
         let settings = self.handle.settings();
-        // A taken slot does not show that the next messages are large.
-        let expected = if window.needs_slot() {
-            largest_body.max(1)
-        } else {
-            largest_body.max(settings.max_message_bytes)
-        };
+        let expected = largest_body.max(settings.max_message_bytes);
         self.prefetch
             .lower(settings.window_bytes / expected, Instant::now());
         let prefetch = self.prefetch.count();
@@ -538,16 +502,6 @@ impl QueueConsumer {
         }
         Ok(())
     }
-}
-
-/// Lets `window` keep `slot` for [`SLOT_RESERVATION`].
-async fn reserve_slot(window: &ReadWindow, slot: Option<OversizeSlot>) -> Infallible {
-    if slot.is_some() {
-        window.reserve_slot(slot);
-        sleep(SLOT_RESERVATION).await;
-        window.reserve_slot(None);
-    }
-    pending().await
 }
 
 /// Returns whether the broker deletes the queue, and its messages, with its last consumer.

@@ -126,10 +126,10 @@ impl PartialMessage {
     }
 
     /// Removes the blocks, and returns their content in a buffer of at least `capacity`.
-    fn join(&mut self, capacity: usize) -> Vec<u8> {
+    fn join(&mut self) -> Vec<u8> {
         let mut blocks = self.blocks.drain(..);
         let mut joined = blocks.next().unwrap_or_default();
-        joined.reserve_exact(capacity.saturating_sub(joined.len()));
+        joined.reserve_exact(self.bytes.saturating_sub(joined.len()));
         for block in blocks {
             joined.extend_from_slice(&block);
         }
@@ -169,14 +169,6 @@ impl ReceiverLink {
         self.partial.as_ref().map_or(0, |partial| partial.bytes)
     }
 
-    /// Gives the incomplete message one buffer for the largest size that is not discarded.
-    pub(super) fn reserve_partial(&mut self) {
-        if let Some(partial) = &mut self.partial {
-            let joined = partial.join(self.discard_threshold);
-            partial.blocks.push(joined);
-        }
-    }
-
     /// Processes one transfer frame. Returns the message if the frame completes it.
     pub(super) fn on_transfer(
         &mut self,
@@ -211,7 +203,7 @@ impl ReceiverLink {
         }
         let message = if partial.bytes > 0 {
             partial.append(&part);
-            Bytes::from(partial.join(partial.bytes))
+            Bytes::from(partial.join())
         } else if part.len() < ZERO_COPY_THRESHOLD {
             // Without a copy, a short message would pin the whole read buffer.
             Bytes::copy_from_slice(&part)

@@ -1,8 +1,5 @@
 //! A scripted broker on top of the connection state machine.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
@@ -56,7 +53,6 @@ impl Broker {
             stream: self.accept_tcp().await,
             input: BytesMut::new(),
             machine: Connection::new(limits, Instant::now()),
-            sent_bytes: Arc::default(),
         };
         let login = peer.event().await;
         assert!(matches!(login, Event::Login { .. }), "{login:?}");
@@ -75,8 +71,6 @@ pub(crate) struct Peer {
     stream: TcpStream,
     input: BytesMut,
     pub(crate) machine: Connection,
-    /// The number of bytes that have been passed to the socket.
-    pub(crate) sent_bytes: Arc<AtomicUsize>,
 }
 
 impl Peer {
@@ -94,7 +88,6 @@ impl Peer {
             }
             // The client may have disconnected already.
             let out = self.machine.output().split();
-            self.sent_bytes.fetch_add(out.len(), Relaxed);
             self.stream.write_all(&out).await.ok()?;
             let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await;
             read.expect("timed out waiting for an event")
@@ -105,7 +98,6 @@ impl Peer {
 
     pub(crate) async fn flush(&mut self) {
         let out = self.machine.output().split();
-        self.sent_bytes.fetch_add(out.len(), Relaxed);
         self.stream.write_all(&out).await.unwrap();
     }
 

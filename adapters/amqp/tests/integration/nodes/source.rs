@@ -1,7 +1,5 @@
 //! Tests of the source: messages from a node, and the outcomes that the broker gets.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +8,7 @@ use weida_amqp::amqp10::codec::{DeliveryState, Role, SenderSettleMode, Value};
 use weida_amqp::amqp10::config::broker::NodeSource;
 use weida_amqp::amqp10::state::Event;
 use weida_engine::config::Count;
-use weida_engine::engine::{DeadLetterTarget, OversizeSlot};
+use weida_engine::engine::DeadLetterTarget;
 use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
 };
@@ -280,36 +278,18 @@ async fn message_without_a_subject_gets_the_default_topic() {
 }
 
 #[tokio::test]
-async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload() {
-    const BYTES: usize = 24 << 20;
+async fn message_within_the_routes_share_is_dead_lettered_with_its_payload() {
+    const BYTES: usize = 16 << 20;
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
-    route_table.set_max_read_bytes(1 << 20);
+    route_table.set_max_read_bytes(BYTES);
     let _probe = route_table.add_ingress("in", Outcome::Receipt);
     let (harness, mut peer, link) =
         Harness::attach_source(route_table, source(Pattern::Push)).await;
-    let slot = OversizeSlot::acquire().await;
-    let sent_bytes = Arc::clone(&peer.sent_bytes);
-    let send = async {
-        let id = peer.send(link, &message("a", &"x".repeat(BYTES))).await;
-        peer.outcome(id).await
-    };
-    let free_slot = async {
-        let waiting = ConnectionState::Reconnecting(OversizeSlot::WAITING.into());
-        let is_waiting = || harness.route_table.state_of("in").as_ref() == Some(&waiting);
-        assert!(eventually(is_waiting, TIMEOUT).await);
-        assert!(harness.route_table.dead_letters().is_empty());
-        // The link holds its share and a few frames, but no further session window.
-        let held_bytes = sent_bytes.load(Relaxed);
-        assert!(held_bytes < 1500 << 10, "{held_bytes}");
-        drop(slot);
-    };
-    let (outcome, ()) = tokio::join!(send, free_slot);
-    assert_eq!(outcome, DeliveryState::Accepted);
+    let id = peer.send(link, &message("a", &"x".repeat(BYTES))).await;
+    assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     let (letter, _) = harness.route_table.dead_letters().remove(0);
     assert_eq!(letter.payload.len(), BYTES);
-    // The link has returned the slot, but another test of this process may have it for a while.
-    assert!(timeout(TIMEOUT, OversizeSlot::acquire()).await.is_ok());
     drop(peer);
     harness.stop().await;
 }
@@ -318,11 +298,12 @@ async fn message_above_the_routes_share_waits_for_the_slot_and_keeps_its_payload
 #[tokio::test]
 async fn message_too_large_to_buffer_stays_at_the_broker_and_stops_no_other() {
     let route_table = MemoryRouteTable::new();
+    route_table.set_max_read_bytes(1 << 20);
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let (harness, mut peer, link) =
         Harness::attach_source(route_table, source(Pattern::Push)).await;
-    peer.send_bytes(link, vec![0; 129 << 20].into()).await;
+    peer.send_bytes(link, vec![0; 2 << 20].into()).await;
     let good = peer.send(link, &message("a", "good")).await;
     // This would fail on an outcome for the first message.
     assert_eq!(peer.outcome(good).await, DeliveryState::Accepted);

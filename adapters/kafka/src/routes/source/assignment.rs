@@ -8,7 +8,6 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use weida_engine::engine::OversizeSlot;
 use weida_engine::{Ack, AckAction};
 use weida_net::Disconnect;
 
@@ -106,16 +105,13 @@ impl<'a, 's> Assignment<'a, 's> {
         self.follow_leaders();
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut slot = None;
         loop {
             let handle = &mut self.source.handle;
-            self.partitions
-                .feed(self.topics, handle, slot.take(), Instant::now());
+            self.partitions.feed(self.topics, handle, Instant::now());
             self.start_fetches(false);
             tokio::select! {
                 _ = checks.tick(), if !self.idle.is_empty() => self.start_fetches(true),
                 () = &mut stopped => return End::Leave,
-                free = OversizeSlot::acquire(), if self.partitions.awaits_slot() => slot = Some(free),
                 Some(rebalance) = rebalances.recv() => return End::Rebalance(rebalance),
                 () = self.source.handle.acks(&mut self.acks) => {
                     let is_any_returned = self.release();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_engine::engine::{Overflow, OversizeSlot, RouteSettings};
+use weida_engine::engine::{Overflow, RouteSettings};
 use weida_engine::{AckTag, DropCause, SourceHandle};
 use weida_net::Disconnect;
 
@@ -73,34 +73,6 @@ impl Partition {
     }
 }
 
-/// An assignment's use of the [`OversizeSlot`].
-#[derive(Debug, Default)]
-struct SlotUse {
-    /// The slot after a wait, until the next [`Partitions::feed`] ends.
-    reserved: Option<OversizeSlot>,
-    /// The slot of the record that was read last, until that record has a tag.
-    taken: Option<OversizeSlot>,
-    /// The slot of a record in the route.
-    in_route: Option<(AckTag, OversizeSlot)>,
-    /// Whether a partition has found the slot taken.
-    is_awaited: bool,
-}
-
-impl SlotUse {
-    /// Returns the size limit for a record of `bytes`, or `None` if it has to wait for the slot.
-    fn limit_for(&mut self, bytes: usize, settings: &RouteSettings) -> Option<usize> {
-        if bytes <= settings.max_read_bytes || bytes > settings.max_oversize_bytes {
-            return Some(settings.max_read_bytes);
-        }
-        self.taken = self.reserved.take().or_else(OversizeSlot::try_acquire);
-        if self.taken.is_none() {
-            self.is_awaited = true;
-            return None;
-        }
-        Some(bytes)
-    }
-}
-
 /// The partitions of one assignment, by their number among its [`Topics`].
 #[derive(Debug)]
 pub(super) struct Partitions {
@@ -112,7 +84,6 @@ pub(super) struct Partitions {
     last_fed: i32,
     /// See [`SourceConfig::restore_topic`](crate::config::SourceConfig::restore_topic).
     restores_topics: bool,
-    slot: SlotUse,
 }
 
 impl Partitions {
@@ -126,14 +97,12 @@ impl Partitions {
             in_route: Vec::new(),
             last_fed: -1,
             restores_topics,
-            slot: SlotUse::default(),
         }
     }
 
     /// Discards what was fetched, and moves each partition back to its first unreleased record.
     pub(super) fn rewind(&mut self) {
         self.offsets.rewind();
-        self.slot = SlotUse::default();
         for state in self.states.values_mut() {
             *state = Partition::default();
         }
@@ -231,7 +200,6 @@ impl Partitions {
     /// Records that the route has released a record.
     pub(super) fn release(&mut self, tag: AckTag) {
         self.offsets.release(tag);
-        self.slot.in_route.take_if(|(holder, _)| *holder == tag);
         if let Some((index, bytes)) = self.in_route.get(tag as usize)
             && let Some(state) = self.states.get_mut(index)
         {
@@ -240,30 +208,11 @@ impl Partitions {
         }
     }
 
-    /// Returns whether the next record of a partition waits for the [`OversizeSlot`].
-    pub(super) const fn awaits_slot(&self) -> bool {
-        self.slot.is_awaited
-    }
-
-    /// Passes the next records to the route, unless it has a backlog. A record may use `slot`.
-    pub(super) fn feed(
-        &mut self,
-        topics: &Topics,
-        handle: &mut SourceHandle,
-        slot: Option<OversizeSlot>,
-        now: Instant,
-    ) {
-        self.slot.is_awaited = false;
+    /// Passes the next records to the route, unless it has a backlog.
+    pub(super) fn feed(&mut self, topics: &Topics, handle: &mut SourceHandle, now: Instant) {
         if handle.backlog() > 0 {
             return;
         }
-        self.slot.reserved = slot;
-        self.feed_in_turns(topics, handle, now);
-        self.slot.reserved = None;
-        self.slot.taken = None;
-    }
-
-    fn feed_in_turns(&mut self, topics: &Topics, handle: &mut SourceHandle, now: Instant) {
         let busy = self
             .states
             .iter()
@@ -330,11 +279,7 @@ impl Partitions {
         }
         let fetched = state.fetched.as_mut()?;
         let result = loop {
-            let max_bytes = match fetched.next_bytes() {
-                Ok(bytes) => self.slot.limit_for(bytes, settings)?,
-                Err(error) => break Err(error),
-            };
-            match fetched.next_record(max_bytes) {
+            match fetched.next_record(settings.max_read_bytes) {
                 Ok(Some(record)) => {
                     state.failure = None;
                     return Some(record);
@@ -368,9 +313,6 @@ impl Partitions {
     ) {
         let record = &fetched.record;
         let tag = self.offsets.hold(index, record.offset);
-        if let Some(slot) = self.slot.taken.take() {
-            self.slot.in_route = Some((tag, slot));
-        }
         let (topic, _) = topics.locate(index);
         let (mut envelope, converted) = to_envelope(record, topic.partition_count(), now);
         if self.restores_topics {
@@ -388,7 +330,7 @@ impl Partitions {
         if let Some(bytes) = fetched.skipped_bytes {
             let reason = format!(
                 "the record at offset {} of partition {} has {bytes} bytes, which do not fit into \
-                 memory; only Kafka has its payload",
+                 memory; only Kafka has its payload; raise the memory limit to read such records",
                 record.offset, record.partition
             );
             return handle.reject(Some(tag), envelope, DropCause::TooLarge, reason);

@@ -195,7 +195,7 @@ impl NodeReader {
             warn!(%route, address, "durable subscription not confirmed; delivery is at-most-once");
         }
         self.source.set_volatile(is_volatile);
-        connection.set_discard_threshold(link, self.source.settings().max_oversize_bytes);
+        connection.set_discard_threshold(link, self.source.settings().max_read_bytes);
         self.metrics.set_problem(route, None);
         self.set_state(ConnectionState::Connected);
         let subscription = is_durable.then_some(&*self.link_name);

@@ -200,16 +200,6 @@ impl Connection {
         }
     }
 
-    /// Allocates the link's [discard threshold](Self::discard_above) for its incomplete message,
-    /// so that the message is not copied when it is complete. The link must have a threshold.
-    pub(crate) fn reserve_partial(&mut self, link: LinkId) {
-        if let Some(session) = self.sessions.get_mut(&link.channel)
-            && let Some(Link::Receiver(incoming)) = session.links.get_mut(&link.handle)
-        {
-            incoming.reserve_partial();
-        }
-    }
-
     /// Changes the maximum number of unsettled messages on a link from a broker.
     pub fn set_credit_window(&mut self, link: LinkId, window: u32) {
         if let Some(session) = self.sessions.get_mut(&link.channel)

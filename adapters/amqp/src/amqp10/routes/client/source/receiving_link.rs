@@ -17,13 +17,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_engine::engine::OversizeSlot;
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
 
 use super::NodeReader;
 use crate::amqp10::client::{BrokerConnection, ClientError};
 use crate::amqp10::codec::{DeliveryState, Message, Value};
-use crate::amqp10::config::listener::SECTION_OVERHEAD_BYTES;
 use crate::amqp10::routes::client::prefetch::{MessageLock, Prefetch};
 use crate::amqp10::routes::client::replies::ReplySender;
 use crate::amqp10::routes::client::streams::StreamKind;
@@ -61,8 +59,6 @@ struct UnsettledEntry {
     delivery: Delivery,
     bytes: usize,
     lock: Option<MessageLock>,
-    /// Held while the route has a message that exceeds its own share of the memory.
-    _slot: Option<OversizeSlot>,
 }
 
 /// One receiving link with its messages.
@@ -89,12 +85,6 @@ pub(super) struct ReceivingLink<'a> {
     requests: BTreeMap<AckTag, (ReplyTo, Option<u8>)>,
     replies: ReplySender,
     next_tag: AckTag,
-    /// The slot for the incomplete message, if that has outgrown the route's share of the memory.
-    slot: Option<OversizeSlot>,
-    /// Whether the incomplete message cannot grow until the link has the slot.
-    awaits_slot: bool,
-    /// The state to report unless the link awaits the slot.
-    connection_state: ConnectionState,
 }
 
 impl<'a> ReceivingLink<'a> {
@@ -120,9 +110,6 @@ impl<'a> ReceivingLink<'a> {
             requests: BTreeMap::new(),
             replies: ReplySender::new(&reader.link_name),
             next_tag: 0,
-            slot: None,
-            awaits_slot: false,
-            connection_state: ConnectionState::Connected,
             reader,
         }
     }
@@ -140,7 +127,7 @@ impl<'a> ReceivingLink<'a> {
         let mut drain_deadline = None;
         let mut acks = Vec::new();
         let mut partial_bytes = 0;
-        let window_bytes = self.session_window_bytes(0);
+        let window_bytes = self.source.settings().window_bytes.max(MIN_WINDOW_BYTES);
         connection.machine().limit_windows(window_bytes);
         self.apply_window(connection);
         loop {
@@ -175,12 +162,6 @@ impl<'a> ReceivingLink<'a> {
             if partial_bytes > before {
                 self.source.report_progress();
             }
-            self.update_slot(partial_bytes);
-            if self.slot.is_some() {
-                connection.machine().reserve_partial(self.link);
-            }
-            let window_bytes = self.session_window_bytes(partial_bytes);
-            connection.machine().limit_windows(window_bytes);
             self.send_replies(connection, now);
             connection.machine().set_full(self.is_full());
             let is_idle = self.state == ReceiveState::Suspended
@@ -215,7 +196,6 @@ impl<'a> ReceivingLink<'a> {
                     drain_deadline = Some(Instant::now() + drain);
                 }
                 () = self.source.acks(&mut acks) => {}
-                slot = OversizeSlot::acquire(), if self.awaits_slot => self.slot = Some(slot),
                 progress = connection.poll_io() => progress?,
                 () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
@@ -226,48 +206,7 @@ impl<'a> ReceivingLink<'a> {
     /// Returns whether the session window must not be extended. What it already allows takes the
     /// other half of the route's window.
     fn is_full(&self) -> bool {
-        self.awaits_slot || self.unsettled_bytes >= self.source.settings().window_bytes / 2
-    }
-
-    /// Returns how much the broker may send ahead if the incomplete message has `partial_bytes`.
-    fn session_window_bytes(&self, partial_bytes: usize) -> usize {
-        let settings = self.source.settings();
-        let window_bytes = settings.window_bytes.max(MIN_WINDOW_BYTES);
-        if partial_bytes == 0 || self.slot.is_some() {
-            return window_bytes;
-        }
-        // A granted window cannot be taken back. It ends where the message would need the slot, so
-        // that a link that waits there holds no more than for the largest message of its share.
-        let share = settings.max_read_bytes + SECTION_OVERHEAD_BYTES;
-        window_bytes.min(share.saturating_sub(partial_bytes))
-    }
-
-    /// Returns whether a message of this size needs the [`OversizeSlot`].
-    fn needs_slot(&self, bytes: usize) -> bool {
-        bytes.saturating_sub(SECTION_OVERHEAD_BYTES) > self.source.settings().max_read_bytes
-    }
-
-    /// Takes or frees the slot for the incomplete message, which has `partial_bytes` so far.
-    fn update_slot(&mut self, partial_bytes: usize) {
-        let needs_slot = self.needs_slot(partial_bytes);
-        if !needs_slot {
-            self.slot = None;
-        } else if self.slot.is_none() {
-            self.slot = OversizeSlot::try_acquire();
-        }
-        let awaits_slot = needs_slot && self.slot.is_none();
-        if std::mem::replace(&mut self.awaits_slot, awaits_slot) != awaits_slot {
-            self.report_state();
-        }
-    }
-
-    fn report_state(&self) {
-        let state = if self.awaits_slot {
-            ConnectionState::Reconnecting(OversizeSlot::WAITING.into())
-        } else {
-            self.connection_state.clone()
-        };
-        self.reader.set_state(state);
+        self.unsettled_bytes >= self.source.settings().window_bytes / 2
     }
 
     /// Reports a delivery that this link will never settle. See [`unread`].
@@ -276,8 +215,8 @@ impl<'a> ReceivingLink<'a> {
         let reason = unread::left_at_broker(bytes);
         warn!(%route, reason, "message is undeliverable");
         self.reader.metrics.set_problem(route, Some(&reason));
-        self.connection_state = ConnectionState::Reconnecting(reason.into());
-        self.report_state();
+        self.reader
+            .set_state(ConnectionState::Reconnecting(reason.into()));
     }
 
     fn apply_window(&self, connection: &mut BrokerConnection) {
@@ -412,18 +351,12 @@ impl<'a> ReceivingLink<'a> {
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
-        let slot = if self.needs_slot(bytes) {
-            self.slot.take()
-        } else {
-            None
-        };
         self.unsettled.insert(
             tag,
             UnsettledEntry {
                 delivery,
                 bytes,
                 lock,
-                _slot: slot,
             },
         );
         reader.metrics.prefetch_used.inc();
@@ -483,7 +416,6 @@ impl<'a> ReceivingLink<'a> {
             mut delivery,
             bytes,
             lock,
-            ..
         }) = self.unsettled.remove(&tag)
         else {
             return;
