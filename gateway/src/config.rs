@@ -9,7 +9,6 @@
 
 mod acl;
 mod admin;
-mod budget;
 #[cfg(feature = "cluster")]
 mod cluster_table;
 mod instances;

@@ -257,7 +257,7 @@ impl RouteHandle {
         tenant_rate: Option<Arc<RateLimiter>>,
     ) -> Arc<Self> {
         let storage = shared.storage.as_deref();
-        let mut settings = config.settings();
+        let mut settings = config.settings.clone();
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
         let ends = shared.engine.prepare(settings);
@@ -459,8 +459,8 @@ impl RouteHandle {
             }
             by_readers.entry(readers).or_default().push(number);
         }
-        let options = &self.config.options;
-        let has_condition = options.when.is_some() || options.split.is_some();
+        let pipeline = self.config.pipeline.as_deref();
+        let has_condition = self.config.filters() || pipeline.is_some_and(Pipeline::splits);
         let mut queued = 0;
         for (readers, numbers) in by_readers {
             let count = numbers.len();
@@ -479,13 +479,15 @@ impl RouteHandle {
 
     /// Returns the maximum number of messages that the route holds in memory.
     pub(crate) fn capacity(&self) -> usize {
-        let config = &self.config;
-        config.buffer.0.saturating_add(config.max_in_flight)
+        let settings = &self.config.settings;
+        settings
+            .buffer_messages
+            .saturating_add(settings.max_in_flight)
     }
 
     /// Shrinks the route's buffer while memory is short.
     pub(crate) fn set_pressure(&self, level: PressureLevel) {
-        let limit = match (level, self.config.overflow) {
+        let limit = match (level, self.config.settings.overflow) {
             (PressureLevel::None, _) => None,
             // A lower limit would make `drop-oldest` discard what is already queued.
             (PressureLevel::High, _) | (PressureLevel::Full, Overflow::DropOldest) => {

@@ -63,8 +63,8 @@ pub use self::queues::{
 };
 pub use self::retirement::{Retirement, RetirementProgress};
 pub use self::spec::{
-    ComponentSpec, EndContext, EndScope, GatewaySettings, Instance, ListenerAddresses,
-    RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
+    ComponentSpec, EndContext, EndScope, GatewaySettings, HeaderChanges, Instance,
+    ListenerAddresses, LossPolicy, RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
 };
 pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
 #[cfg(feature = "cluster")]

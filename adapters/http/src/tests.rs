@@ -17,7 +17,6 @@ use weida_engine::adapter::{
     RouteSpec, SinkCaps, SourceCaps,
 };
 use weida_engine::config::{Config, Diagnostics, Section, testing};
-use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_engine::{ComponentContext, Route, Template};
 
 use crate::routes::topic::TOPICS;
@@ -89,29 +88,12 @@ fn route_end<T: Config>(
     is_request: bool,
 ) -> RouteEndSpec<T> {
     let template = Template::parse(sink.template.as_deref().unwrap_or("{topic}"), sink.syntax);
-    let spec = RouteSpec {
-        route: Route {
-            is_request,
-            source_syntax: &TOPICS,
-            ..Route::new(name.into(), template.unwrap())
-        },
-        source: SourceCaps::new(&TOPICS),
-        sink,
-        accepts_loss: false,
-        sets_max_message_bytes: false,
-        sets_on_unroutable: false,
-        on_unroutable: Unroutable::Retry,
-        overflow: Overflow::Block,
-        dead_letter: DeadLetterTarget::Store,
-        ordering: Ordering::None,
-        max_in_flight: 256,
-        max_pending_replies: 256,
-        buffer: (4096, 16 << 20),
-        idempotent: false,
-        is_two_way: false,
-        carries_dead_letters: false,
-        section: Section::default(),
+    let route = Route {
+        is_request,
+        source_syntax: &TOPICS,
+        ..Route::new(name.into(), template.unwrap())
     };
+    let spec = RouteSpec::new(route, SourceCaps::new(&TOPICS), sink);
     RouteEndSpec {
         instance: "web".into(),
         config: parse(toml),

@@ -197,7 +197,7 @@ impl Adapter for NatsAdapter {
         for spec in &*specs {
             check_sources(&spec.sources, out);
             for route in spec.sinks.iter().map(|sink| &sink.spec) {
-                if route.sets_max_message_bytes && route.route.max_message_bytes > MAX_PAYLOAD {
+                if route.checks_message_size && route.route.max_message_bytes > MAX_PAYLOAD {
                     let limit = format_size(MAX_PAYLOAD as u64);
                     report!(out, warning "W015" at route.section.value("max_message_bytes"),
                         "NATS servers accept no messages above {limit}";

@@ -166,6 +166,18 @@ impl Pipeline {
         self.expressions.split.is_some()
     }
 
+    /// Returns whether the route has a condition for forwarding a message.
+    #[must_use]
+    pub const fn filters(&self) -> bool {
+        self.expressions.when.is_some()
+    }
+
+    /// Returns whether the route computes a new payload.
+    #[must_use]
+    pub const fn transforms(&self) -> bool {
+        self.expressions.transform.is_some()
+    }
+
     /// Returns whether [`evaluate`](Self::evaluate) would try to split this message.
     #[must_use]
     pub fn may_split(&self, envelope: &Envelope) -> bool {

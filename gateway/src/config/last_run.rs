@@ -105,14 +105,13 @@ impl Config {
     /// evaluates its expressions as messages arrive.
     fn copy_descriptors(&self) -> io::Result<()> {
         for route in self.routes.iter().chain(&self.disabled_routes) {
-            let Some(protobuf) = &route.options.protobuf else {
+            let Some(path) = &route.descriptor_file else {
                 continue;
             };
             let key = route.section.value("protobuf.descriptor_file");
             if self.lacks(key.path()) {
                 continue;
             }
-            let path: &Path = &protobuf.descriptor_file;
             let copy = descriptor_copy(&self.gateway.data_dir, path);
             self.save(&copy, &files::read_small(path, MIB)?)?;
         }

@@ -13,7 +13,8 @@ use weida_engine::config::{
 use weida_engine::report;
 
 use super::names::{check_reference, names, unique_name};
-use super::{Config, budget, machine};
+use super::route::budget;
+use super::{Config, machine};
 
 /// The file descriptors that are reserved for listeners, the store and the admin API.
 const RESERVED_FILE_DESCRIPTORS: u64 = 64;
@@ -254,7 +255,7 @@ pub(super) fn apply_message_size_limits(
             _ => limits.max_message_bytes.as_u64(),
         };
         let listener_ends = ends.iter().filter(|RouteEnd { end, spec }| {
-            spec.sets_max_message_bytes
+            spec.checks_message_size
                 && end.adapter == instance.adapter
                 && (end.instance.is_empty() || end.instance == instance.name)
         });

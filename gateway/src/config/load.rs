@@ -17,8 +17,8 @@ use super::cluster_table;
 use super::last_run::{ARRAYS, TABLES};
 use super::settings::Settings;
 use super::{
-    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, budget, instances, limits, machine,
-    peers, process, route, schema, telemetry,
+    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, peers,
+    process, route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -287,8 +287,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         settings: &settings,
         data_dir: &gateway.data_dir,
     };
-    let (mut routes, disabled_routes) = route::load(scope, out);
-    budget::apply(&mut routes, memory.map(|memory| memory.high));
+    let (routes, disabled_routes) = route::load(scope, memory.map(|memory| memory.high), out);
     let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
     limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
 

@@ -4,6 +4,7 @@
 //! reports what that end supports (`SourceCaps`, `SinkCaps`), and the route's delivery guarantee
 //! and defaults are derived from those capabilities.
 
+pub(super) mod budget;
 mod cycles;
 mod derive;
 mod duplex;
@@ -12,30 +13,26 @@ mod expressions;
 mod guarantee;
 mod otherwise;
 mod replies;
+mod settings;
 mod table;
 
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use weida_engine::adapter::{
-    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, NativeDeadLetters,
-    RouteEnd, RouteSpec,
+    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, RouteEnd, RouteSpec,
 };
 use weida_engine::config::{Diagnostics, Section};
-use weida_engine::engine::{
-    DedupSettings, Overflow, Rate, ReportSettings, RequestSettings, RouteSettings,
-};
 use weida_engine::report;
-use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
+use weida_engine::{Pattern, Template};
 use weida_expr::Pipeline;
 
 pub(super) use self::expressions::descriptor_copy;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
-    EndTarget, HeaderChanges, Protobuf, RateLimit, Report, Retry, RouteOptions,
+    EndTarget, Protobuf, RateLimit, Report, Retry, RouteOptions,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
@@ -57,30 +54,37 @@ pub(super) struct RouteScope<'a> {
 /// Routes that the gateway adds, for an opposite direction or for dead letters, come last.
 pub(super) fn load(
     scope: RouteScope<'_>,
+    memory_high: Option<u64>,
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
     let mut loader = derive::RouteLoader::new(scope);
     let sections = scope.root.sections("route");
     let routes = sections.iter().filter_map(|table| loader.route(table, out));
-    let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|route| route.options.enabled);
+    let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|(_, options)| options.enabled);
     let return_routes = routes
         .iter()
-        .filter_map(|route| loader.return_route(route, out));
+        .filter_map(|(route, options)| loader.return_route(route, options, out));
     routes.extend(return_routes.collect::<Vec<_>>());
     let dead_letter_routes = routes
         .iter()
-        .filter_map(|route| loader.dead_letter_route(route, out));
+        .filter_map(|(route, options)| loader.dead_letter_route(route, options, out));
     routes.extend(dead_letter_routes.collect::<Vec<_>>());
     // These do not run, but their stored messages must not pass to another route.
     let reserved: Vec<_> = disabled
         .iter()
-        .filter_map(|route| loader.dead_letter_route(route, out))
+        .filter_map(|(route, options)| loader.dead_letter_route(route, options, out))
         .collect();
-    check_unique_ids(reserved.iter().chain(&routes).chain(&disabled), out);
-    otherwise::link(&mut routes, out);
+    let all = reserved.iter().chain(&routes).chain(&disabled);
+    check_unique_ids(all.map(|(route, _)| route), out);
+
+    // These steps need all routes. The options end here, so running code cannot read them.
+    let (mut routes, options): (Vec<_>, Vec<_>) = routes.into_iter().unzip();
+    otherwise::link(&mut routes, &options, out);
     cycles::mark_two_way(&mut routes);
-    replies::confine(&mut routes);
-    cycles::check(&routes, out);
+    replies::confine(&mut routes, &options);
+    cycles::check(&routes, &options, out);
+    budget::apply(&mut routes, &options, memory_high);
+    let disabled = disabled.into_iter().map(|(route, _)| route).collect();
     (routes, disabled)
 }
 
@@ -104,34 +108,28 @@ fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a RouteConfig>, out: &mut
     }
 }
 
-/// A validated route. It dereferences to [`RouteSpec`], the part that adapters use.
+/// The plan of a route: its options, resolved with the defaults and the memory budget. It does not
+/// change after loading.
+///
+/// It dereferences to [`RouteSpec`], the part that adapters use.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteConfig {
     /// The part of the configuration that adapters use.
     pub spec: Arc<RouteSpec>,
     /// The source, or `None` if the route carries dead letters.
     pub from: Option<AnyEnd>,
-    /// Set if this route carries dead letters: the ID of the route that they come from.
-    pub dead_letters_of: Option<RouteId>,
     /// The destination.
     pub to: AnyEnd,
-    /// The route's keys as written, plus the defaults that do not depend on the source or
-    /// destination.
-    pub options: RouteOptions,
     /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
-    /// See [`RouteSettings::keeps_received`].
-    pub keeps_received: bool,
-    /// See [`RouteSettings::window_bytes`].
-    pub window_bytes: usize,
-    /// See [`RouteSettings::max_read_bytes`].
-    pub max_read_bytes: usize,
-    /// The destination of undeliverable messages.
-    pub dead_letter_to: DeadLetterTo,
+    /// The most routes that a message may have passed before this one.
+    pub max_hops: usize,
+    /// The file from which the types of Protobuf payloads were read.
+    pub descriptor_file: Option<PathBuf>,
+    /// Whether another route carries this route's dead letters to a destination.
+    pub forwards_dead_letters: bool,
     /// The limits of the dead-letter queue.
     pub dead_letter_bounds: DeadLetterBounds,
-    /// The template of the ordering key.
-    pub ordering_key: Option<Template>,
     /// The destination's templates that tell which series a message belongs to, such as tags.
     pub series: Vec<Template>,
     /// The placeholders of the destination's query. Empty if the route has an ordering key.
@@ -264,90 +262,15 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the engine's settings, except those that depend on the store and on other routes.
+    /// Returns whether the route has a condition for forwarding a message.
     #[must_use]
-    pub fn settings(&self) -> RouteSettings {
-        let route = &self.route;
-        let options = &self.options;
-        let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
-        let idempotent = self.idempotent && !at_most_once;
-        let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
-        let has_attempt_timeout = attempt_timeout.is_some()
-            || self.sink.times_out_request_attempts && !self.source.unbounded_peer_latency;
-        let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
-        let source_keeps_unacked =
-            self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
-        // On a route that rejects, a source broker with its own dead-lettering would remove the
-        // rejected message from its queue. Apply backpressure instead, which leaves the message in
-        // the queue.
-        let must_block = self.overflow == Overflow::Reject
-            && self.source.native_dead_letters != NativeDeadLetters::No
-            && !route.is_request;
-        let (request_timeout, message_timeout) = if route.is_request {
-            (route.timeout, None)
-        } else {
-            (None, route.timeout)
-        };
-        let retry = options.retry;
-        RouteSettings {
-            requests: request_timeout.map(|timeout| RequestSettings {
-                timeout,
-                idempotent,
-                attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
-            }),
-            at_most_once,
-            keeps_received: self.keeps_received,
-            source_is_queue: self.source.is_queue,
-            keeps_until_sent: !at_most_once
-                || self.keeps_received
-                || source_keeps_unacked && !self.accepts_loss,
-            buffer_messages: self.buffer.0,
-            buffer_bytes: self.buffer.1,
-            window_bytes: self.window_bytes,
-            max_message_bytes: route.max_message_bytes,
-            max_read_bytes: self.max_read_bytes,
-            max_in_flight: if route.is_request {
-                self.max_in_flight.min(self.max_pending_replies)
-            } else {
-                self.max_in_flight
-            },
-            overflow: if must_block {
-                Overflow::Block
-            } else {
-                self.overflow
-            },
-            store_first: self.is_acked_by_store(),
-            fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
-            acks_in_order: self.source.acks_in_order,
-            ordering: self.ordering,
-            timeout: message_timeout,
-            unresponsive_after: attempt_timeout,
-            backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
-            on_unroutable: self.on_unroutable,
-            dead_letter: self.dead_letter,
-            refuse_when_dead_letters_full: self.dead_letter_bounds.on_full
-                == DeadLetterOverflow::Refuse,
-            max_attempts: options.dead_letter.max_attempts.as_u32(),
-            rate: options.rate_limit.and_then(|rate| {
-                let per_second = rate.per_second.get();
-                let burst = match rate.burst.map_or(0, |burst| burst.as_u32()) {
-                    0 => (per_second / 10.0).max(1.0) as u32,
-                    burst => burst,
-                };
-                Rate::new(per_second, burst)
-            }),
-            dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
-                window: dedup.window.get(),
-                entries: dedup.entries.get(),
-                header: dedup.header.as_str().into(),
-            }),
-            report: options.report.as_ref().map(|report| ReportSettings {
-                interval: report
-                    .min_interval
-                    .map_or(Duration::ZERO, |time| time.get()),
-                max_topics: report.max_topics.get(),
-            }),
-            ..RouteSettings::default()
-        }
+    pub fn filters(&self) -> bool {
+        self.pipeline.as_deref().is_some_and(Pipeline::filters)
+    }
+
+    /// Returns whether the route computes a new payload.
+    #[must_use]
+    pub fn transforms(&self) -> bool {
+        self.pipeline.as_deref().is_some_and(Pipeline::transforms)
     }
 }

@@ -75,8 +75,8 @@ impl MatchWatch {
         let is_unmatched = match received {
             0 => true,
             // They may have passed `when`, and be meant for the clients of another gateway.
-            1.. if route.config().on_unroutable == Unroutable::Drop => false,
-            1.. => received == filtered && route.config().options.when.is_some(),
+            1.. if route.config().settings.on_unroutable == Unroutable::Drop => false,
+            1.. => received == filtered && route.config().filters(),
         };
         is_unmatched.then_some(received)
     }

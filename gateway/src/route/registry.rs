@@ -31,7 +31,7 @@ use weida_engine::{
 };
 
 use super::{RouteHandle, RouteShared};
-use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
+use crate::config::{Config, DEAD_LETTER_SUFFIX, RouteConfig};
 use crate::storage::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 
@@ -299,7 +299,7 @@ impl RouteRegistry {
         if let Some(persistence) = &self.persistence {
             persistence.set_tenant(id, route.config().route.tenant.as_ref());
         }
-        let dead_letter_route = if route.config().dead_letter_to == DeadLetterTo::Route {
+        let dead_letter_route = if route.config().forwards_dead_letters {
             let dead_letter_id = RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}"));
             table.get(&dead_letter_id).map(|handle| &**handle)
         } else {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
-use weida_engine::adapter::RouteStats;
+use weida_engine::adapter::{HeaderChanges, RouteStats};
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS, canonical_name};
 use weida_engine::message::reserved::remove_verified_names;
@@ -21,7 +21,7 @@ use weida_engine::{
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use crate::config::{HeaderChanges, RouteConfig};
+use crate::config::RouteConfig;
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl RouteRules {
         gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
-        let headers = &config.options.headers;
+        let headers = &config.headers;
         let replaced = headers.set.keys().chain(headers.compute.keys());
         Self {
             route: config.route.clone(),
@@ -75,8 +75,8 @@ impl RouteRules {
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
-            reports: config.options.report.is_some(),
-            changes_messages: config.options.transform.is_some()
+            reports: config.settings.report.is_some(),
+            changes_messages: config.transforms()
                 || config.ordering_key.is_some()
                 || *headers != HeaderChanges::default(),
         }

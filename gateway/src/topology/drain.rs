@@ -123,7 +123,7 @@ impl Shutdown {
         // and destination stop at the same time. Dead-letter routes stay open for the routes that
         // feed them.
         let has_no_weida_end = |route: &&&Arc<RouteHandle>| {
-            !route.config().is_to_peer() && !route.config().carries_dead_letters
+            !route.config().is_to_peer() && !route.config().carries_dead_letters()
         };
         let non_weida_routes: Vec<_> = others.iter().filter(has_no_weida_end).collect();
         routes.iter().for_each(|route| route.engine().drain());

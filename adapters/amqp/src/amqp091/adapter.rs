@@ -201,7 +201,7 @@ impl Adapter for Amqp091Broker {
             check_channels(spec, out);
             for sink in &spec.sinks {
                 check::request_is_sent_once(&sink.spec, out);
-                if sink.spec.sets_on_unroutable && !sink.config.mandatory {
+                if sink.spec.checks_subscribers && !sink.config.mandatory {
                     report!(out, warning "W015" at sink.spec.section.key("on_unroutable"),
                         "`on_unroutable` has no effect, because the broker returns no messages";
                         help: "remove `mandatory = false` from `to`, or remove `on_unroutable`");
@@ -272,7 +272,11 @@ fn connector_config(
         }
     });
     let sinks = sinks.map(|end| {
-        ExchangeSink::from_config(end.spec.sink_route(), &end.config, end.spec.max_in_flight)
+        ExchangeSink::from_config(
+            end.spec.sink_route(),
+            &end.config,
+            end.spec.settings.max_in_flight,
+        )
     });
     ConnectorConfig {
         broker: Broker::from_instance(instance, instance.options.amqp.clone()),

@@ -4,10 +4,14 @@
 //! A *route end* is the `from` or `to` table of a route. A *table* is a TOML table of the
 //! configuration.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use super::{Adapter, SinkCaps, SourceCaps};
 use crate::access::acl::AclRule;
@@ -15,8 +19,8 @@ use crate::config::{
     Bind, BrokerConfig, Config, IdentitySettings, Limits, LinkSettings, ListenerConfig, NamedPeer,
     Section,
 };
-use crate::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use crate::{AckOn, DeliveryClass, Level, Route, RouteId};
+use crate::engine::RouteSettings;
+use crate::{AckOn, DeliveryClass, Level, Route, RouteId, Template};
 
 /// The suffix that is appended to a route's name, and to its peer's path, for the opposite
 /// direction.
@@ -149,7 +153,35 @@ pub struct RouteEndSpec<T> {
     pub spec: Arc<RouteSpec>,
 }
 
-/// A route, with all defaults derived.
+/// Changes to a message's headers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct HeaderChanges {
+    /// Headers to add or replace.
+    pub set: BTreeMap<String, String>,
+    /// Headers to add or replace, each with a CEL expression for its value. If the value is `null`,
+    /// the message gets no such header.
+    pub compute: BTreeMap<String, String>,
+    /// Names of headers and message fields, such as `reply-to`, to remove. A trailing `*` is a
+    /// wildcard.
+    pub remove: Vec<String>,
+    /// Replaces the content type.
+    pub content_type: Option<String>,
+}
+
+/// Whether a route may lose messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossPolicy {
+    /// The route does nothing to prevent a loss.
+    Accept,
+    /// The route prevents losses as far as its ends can.
+    Avoid,
+    /// The route stops if an end turns out not to keep messages.
+    Forbid,
+}
+
+/// The part of a route's plan that adapters and the engine use. All defaults and the memory budget
+/// have been applied.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteSpec {
     /// The settings that both ends need for each message.
@@ -158,46 +190,63 @@ pub struct RouteSpec {
     pub source: SourceCaps,
     /// The capabilities of the route's sink.
     pub sink: SinkCaps,
-    /// Whether the file sets `delivery = "at-most-once"`.
-    pub accepts_loss: bool,
-    /// Whether the file sets `max_message_bytes`.
-    pub sets_max_message_bytes: bool,
-    /// Whether the file sets `on_unroutable`.
-    pub sets_on_unroutable: bool,
-    /// The policy for a message without a subscriber.
-    pub on_unroutable: Unroutable,
-    /// The policy for a message that arrives while the route is full.
-    pub overflow: Overflow,
-    /// Where undeliverable messages go.
-    pub dead_letter: DeadLetterTarget,
-    /// Which messages keep their order.
-    pub ordering: Ordering,
-    /// The maximum number of messages in flight to the destination.
-    pub max_in_flight: usize,
+    /// The settings of the route's engine.
+    pub settings: RouteSettings,
+    /// Whether the route may lose messages.
+    pub loss: LossPolicy,
+    /// Whether `check` reports a destination that cannot take messages of `max_message_bytes`.
+    pub checks_message_size: bool,
+    /// Whether a message without a subscriber is unroutable even at a destination that would
+    /// otherwise count it as delivered.
+    pub checks_subscribers: bool,
+    /// Whether a sink with its own flow control may exceed `max_in_flight`.
+    pub allows_own_window: bool,
+    /// The template of the ordering key.
+    pub ordering_key: Option<Template>,
+    /// The changes to each message's headers.
+    pub headers: HeaderChanges,
     /// The maximum number of requests that wait for a reply.
     pub max_pending_replies: usize,
-    /// The size of the route's buffer, in messages and bytes.
-    pub buffer: (usize, usize),
-    /// Whether a request may be retried.
-    pub idempotent: bool,
     /// Whether another route connects the same two brokers or endpoints in the opposite direction.
     pub is_two_way: bool,
-    /// Whether the route carries the dead letters of another route.
-    pub carries_dead_letters: bool,
-    /// The `[[route]]` table as written, for diagnostics.
+    /// Set if this route carries dead letters: the ID of the route that they come from.
+    pub dead_letters_of: Option<RouteId>,
+    /// The `[[route]]` table as written, only for diagnostics and display.
     pub section: Section,
 }
 
 impl RouteSpec {
-    /// Returns whether the source is acknowledged once the message is in the spool.
+    /// Creates a route with the engine's default settings, for tests of adapters.
     #[must_use]
-    pub fn is_acked_by_store(&self) -> bool {
-        let by_store = match self.route.ack_on {
-            AckOn::Stored => true,
-            AckOn::Accepted => !self.sink.peer_reports,
-            AckOn::Sent | AckOn::Receipt | AckOn::Processed | AckOn::Reply => false,
-        };
-        self.overflow == Overflow::Spill && by_store
+    pub fn new(route: Route, source: SourceCaps, sink: SinkCaps) -> Self {
+        Self {
+            route,
+            source,
+            sink,
+            settings: RouteSettings::default(),
+            loss: LossPolicy::Avoid,
+            checks_message_size: false,
+            checks_subscribers: false,
+            allows_own_window: true,
+            ordering_key: None,
+            headers: HeaderChanges::default(),
+            max_pending_replies: 256,
+            is_two_way: false,
+            dead_letters_of: None,
+            section: Section::default(),
+        }
+    }
+
+    /// Returns whether the route does nothing to prevent a loss.
+    #[must_use]
+    pub fn accepts_loss(&self) -> bool {
+        self.loss == LossPolicy::Accept
+    }
+
+    /// Returns whether the route carries the dead letters of another route.
+    #[must_use]
+    pub const fn carries_dead_letters(&self) -> bool {
+        self.dead_letters_of.is_some()
     }
 
     /// Returns the route settings as a source that reads from a broker should apply them.
@@ -212,7 +261,7 @@ impl RouteSpec {
             route.delivery = DeliveryClass::AtMostOnce;
         }
         let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
-        if redelivers && !self.accepts_loss && !route.is_request {
+        if redelivers && !self.accepts_loss() && !route.is_request {
             route.delivery = DeliveryClass::AtLeastOnce;
             if route.ack_on == AckOn::Sent {
                 route.ack_on = AckOn::Receipt;
@@ -228,7 +277,7 @@ impl RouteSpec {
     #[must_use]
     pub fn sink_route(&self) -> Route {
         let mut route = self.route.clone();
-        if self.is_acked_by_store() {
+        if self.settings.store_first {
             route.ack_on = match self.sink.confirms {
                 Level::Sent | Level::Receipt => AckOn::Receipt,
                 Level::Accepted => AckOn::Accepted,

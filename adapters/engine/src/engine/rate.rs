@@ -38,6 +38,15 @@ pub struct RateLimiter {
     next: Mutex<Option<Instant>>,
 }
 
+/// A limiter has state, so it equals only itself.
+impl PartialEq for RateLimiter {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for RateLimiter {}
+
 impl RateLimiter {
     /// Creates a limiter that allows a full burst at once.
     #[must_use]

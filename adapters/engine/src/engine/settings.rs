@@ -13,7 +13,7 @@ use super::rate::{Rate, RateLimiter};
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
 
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteSettings {
     /// The request/reply settings. `None` for a one-way route.
     pub requests: Option<RequestSettings>,

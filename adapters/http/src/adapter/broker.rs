@@ -128,7 +128,7 @@ impl Adapter for HttpBroker {
             let route = end.spec.sink_route();
             let handle = cx.sink(&route.id)?;
             let encoder = RequestEncoder::new(&server, &end.config, route);
-            let sink = RouteSink::new(handle, encoder, &end.config, end.spec.ordering);
+            let sink = RouteSink::new(handle, encoder, &end.config, end.spec.settings.ordering);
             routes.push((Some(end.spec.route.name.clone()), Some(sink)));
         }
         if routes.is_empty() {

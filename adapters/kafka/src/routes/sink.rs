@@ -74,9 +74,9 @@ impl Sink {
         let fixed_topic = endpoint.config.fixed_topic();
         let topic = fixed_topic.map(|topic| format!(", topic {topic:?}"));
         let target = format!("broker {:?}{}", broker.name, topic.unwrap_or_default());
-        let partitioning = if endpoint.spec.ordering == Ordering::Total {
+        let partitioning = if endpoint.spec.settings.ordering == Ordering::Total {
             Partitioning::Single
-        } else if endpoint.spec.section.has("ordering_key") {
+        } else if endpoint.spec.ordering_key.is_some() {
             Partitioning::ByKey
         } else {
             Partitioning::AsSource

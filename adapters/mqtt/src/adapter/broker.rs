@@ -292,7 +292,7 @@ fn broker(instance: &Instance<MqttBroker>) -> Broker {
 fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     let sources = spec.sources.iter().map(|source| BrokerSource {
         route: source.spec.source_route(),
-        spills: source.spec.overflow == Overflow::Spill
+        spills: source.spec.settings.overflow == Overflow::Spill
             && spec.settings.store_is_durable
             && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
         needs_sink_session: needs_sink_session(&source.spec, spec),
@@ -310,7 +310,7 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
         to: sink.config.clone(),
         // A broker may have consumers that are not subscribers, such as a rule engine, so by
         // default its PUBACK is a delivery.
-        needs_subscriber: sink.spec.sets_on_unroutable && !sink.spec.carries_dead_letters,
+        needs_subscriber: sink.spec.checks_subscribers && !sink.spec.carries_dead_letters(),
     });
     let mut broker = broker(spec.instance());
     // The bridge bit affects only subscriptions, and withholds the messages of a pipeline.

@@ -164,7 +164,7 @@ impl ServerChecker {
     fn check_payload_limit(&self, route: &RouteSpec) -> Option<CheckResult> {
         let needed = route.route.max_message_bytes;
         let limit = self.server_info.max_payload;
-        (route.sets_max_message_bytes && needed > limit).then(|| {
+        (route.checks_message_size && needed > limit).then(|| {
             let configured = format_size(needed as u64);
             let limit = format_size(limit as u64);
             check_failure(

@@ -55,12 +55,12 @@ pub(crate) fn sink(
         route: spec.sink_route(),
         to: endpoint.config.target(spec.route.is_request),
         allow_headers: headers.iter().map(String::as_str).collect(),
-        needs_subscriber: spec.on_unroutable != Unroutable::Filter
-            && (spec.sets_on_unroutable || !spec.accepts_loss)
+        needs_subscriber: spec.settings.on_unroutable != Unroutable::Filter
+            && (spec.checks_subscribers || !spec.accepts_loss())
             && !spec.route.is_request
-            && !spec.carries_dead_letters,
-        is_ordered: spec.ordering != Ordering::None,
-        max_pending: spec.max_pending_replies.max(spec.max_in_flight),
+            && !spec.carries_dead_letters(),
+        is_ordered: spec.settings.ordering != Ordering::None,
+        max_pending: spec.max_pending_replies.max(spec.settings.max_in_flight),
     };
     let sink = cx.sink(&config.route.id)?;
     Ok(match &config.to {

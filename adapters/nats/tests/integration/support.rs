@@ -8,11 +8,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::{
-    Adapter, ComponentContext, ComponentSpec, GatewaySettings, Instance, RouteEndSpec, RouteSpec,
-    SinkCaps, SourceCaps,
+    Adapter, ComponentContext, ComponentSpec, GatewaySettings, Instance, LossPolicy, RouteEndSpec,
+    RouteSpec, SinkCaps, SourceCaps,
 };
 use weida_engine::config::{Config, Diagnostics, Section, testing};
-use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use weida_engine::engine::Unroutable;
 use weida_engine::metrics::Metric;
 use weida_engine::{DeliveryClass, MemoryRouteTable, Route};
 use weida_nats::{NATS, NatsAdapter};
@@ -52,25 +52,14 @@ pub(crate) struct TestEndpoint {
 
 impl TestEndpoint {
     pub(crate) fn new(route: Route, table: Table) -> Self {
-        let spec = RouteSpec {
-            source: SourceCaps::new(&NATS),
-            sink: SinkCaps::new(&NATS),
-            accepts_loss: route.delivery == DeliveryClass::AtMostOnce,
-            sets_max_message_bytes: false,
-            sets_on_unroutable: false,
-            on_unroutable: Unroutable::Filter,
-            overflow: Overflow::Block,
-            dead_letter: DeadLetterTarget::Discard,
-            ordering: Ordering::None,
-            max_in_flight: 256,
-            max_pending_replies: 4096,
-            buffer: (8192, 64 << 20),
-            idempotent: false,
-            is_two_way: false,
-            carries_dead_letters: false,
-            section: Section::default(),
-            route,
-        };
+        let mut spec = RouteSpec::new(route, SourceCaps::new(&NATS), SinkCaps::new(&NATS));
+        if spec.route.delivery == DeliveryClass::AtMostOnce {
+            spec.loss = LossPolicy::Accept;
+        }
+        spec.max_pending_replies = 4096;
+        spec.settings.on_unroutable = Unroutable::Filter;
+        spec.settings.buffer_messages = 8192;
+        spec.settings.buffer_bytes = 64 << 20;
         Self { table, spec }
     }
 

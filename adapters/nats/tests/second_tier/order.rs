@@ -45,7 +45,7 @@ async fn server_with_backlog(version: Version) -> (Server, TestClient) {
 
 fn source(from: Table, ordering: Ordering) -> TestEndpoint {
     let mut source = stream_source("in", from);
-    source.spec.ordering = ordering;
+    source.spec.settings.ordering = ordering;
     source
 }
 
@@ -68,7 +68,7 @@ async fn start_stalled(server: &Server, endpoint: &TestEndpoint) -> (Fixture, In
         let info = client
             .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
             .await;
-        (info["num_ack_pending"] == endpoint.spec.max_in_flight).then_some(())
+        (info["num_ack_pending"] == endpoint.spec.settings.max_in_flight).then_some(())
     };
     assert!(eventually_some(is_full, TIMEOUT).await.is_some());
     (fixture, probe)

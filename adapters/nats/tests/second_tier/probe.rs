@@ -77,7 +77,7 @@ async fn probe_verifies_streams_consumers_and_buckets_without_creating_them(vers
         sink_publishing_to("orders.{topic}", "ORDERS"),
     ];
     sinks[2].spec.route.max_message_bytes = 32 << 20;
-    sinks[2].spec.sets_max_message_bytes = true;
+    sinks[2].spec.checks_message_size = true;
     assert_results(
         &probe(&broker_config(&server), sources, sinks).await,
         &[

@@ -73,7 +73,7 @@ async fn shutdown_does_not_return_at_most_once_messages_in_flight(version: Versi
     stuck.hold();
     let mut source = stream_source("in", orders());
     source.spec.route.delivery = DeliveryClass::AtMostOnce;
-    source.spec.accepts_loss = true;
+    source.spec.loss = weida_engine::adapter::LossPolicy::Accept;
     let drain_timeout = Duration::from_millis(100);
     let broker = broker_config(&server);
     let fixture = Fixture::start_with(

@@ -64,7 +64,7 @@ async fn messages_of_a_subject_arrive_in_order(version: Version) {
 async fn slow_route_loses_messages_and_counts_them(version: Version) {
     let server = Server::start(version).await;
     let mut source = subject_source("in", core("tele.>"));
-    source.spec.buffer.0 = 100;
+    source.spec.settings.buffer_messages = 100;
     let (fixture, probe) = Fixture::with_source(&broker_config(&server), source);
     fixture.wait_connected("in").await;
     let client = connect_client(&server).await;

@@ -140,7 +140,7 @@ impl PublishSink {
             .plain
             .first()
             .map_or("", |first| first.path());
-        let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
+        let retries_unroutable = self.route.spec().settings.on_unroutable == Unroutable::Retry;
         let mut batch = Vec::new();
         let mut outcomes = Vec::new();
         // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if

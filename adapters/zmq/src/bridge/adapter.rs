@@ -388,8 +388,8 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         // A weida peer may reorder different keys. One key is harmless unless a message waits for
         // a subscriber of its topic, or for the peer's report of the previous message.
         keeps_total_order: *end.spec.sink.syntax == WEIDA
-            && (end.spec.on_unroutable != Unroutable::Retry
-                || end.spec.sink.fixed_destination && end.spec.ordering == Ordering::None),
+            && (end.spec.settings.on_unroutable != Unroutable::Retry
+                || end.spec.sink.fixed_destination && end.spec.settings.ordering == Ordering::None),
         marks_feed: *end.spec.sink.syntax == WEIDA
             && end.spec.sink.fixed_destination
             && !end.spec.source.backpressure,
@@ -402,8 +402,8 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
         topic_separator: end.config.topic_separator,
-        blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss,
-        feeds_wait: end.spec.sets_on_unroutable,
+        blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss(),
+        feeds_wait: end.spec.checks_subscribers,
         max_pending: end.spec.max_pending_replies,
     });
     SocketRoutes {

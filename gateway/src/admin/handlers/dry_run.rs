@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::SourceCaps;
+use weida_engine::engine::DeadLetterTarget;
 use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
 use weida_expr::{Pipeline, Step};
 
 use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
-use crate::config::{DeadLetterTo, RouteConfig};
+use crate::config::RouteConfig;
 use crate::route::rules::RouteRules;
 
 /// Maximum payload size of a test message.
@@ -109,7 +110,7 @@ impl TestResult {
 
     fn stopped(config: &RouteConfig, outcome: &Outcome, reason: &str) -> Self {
         let keeps_dead_letters =
-            config.dead_letter_to != DeadLetterTo::Discard && !config.route.is_request;
+            config.settings.dead_letter != DeadLetterTarget::Discard && !config.route.is_request;
         let (result, reason) = match outcome {
             Outcome::Filtered => ("filtered", reason),
             Outcome::Refused(refusal) => ("refused", refusal.cause().as_str()),
@@ -144,7 +145,7 @@ impl TestResult {
             .ordering_key
             .as_deref()
             .map(String::from_utf8_lossy);
-        let is_new = config.options.transform.is_some() || envelope.is_part;
+        let is_new = config.transforms() || envelope.is_part;
         let encoder = config.sink.payload_encoder.as_ref();
         let payload = match encoder.map(|encoder| encoder.encode(&config.route, envelope)) {
             None => is_new.then(|| envelope.payload.clone()),

@@ -47,7 +47,7 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
 
 fn ack_event(spec: &RouteSpec) -> &'static str {
     match spec.route.ack_on {
-        _ if spec.is_acked_by_store() => "the message is in the gateway's spool",
+        _ if spec.settings.store_first => "the message is in the gateway's spool",
         AckOn::Sent => "the message is sent",
         AckOn::Receipt => "the destination confirms the message",
         AckOn::Accepted => "the destination accepts the message",
@@ -59,7 +59,7 @@ fn ack_event(spec: &RouteSpec) -> &'static str {
 
 fn ordering(config: &RouteConfig) -> String {
     let spec = &config.spec;
-    let scope = match spec.ordering {
+    let scope = match spec.settings.ordering {
         _ if spec.route.is_request => return "requests are not ordered".to_owned(),
         Ordering::None if !spec.sink.keeps_order => return "not ordered".to_owned(),
         Ordering::Total => "ordered across all topics".to_owned(),
@@ -86,7 +86,7 @@ fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
     }
     let awaits_peer_report =
         spec.sink.peer_reports && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
-    match (awaits_peer_report, spec.ordering) {
+    match (awaits_peer_report, spec.settings.ordering) {
         (false, _) => Some("to a weida peer that is not a gateway"),
         (true, Ordering::None) => {
             Some("to a weida peer that is not a gateway (set `ordering = \"per-key\"` for that)")

@@ -11,8 +11,8 @@ use weida_engine::adapter::GraphNode;
 use weida_engine::config::Diagnostics;
 use weida_engine::{Template, TopicSyntax, report};
 
-use super::RouteConfig;
 use super::derive::replace_wildcards;
+use super::{RouteConfig, RouteOptions};
 
 /// One level of a topic pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,9 +56,12 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
 
 /// Reports cycles, and messages that would return to the gateway without loop detection being able
 /// to recognize them.
-pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
-    let checked = routes.iter().filter(|route| !route.options.allow_cycle);
-    let edges: Vec<Edge<'_>> = checked.map(|route| Edge::new(route, routes)).collect();
+pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut Diagnostics) {
+    let checked = routes
+        .iter()
+        .zip(options)
+        .filter(|(_, options)| !options.allow_cycle);
+    let edges: Vec<Edge<'_>> = checked.map(|(route, _)| Edge::new(route, routes)).collect();
     let mut successors = Vec::new();
     for writer in &edges {
         let mut readers: Vec<usize> = (0..edges.len()).collect();

@@ -4,20 +4,22 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use weida_engine::adapter::{
-    AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, RouteSpec, SourceCaps,
+    AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, LossPolicy, RouteSpec,
+    SourceCaps,
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
-use weida_engine::engine::{DeadLetterTarget, End, Ordering, Unroutable};
+use weida_engine::engine::{End, Ordering, Unroutable};
 use weida_engine::message::names::TEXT;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{
-    Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report,
+    DeliveryClass, Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax,
+    WEIDA, report,
 };
 
 use super::guarantee::RouteDraft;
 use super::{
-    Buffer, DEAD_LETTER_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo, RouteConfig,
-    RouteOptions, RouteScope, ends, expressions,
+    Buffer, DEAD_LETTER_SUFFIX, DeadLetterOptions, DeadLetterTo, RouteConfig, RouteOptions,
+    RouteScope, ends, expressions,
 };
 use crate::config::names::{check_spelling, unique_name};
 
@@ -60,7 +62,7 @@ impl<'a> RouteLoader<'a> {
         &mut self,
         section: &Section,
         out: &mut Diagnostics,
-    ) -> Option<RouteConfig> {
+    ) -> Option<(RouteConfig, RouteOptions)> {
         let section = section.clone();
         let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
@@ -153,9 +155,10 @@ impl<'a> RouteLoader<'a> {
     pub(super) fn dead_letter_route(
         &mut self,
         route: &RouteConfig,
+        options: &RouteOptions,
         out: &mut Diagnostics,
-    ) -> Option<RouteConfig> {
-        if route.dead_letter_to != DeadLetterTo::Route {
+    ) -> Option<(RouteConfig, RouteOptions)> {
+        if !route.forwards_dead_letters {
             return None;
         }
         let id = format!("{}{DEAD_LETTER_SUFFIX}", route.route.id);
@@ -195,16 +198,16 @@ impl<'a> RouteLoader<'a> {
             on_unroutable: Some(Unroutable::DeadLetter),
             dead_letter: DeadLetterOptions {
                 to: None,
-                ..route.options.dead_letter
+                ..options.dead_letter
             },
             buffer: Buffer {
                 messages: Some(Count::new(256)),
                 bytes: Some(Size::new(4 * MIB)),
             },
-            max_message_bytes: route.options.max_message_bytes,
+            max_message_bytes: options.max_message_bytes,
             tenant: route.route.tenant.as_deref().map(str::to_owned),
-            cross_tenant: route.options.cross_tenant,
-            allow_cycle: route.options.allow_cycle,
+            cross_tenant: options.cross_tenant,
+            allow_cycle: options.allow_cycle,
             ..RouteOptions::default()
         };
         let draft = RouteDraft {
@@ -225,7 +228,7 @@ impl<'a> RouteLoader<'a> {
         draft: RouteDraft,
         dead_letters_of: Option<RouteId>,
         out: &mut Diagnostics,
-    ) -> Option<RouteConfig> {
+    ) -> Option<(RouteConfig, RouteOptions)> {
         let tenant = self.tenant(&draft, out);
         let section = &draft.section;
         let options = &draft.options;
@@ -302,77 +305,65 @@ impl<'a> RouteLoader<'a> {
             .flat_map(|(template, _)| template.expressions());
         let name_evaluator = in_destination.next().and_then(|_| pipeline.clone());
 
-        let dead_letter_to = draft.dead_letter_to();
+        let route = Route {
+            id: RouteId::new(options.id.as_deref().unwrap_or(name)),
+            name: RouteId::new(name),
+            is_request: draft.is_request,
+            delivery: draft.delivery(),
+            ack_on: draft.ack_on(),
+            source_syntax: source.syntax,
+            filters: source.filters.clone(),
+            topic,
+            name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
+            response_evaluator: expressions::compile_outcome(&draft, out),
+            tenant,
+            topic_mapping: options.topic_mapping,
+            add_client_headers: options.add_client_headers.unwrap_or_else(|| {
+                let is_from_client = |from: &AnyEnd| from.section.has("listener");
+                to.adapter.end_key.is_some() && draft.from.as_ref().is_some_and(is_from_client)
+            }),
+            retain: options.retain,
+            max_message_bytes,
+            timeout: draft.timeout(),
+            replies: weida_engine::engine::route::ReplyPolicy::default(),
+            losses: draft.losses(),
+        };
         let spec = RouteSpec {
-            route: Route {
-                id: RouteId::new(options.id.as_deref().unwrap_or(name)),
-                name: RouteId::new(name),
-                is_request: draft.is_request,
-                delivery: draft.delivery(),
-                ack_on: draft.ack_on(),
-                source_syntax: source.syntax,
-                filters: source.filters.clone(),
-                topic,
-                name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
-                response_evaluator: expressions::compile_outcome(&draft, out),
-                tenant,
-                topic_mapping: options.topic_mapping,
-                add_client_headers: options.add_client_headers.unwrap_or_else(|| {
-                    let is_from_client = |from: &AnyEnd| from.section.has("listener");
-                    to.adapter.end_key.is_some() && draft.from.as_ref().is_some_and(is_from_client)
-                }),
-                retain: options.retain,
-                max_message_bytes,
-                timeout: draft.timeout(),
-                replies: weida_engine::engine::route::ReplyPolicy::default(),
-                losses: draft.losses(),
+            settings: draft.settings(&route),
+            route,
+            loss: match options.delivery {
+                Some(DeliveryClass::AtMostOnce) => LossPolicy::Accept,
+                Some(DeliveryClass::AtLeastOnce) => LossPolicy::Forbid,
+                None => LossPolicy::Avoid,
             },
-            accepts_loss: draft.accepts_loss(),
-            sets_max_message_bytes: options.max_message_bytes.is_some(),
-            sets_on_unroutable: options.on_unroutable.is_some(),
-            on_unroutable: draft.on_unroutable(),
-            overflow: draft.overflow(),
-            dead_letter: match dead_letter_to {
-                DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
-                DeadLetterTo::Stop => DeadLetterTarget::Stop,
-                DeadLetterTo::Broker => DeadLetterTarget::Source,
-                DeadLetterTo::Discard => DeadLetterTarget::Discard,
-            },
-            ordering: options.ordering,
-            max_in_flight: options.max_in_flight.get(),
+            checks_message_size: options.max_message_bytes.is_some(),
+            checks_subscribers: options.on_unroutable.is_some(),
+            allows_own_window: !section.has("max_in_flight"),
+            ordering_key,
+            headers: options.headers.clone(),
             max_pending_replies: options.max_pending_replies.get(),
-            buffer: (
-                options.buffer.messages.map_or(source.buffer.0, Count::get),
-                options.buffer.bytes.map_or(source.buffer.1, Size::get),
-            ),
-            idempotent: options.idempotent,
             is_two_way: false,
-            carries_dead_letters: dead_letters_of.is_some(),
+            dead_letters_of,
             section: section.clone(),
             source: source.clone(),
             sink: sink.clone(),
         };
-        Some(RouteConfig {
-            window_bytes: spec.source.buffer.1,
-            max_read_bytes: spec.route.max_message_bytes,
-            keeps_received: draft.keeps_received(),
+        let protobuf = options.protobuf.as_ref();
+        let config = RouteConfig {
             spec: Arc::new(spec),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),
-            dead_letter_bounds: DeadLetterBounds::new(
-                &options.dead_letter,
-                source.dead_letter_overflow,
-            ),
+            max_hops: options.max_hops.get(),
+            descriptor_file: protobuf.map(|protobuf| protobuf.descriptor_file.to_path_buf()),
+            forwards_dead_letters: draft.dead_letter_to() == DeadLetterTo::Route,
+            dead_letter_bounds: draft.dead_letter_bounds(),
             from: draft.from,
-            dead_letters_of,
             to: draft.to,
-            options: draft.options,
-            dead_letter_to,
-            ordering_key,
             series,
             query_values,
             pipeline,
             alternatives: Vec::new(),
-        })
+        };
+        Some((config, draft.options))
     }
 
     /// Returns the route's `tenant`, or else the tenant of its listeners. Reports an error if the

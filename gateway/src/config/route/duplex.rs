@@ -27,8 +27,9 @@ impl RouteLoader<'_> {
     pub(super) fn return_route(
         &mut self,
         route: &RouteConfig,
+        options: &RouteOptions,
         out: &mut Diagnostics,
-    ) -> Option<RouteConfig> {
+    ) -> Option<(RouteConfig, RouteOptions)> {
         let id = format!("{}{RETURN_SUFFIX}", route.route.id);
         let name = format!("{}{RETURN_SUFFIX}", route.route.name);
         let instances = self.scope.instances;
@@ -67,11 +68,11 @@ impl RouteLoader<'_> {
             section,
             options: RouteOptions {
                 id: Some(id),
-                delivery: route.options.delivery,
-                max_message_bytes: route.options.max_message_bytes,
-                tenant: route.options.tenant.clone(),
-                cross_tenant: route.options.cross_tenant,
-                allow_cycle: route.options.allow_cycle,
+                delivery: options.delivery,
+                max_message_bytes: options.max_message_bytes,
+                tenant: options.tenant.clone(),
+                cross_tenant: options.cross_tenant,
+                allow_cycle: options.allow_cycle,
                 ..RouteOptions::default()
             },
             is_request: false,

@@ -96,7 +96,7 @@ impl RouteDraft {
     }
 
     fn spills(&self) -> bool {
-        self.options.overflow == Some(Overflow::Spill)
+        self.overflow() == Overflow::Spill
     }
 
     /// Returns the reason why the route's messages cannot be spooled to disk, or `None` if they
@@ -143,8 +143,13 @@ impl RouteDraft {
         configured.or_else(|| default.map(Duration::from_secs))
     }
 
+    /// Returns what a full route does. Everything else derives from this result.
     pub(super) fn overflow(&self) -> Overflow {
+        let rejection_removes_message =
+            self.source.native_dead_letters != NativeDeadLetters::No && !self.is_request;
         match self.options.overflow {
+            // Backpressure leaves the message in its queue, where the broker would dead-letter it.
+            Some(Overflow::Reject) if rejection_removes_message => Overflow::Block,
             Some(configured) => configured,
             None if self.lacks_backpressure() => Overflow::DropNewest,
             None => Overflow::Block,
@@ -268,7 +273,7 @@ impl RouteDraft {
         }
     }
 
-    fn is_acked_by_store(&self, level: AckOn) -> bool {
+    pub(super) fn is_acked_by_store(&self, level: AckOn) -> bool {
         let by_store =
             level == AckOn::Stored || level == AckOn::Accepted && !self.sink.peer_reports;
         by_store && self.spills() && self.spool_obstacle().is_none()

@@ -4,7 +4,7 @@ use serde_json::Value;
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
-use super::RouteConfig;
+use super::{RouteConfig, RouteOptions};
 
 /// The keys of `from` that name or tune a subscription, but do not select its messages.
 const SUBSCRIPTION_KEYS: [&str; 4] = ["qos", "consumer", "group", "subscription"];
@@ -12,18 +12,19 @@ const SUBSCRIPTION_KEYS: [&str; 4] = ["qos", "consumer", "group", "subscription"
 const BINDING_KEYS: [&str; 2] = ["queue", "declare"];
 
 /// Sets [`RouteConfig::alternatives`].
-pub(super) fn link(routes: &mut [RouteConfig], out: &mut Diagnostics) {
-    for index in 0..routes.len() {
+pub(super) fn link(routes: &mut [RouteConfig], options: &[RouteOptions], out: &mut Diagnostics) {
+    for (index, own) in options.iter().enumerate() {
         let route = &routes[index];
-        if !route.options.otherwise {
+        if !own.otherwise {
             continue;
         }
-        let is_alternative = |other: &&RouteConfig| {
-            !other.options.otherwise
+        let is_alternative = |(other, options): &(&RouteConfig, &RouteOptions)| {
+            !options.otherwise
                 && other.route.is_request == route.route.is_request
                 && origin(other) == origin(route)
         };
-        let alternatives: Vec<_> = routes.iter().filter(is_alternative).cloned().collect();
+        let alternatives = routes.iter().zip(options).filter(is_alternative);
+        let alternatives: Vec<_> = alternatives.map(|(other, _)| other.clone()).collect();
         let location = route.section.key("otherwise");
         if alternatives.is_empty() {
             report!(out, warning "W015" at location,

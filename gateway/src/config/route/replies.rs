@@ -5,16 +5,16 @@ use std::sync::Arc;
 use weida_engine::adapter::{GraphNode, RoleKind};
 use weida_engine::engine::route::{ReplyPolicy, WrittenNames};
 
-use super::RouteConfig;
+use super::{RouteConfig, RouteOptions};
 
 /// Sets the [`ReplyPolicy`] of every request route.
-pub(super) fn confine(routes: &mut [RouteConfig]) {
-    for index in 0..routes.len() {
+pub(super) fn confine(routes: &mut [RouteConfig], options: &[RouteOptions]) {
+    for (index, own) in options.iter().enumerate() {
         let route = &routes[index];
         if !route.route.is_request {
             continue;
         }
-        let prefixes = match &route.options.reply_prefix[..] {
+        let prefixes = match &own.reply_prefix[..] {
             [] => route.source.reply_prefixes.clone(),
             prefixes => prefixes.to_vec(),
         };

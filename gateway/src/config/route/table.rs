@@ -9,6 +9,7 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
+use weida_engine::adapter::HeaderChanges;
 use weida_engine::config::{
     Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, PerSecond, Size, Time, YEAR,
 };
@@ -156,22 +157,6 @@ pub struct Buffer {
     /// Maximum total size of the queued messages. The default is 16 MiB, more for a source without
     /// backpressure, and less if `limits.memory_high` requires it.
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
-}
-
-/// Changes to a message's headers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct HeaderChanges {
-    /// Headers to add or replace.
-    pub set: BTreeMap<String, String>,
-    /// Headers to add or replace, each with a CEL expression for its value. If the value is `null`,
-    /// the message gets no such header.
-    pub compute: BTreeMap<String, String>,
-    /// Names of headers and message fields, such as `reply-to`, to remove. A trailing `*` is a
-    /// wildcard.
-    pub remove: Vec<String>,
-    /// Replaces the content type.
-    pub content_type: Option<String>,
 }
 
 /// The delays between retries. They double each time.

@@ -129,7 +129,7 @@ impl LoopGuard {
         });
         Self {
             mark: RouteMark::new(gateway_id, &config.route.id),
-            max_hops: config.options.max_hops.get(),
+            max_hops: config.max_hops,
             is_hop: config.sink.peer_reports,
             records_origin: all.iter().any(|other| {
                 other.sink.node.is_same_node(&config.source.node)
@@ -486,13 +486,12 @@ fn mesh_feeders(
             && other.to == config.to
             && keeps_topics(&other.route)
             && other.pipeline.is_none()
-            && other.options.headers == config.options.headers
+            && other.headers == config.headers
     };
     let shortcuts: Vec<&RouteConfig> = all.iter().filter(is_shortcut).collect();
     let has_shortcut = |feeder: &&RouteConfig| {
         let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
-        let keeps_payloads =
-            feeder.options.transform.is_none() && config.options.transform.is_none();
+        let keeps_payloads = !feeder.transforms() && !config.transforms();
         keeps_payloads
             && feeder.sink.node.is_same_node(&config.source.node)
             && shortcuts.iter().any(|shortcut| {

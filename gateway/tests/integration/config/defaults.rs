@@ -1,9 +1,9 @@
 //! Tests of the defaults of a route that has only `from` and `to`.
 
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
-use weida_engine::engine::{Overflow, Unroutable};
+use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass};
-use weida_gateway::config::{DeadLetterTo, RouteConfig, summary};
+use weida_gateway::config::{RouteConfig, summary};
 
 use crate::common::config::{codes, load_with};
 use crate::common::tables::ENDS;
@@ -59,7 +59,7 @@ fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
         (TO_CLIENTS, AckOn::Receipt),
     ] {
         let route = route(MQTT, to, spooled);
-        assert!(route.settings().store_first);
+        assert!(route.settings.store_first);
         assert_eq!(route.sink_route().ack_on, level, "{to}");
     }
 }
@@ -70,15 +70,15 @@ fn queue_is_not_drained_by_an_implicit_at_most_once_route() {
     assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
     assert_eq!(route.route.ack_on, AckOn::Receipt);
     assert_eq!(route.route.timeout, None);
-    assert_eq!(route.overflow, Overflow::Block);
-    assert_eq!(route.dead_letter_to, DeadLetterTo::Store);
+    assert_eq!(route.settings.overflow, Overflow::Block);
+    assert_eq!(route.settings.dead_letter, DeadLetterTarget::Store);
 }
 
 #[test]
 fn full_route_leaves_messages_in_their_queue_instead_of_rejecting_them() {
     let overflow = |from| {
         route(from, TO_PEER, "overflow = 'reject'")
-            .settings()
+            .settings
             .overflow
     };
     assert_eq!([QUEUE, STREAM].map(overflow), [Overflow::Block; 2]);
@@ -104,16 +104,20 @@ fn on_unroutable_default_depends_on_the_source_and_can_be_overridden() {
         (MQTT, TO_PEER, Unroutable::Retry),
         (MQTT, TO_EXCHANGE, Unroutable::DeadLetter),
     ] {
-        assert_eq!(route(from, to, "").on_unroutable, default, "{from}; {to}");
+        assert_eq!(
+            route(from, to, "").settings.on_unroutable,
+            default,
+            "{from}; {to}"
+        );
         for (word, written) in [
             ("retry", Unroutable::Retry),
             ("dead-letter", Unroutable::DeadLetter),
             ("drop", Unroutable::Drop),
         ] {
             let route = route(from, to, &format!("on_unroutable = '{word}'"));
-            assert_eq!(route.settings().on_unroutable, written);
+            assert_eq!(route.settings.on_unroutable, written);
             if written == Unroutable::DeadLetter {
-                assert_eq!(route.dead_letter_to, DeadLetterTo::Store);
+                assert_eq!(route.settings.dead_letter, DeadLetterTarget::Store);
             }
         }
     }
@@ -145,7 +149,7 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
         ("dead_letter.to = 'store'", true),
         ("overflow = 'spill'\ndelivery = 'at-most-once'", false),
     ] {
-        let settings = route(SUBJECT, TO_EXCHANGE, keys).settings();
+        let settings = route(SUBJECT, TO_EXCHANGE, keys).settings.clone();
         assert_eq!(settings.keeps_received, is_kept, "{keys}");
         assert_eq!(settings.at_most_once, !is_kept, "{keys}");
     }
@@ -163,7 +167,7 @@ fn buffer_and_window_follow_the_memory_limit() {
         ("48MiB", "buffer.bytes = '32MiB'", [32, 4, 4]),
     ] {
         let keys = format!("{keys}\n[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'");
-        let settings = route(QUEUE, TO_CLIENTS, &keys).settings();
+        let settings = route(QUEUE, TO_CLIENTS, &keys).settings.clone();
         let bytes = [
             settings.buffer_bytes,
             settings.window_bytes,
@@ -181,7 +185,7 @@ fn largest_dead_letter_from_an_mqtt_broker_follows_the_memory_and_the_queue() {
         ("1GiB", "dead_letter.max_bytes = '1GiB'", 64),
     ] {
         let keys = format!("{keys}\n[limits]\nmemory_high = '{memory}'\nmemory_max = '2GiB'");
-        let settings = route(MQTT, TO_CLIENTS, &keys).settings();
+        let settings = route(MQTT, TO_CLIENTS, &keys).settings.clone();
         assert_eq!(settings.max_read_bytes, mebibytes << 20, "{keys}");
     }
 }
@@ -203,7 +207,7 @@ fn handful_of_routes_read_messages_of_16_mib_unless_memory_is_short() {
             Ok((config, _)) => config,
             Err(report) => panic!("{}", report.to_text(false)),
         };
-        let largest = config.routes[0].settings().max_read_bytes;
+        let largest = config.routes[0].settings.max_read_bytes;
         assert_eq!(largest, mebibytes << 20, "{routes} routes");
     }
 }
@@ -228,8 +232,24 @@ fn memory_bound_names_what_a_broker_sizes() {
 }
 
 #[test]
+fn adapters_see_a_change_of_each_key_that_they_use() {
+    let spec = |keys| route(QUEUE, TO_PEER, keys).spec;
+    assert_eq!(spec(""), spec("overflow = 'block'"));
+    for keys in [
+        "max_in_flight = 256",
+        "delivery = 'at-least-once'",
+        "ordering_key = '{topic}'",
+        "headers.remove = ['a']",
+    ] {
+        assert_ne!(spec(""), spec(keys), "{keys}");
+    }
+}
+
+#[test]
 fn route_to_a_zeromq_push_socket_can_spill() {
-    let settings = route(SUBJECT, "socket = 'push'", "overflow = 'spill'").settings();
+    let settings = route(SUBJECT, "socket = 'push'", "overflow = 'spill'")
+        .settings
+        .clone();
     assert_eq!(settings.overflow, Overflow::Spill);
     assert!(settings.keeps_received && settings.keeps_until_sent);
 }

@@ -196,7 +196,7 @@ fn route_from_a_sub_socket_drops_instead_of_blocking() {
         ))
     };
     let (config, _) = load_with(&route(""), &[]).unwrap();
-    assert_eq!(config.routes[0].overflow, Overflow::DropNewest);
+    assert_eq!(config.routes[0].settings.overflow, Overflow::DropNewest);
     let blocks = route("overflow = \"block\"");
     assert_eq!(codes(load_with(&blocks, &[])), ["E040"]);
     assert_eq!(

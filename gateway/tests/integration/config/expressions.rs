@@ -361,7 +361,7 @@ fn lookup_table_gives_names_and_payloads() {
 fn rate_may_be_below_one_a_second() {
     let rate = |text| {
         let route = route(&format!("to.broker = 'b'\nrate_limit.per_second = {text}"));
-        route.settings().rate
+        route.settings.rate
     };
     assert_eq!(
         rate("0.5"),

@@ -47,7 +47,7 @@ fn ordering_key_uses_the_source_topic() {
     )
     .unwrap();
     let route = &config.routes[0];
-    assert_eq!(route.ordering, Ordering::PerKey);
+    assert_eq!(route.settings.ordering, Ordering::PerKey);
     assert_eq!(route.route.topic.as_str(), "plant.{rest}");
     assert_eq!(route.route.filters, ["plant/+/#"]);
     for (rest, code) in [

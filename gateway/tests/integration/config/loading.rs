@@ -40,7 +40,7 @@ fn smallest_file_gets_every_default() {
         (DeliveryClass::AtMostOnce, AckOn::Sent)
     );
     assert_eq!(route.route.timeout, Some(Duration::from_secs(10)));
-    assert_eq!(route.overflow, Overflow::Block);
+    assert_eq!(route.settings.overflow, Overflow::Block);
     let defaults = defaults(&config);
     let has = |end: &str| defaults.iter().any(|key| key.path.ends_with(end));
     assert!(has("gateway.drain_timeout") && has(".max_in_flight") && !has("gateway.data_dir"));
@@ -76,14 +76,15 @@ fn values_of_a_file_take_effect() {
     assert_eq!(push.route.max_message_bytes, 32 * 1024);
     assert_eq!(
         (
-            push.buffer.0,
-            push.max_in_flight,
-            push.options.max_hops.get()
+            push.settings.buffer_messages,
+            push.settings.max_in_flight,
+            push.max_hops
         ),
         (100, 64, 2)
     );
     let when = r#"content_type == "application/json" && size(payload) <= 65536"#;
-    assert_eq!(push.options.when.as_deref(), Some(when));
+    assert_eq!(push.definition()["when"], when);
+    assert!(push.filters());
     assert_eq!(
         ["rpc", "tell"].map(|name| route(name).route.ack_on),
         [AckOn::Reply, AckOn::Receipt]
@@ -208,7 +209,7 @@ fn environment_overrides_keys_under_old_and_new_names() {
     assert_eq!(config.settings.limits.max_filters_per_session.get(), 7);
     let listener = config.instance("mqtt-tls").unwrap();
     assert_eq!(listener.caps.addresses[0].to_string(), "127.0.0.1:11883");
-    assert_eq!(config.routes[0].max_in_flight, 5);
+    assert_eq!(config.routes[0].settings.max_in_flight, 5);
     assert_eq!(config.acl[0].publish, ["a/#", "b"]);
     assert_eq!(
         (

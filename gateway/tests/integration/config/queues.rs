@@ -1,7 +1,7 @@
 //! The configuration of weida queues and durable subscriptions.
 
 use weida_engine::DeliveryClass;
-use weida_gateway::config::DeadLetterTo;
+use weida_engine::engine::DeadLetterTarget;
 
 use crate::common::config::{BASE, assert_valid, codes, load_with, repository_path};
 
@@ -40,7 +40,10 @@ fn routes_through_a_queue_are_at_least_once_and_keep_dead_letters() {
         assert_eq!(route.route.delivery, DeliveryClass::AtLeastOnce);
     }
     let config = assert_valid(load_with(&with_routes(&[("weida = 'HUB'", QUEUE)]), &[]));
-    assert_eq!(config.routes[1].dead_letter_to, DeadLetterTo::Store);
+    assert_eq!(
+        config.routes[1].settings.dead_letter,
+        DeadLetterTarget::Store
+    );
 }
 
 #[test]

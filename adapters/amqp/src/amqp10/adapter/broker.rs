@@ -6,7 +6,7 @@ use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    Place, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    LossPolicy, Place, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
@@ -233,8 +233,8 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
             route: end.spec.source_route(),
             address: address.into(),
             from: end.config.clone(),
-            stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
-            requires_subscription: end.spec.section.has("delivery"),
+            stops_at_oversize: end.spec.settings.dead_letter == DeadLetterTarget::Stop,
+            requires_subscription: end.spec.loss == LossPolicy::Forbid,
             default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(node)),
             removed_headers: removed_headers(&end.spec),
         }
@@ -242,14 +242,13 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
     let sinks = spec.sinks.iter().map(|end| {
         let mut to = end.config.clone();
         // A header that the route sets is the operator's command, not a sender's.
-        for table in ["headers.set", "headers.compute"] {
-            let headers = end.spec.section.section(table);
-            to.allow_headers.extend(headers.keys().map(str::to_owned));
-        }
+        let headers = &end.spec.headers;
+        let names = headers.set.keys().chain(headers.compute.keys());
+        to.allow_headers.extend(names.cloned());
         NodeSink {
             route: end.spec.sink_route(),
-            needs_subscriber: end.spec.sets_on_unroutable
-                && end.spec.on_unroutable != Unroutable::Drop,
+            needs_subscriber: end.spec.checks_subscribers
+                && end.spec.settings.on_unroutable != Unroutable::Drop,
             address: to.address.as_deref().unwrap_or_default().into(),
             to,
         }

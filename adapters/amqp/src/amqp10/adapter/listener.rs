@@ -261,7 +261,7 @@ fn server_config(
         route: end.spec.sink_route(),
         address: end.config.address.as_str().into(),
         fans_out: end.spec.sink.fan_out,
-        allows_durable: end.spec.dead_letter != DeadLetterTarget::Source,
+        allows_durable: end.spec.settings.dead_letter != DeadLetterTarget::Source,
     });
     Config {
         listener: listener_settings(spec.instance(), &spec.settings),

@@ -261,5 +261,5 @@ pub(crate) fn default_topic(spec: &RouteSpec, address: &str) -> Box<str> {
 
 /// Returns the names in the route's `headers.remove`.
 pub(crate) fn removed_headers(spec: &RouteSpec) -> HeaderNames {
-    spec.section.texts("headers.remove").into_iter().collect()
+    spec.headers.remove.iter().map(String::as_str).collect()
 }

@@ -125,7 +125,7 @@ impl PartialMessage {
         }
     }
 
-    /// Removes the blocks, and returns their content in a buffer of at least `capacity`.
+    /// Removes the blocks, and returns their content in one buffer.
     fn join(&mut self) -> Vec<u8> {
         let mut blocks = self.blocks.drain(..);
         let mut joined = blocks.next().unwrap_or_default();

@@ -59,15 +59,15 @@ impl ConsumerSpec {
             stream: config.stream.as_deref()?.into(),
             config: config.clone(),
             filters: config.distinct_subjects(),
-            in_flight: match route.ordering {
+            in_flight: match route.settings.ordering {
                 // A redelivered message would otherwise arrive after later ones.
                 Ordering::Total => 1,
                 Ordering::PerKey | Ordering::None => {
-                    u32::try_from(route.max_in_flight).unwrap_or(u32::MAX)
+                    u32::try_from(route.settings.max_in_flight).unwrap_or(u32::MAX)
                 }
             },
             // An ordered route cannot share its consumer with other clients.
-            exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
+            exclusive: config.consumer.is_none() || route.settings.ordering != Ordering::None,
             was_bound: false,
             name: match &config.consumer {
                 Some(name) => name.clone(),

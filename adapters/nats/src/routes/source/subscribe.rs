@@ -84,8 +84,12 @@ impl SubjectSource {
         Self {
             subjects: endpoint.config.distinct_subjects(),
             queue: endpoint.config.queue.clone(),
-            max_messages: endpoint.spec.buffer.0,
-            max_bytes: endpoint.spec.buffer.1.min(source.settings().window_bytes),
+            max_messages: endpoint.spec.settings.buffer_messages,
+            max_bytes: endpoint
+                .spec
+                .settings
+                .buffer_bytes
+                .min(source.settings().window_bytes),
             route: endpoint.spec.route.clone(),
             converter,
             source,

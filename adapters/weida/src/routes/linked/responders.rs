@@ -110,7 +110,7 @@ impl Responders {
         let mut code = codes::RESTARTING;
         let mut overdue = pin!(Fuse::terminated());
         let shares = if path == self.config.weida { 1 } else { SHARES };
-        let max_pending = self.route.spec().max_in_flight.div_ceil(shares);
+        let max_pending = self.route.spec().settings.max_in_flight.div_ceil(shares);
         let end = loop {
             // After a reload at either end, the requests in flight still get all their replies.
             if queued.is_closed() {

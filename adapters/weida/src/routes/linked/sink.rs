@@ -67,7 +67,7 @@ impl LinkSink {
         self.opener.remote.add_sink(&completer);
         sink.set_preserves_order(true);
         sink.set_has_own_window(
-            self.purpose != Purpose::Request && !self.route.spec().section.has("max_in_flight"),
+            self.purpose != Purpose::Request && self.route.spec().allows_own_window,
         );
         let resync = Notify::new();
         let streams = async {

@@ -65,7 +65,7 @@ impl LinkSource {
                 name: config.subscription.clone().unwrap_or_default(),
                 filter: config.filters()[0].as_str().to_owned(),
                 // The rest is on its way while the first part is at the destination.
-                prefetch: 4 * route.spec().max_in_flight as u64,
+                prefetch: 4 * route.spec().settings.max_in_flight as u64,
                 is_standby: false,
             }
         };

@@ -160,7 +160,7 @@ impl QueueSink {
     ) {
         // Keys with a refused message, which later messages must not overtake.
         let mut blocked: Vec<(u64, OfferError)> = Vec::new();
-        let retries_unroutable = self.route.spec().on_unroutable == Unroutable::Retry;
+        let retries_unroutable = self.route.spec().settings.on_unroutable == Unroutable::Retry;
         for delivery in batch {
             if self.is_redundant(&delivery.envelope) {
                 self.sink.complete([(delivery.id, Outcome::Filtered)]);

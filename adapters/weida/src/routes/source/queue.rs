@@ -44,7 +44,7 @@ impl QueueSource {
         let filters = config.filters();
         let options = ConsumerOptions {
             // The second half is on its way while the first is at the destination.
-            prefetch: u32::try_from(2 * route.spec().max_in_flight).unwrap_or(u32::MAX),
+            prefetch: u32::try_from(2 * route.spec().settings.max_in_flight).unwrap_or(u32::MAX),
             filter: filters
                 .first()
                 .map_or("", |filter| filter.as_str())

@@ -40,7 +40,7 @@ impl ReplySource {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let route = Arc::clone(&self.route);
         let config = route.spec();
-        let max_pending = config.max_in_flight.min(config.max_pending_replies).max(1);
+        let max_pending = config.settings.max_in_flight;
         let mut unread = FairQueue::<SenderKey, IncomingRequest>::new(max_pending);
         let mut reader = PayloadReader::default();
         let mut pending = PendingRequests::default();

@@ -11,7 +11,7 @@ use weida_engine::adapter::ReadAhead;
 use weida_engine::config::MIB;
 use weida_engine::engine::RouteSettings;
 
-use super::RouteConfig;
+use super::{RouteConfig, RouteOptions};
 
 /// The memory of an idle gateway.
 const IDLE_BYTES: u64 = 16 * MIB;
@@ -41,11 +41,11 @@ struct Pools {
 
 impl Pools {
     /// Returns the pools of `route`, each lowered to `limit` bytes.
-    fn new(route: &RouteConfig, limit: usize) -> Self {
-        let buffer = if route.options.buffer.bytes.is_some() {
-            route.buffer.1
+    fn new(route: &RouteConfig, options: &RouteOptions, limit: usize) -> Self {
+        let buffer = if options.buffer.bytes.is_some() {
+            route.settings.buffer_bytes
         } else {
-            route.buffer.1.min(limit)
+            route.settings.buffer_bytes.min(limit)
         };
         let message = route.route.max_message_bytes;
         let oversized = RouteSettings::MAX_READ_BYTES;
@@ -61,7 +61,7 @@ impl Pools {
             }
             ReadAhead::BytesOfAnySize => (route.source.buffer.1, oversized),
             ReadAhead::Messages(count) => (messages(count), oversized),
-            ReadAhead::MaxInFlight => (messages(route.max_in_flight), oversized),
+            ReadAhead::MaxInFlight => (messages(route.settings.max_in_flight), oversized),
         };
         Self {
             buffer,
@@ -76,11 +76,11 @@ impl Pools {
         if !route.route.is_request {
             sizes.push(RouteSettings::spool_write_bytes(
                 self.buffer,
-                route.overflow,
+                route.settings.overflow,
             ));
         }
-        let report = route.options.report.as_ref();
-        if report.is_some_and(|report| report.min_interval.is_some()) {
+        let report = route.settings.report;
+        if report.is_some_and(|report| !report.interval.is_zero()) {
             sizes.push(self.buffer);
         }
         sizes
@@ -95,14 +95,19 @@ impl Pools {
 }
 
 /// Lowers the pools of `routes` to what a process with this `memory_high` can hold.
-pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
+pub(super) fn apply(
+    routes: &mut [RouteConfig],
+    options: &[RouteOptions],
+    memory_high: Option<u64>,
+) {
     let budget = memory_high.map_or(u64::MAX, |high| {
         MIN_BUDGET.max(high.saturating_sub(IDLE_BYTES) / BUDGET_DIVISOR)
     });
     let total = |limit: usize| {
         let sizes = routes
             .iter()
-            .flat_map(|route| Pools::new(route, limit).sizes(route));
+            .zip(options)
+            .flat_map(|(route, options)| Pools::new(route, options, limit).sizes(route));
         // A pool that cannot be lowered must not starve the others. `check` warns of it.
         sizes
             .map(|size| size.min(limit) as u64)
@@ -115,30 +120,31 @@ pub(super) fn apply(routes: &mut [RouteConfig], memory_high: Option<u64>) {
     }
     let unpaced_read = usize::try_from(budget / UNPACED_READ_DIVISOR).unwrap_or(usize::MAX);
     let unpaced_read = unpaced_read.min(MAX_UNPACED_READ_BYTES);
-    for route in routes {
-        let pools = Pools::new(route, limit);
-        Arc::make_mut(&mut route.spec).buffer.1 = pools.buffer;
-        route.window_bytes = pools.window;
-        route.max_read_bytes = pools.largest_read;
+    for (route, options) in routes.iter_mut().zip(options) {
+        let mut pools = Pools::new(route, options, limit);
         if route.source.read_ahead == ReadAhead::BytesWithinShare {
             let largest = pools.largest_read.min(unpaced_read);
-            route.max_read_bytes = largest.max(route.route.max_message_bytes);
+            pools.largest_read = largest.max(route.route.max_message_bytes);
         }
+        let settings = &mut Arc::make_mut(&mut route.spec).settings;
+        settings.buffer_bytes = pools.buffer;
+        settings.window_bytes = pools.window;
+        settings.max_read_bytes = pools.largest_read;
     }
 }
 
 /// Returns the most payload bytes that `routes` hold in memory, except for what their sources
 /// [read whole](weida_engine::adapter::SourceCaps::reads_whole).
-pub(super) fn max_bytes(routes: &[RouteConfig]) -> u64 {
+pub(in crate::config) fn max_bytes(routes: &[RouteConfig]) -> u64 {
     routes.iter().map(own_bytes).fold(0, u64::saturating_add)
 }
 
 /// Returns the most payload bytes in the pools of a route.
 fn own_bytes(route: &RouteConfig) -> u64 {
     let pools = Pools {
-        buffer: route.buffer.1,
-        window: route.window_bytes,
-        largest_read: route.max_read_bytes,
+        buffer: route.settings.buffer_bytes,
+        window: route.settings.window_bytes,
+        largest_read: route.settings.max_read_bytes,
     };
     // Each pool can exceed its size by one message.
     let message = route.route.max_message_bytes as u64;

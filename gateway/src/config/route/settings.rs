@@ -1,0 +1,105 @@
+//! Resolves the settings of a route's engine.
+
+use std::time::Duration;
+
+use weida_engine::adapter::DeadLetterOverflow;
+use weida_engine::config::{Count, Size};
+use weida_engine::engine::{
+    DeadLetterTarget, DedupSettings, Rate, ReportSettings, RequestSettings, RouteSettings,
+};
+use weida_engine::{DeliveryClass, Route};
+
+use super::guarantee::RouteDraft;
+use super::{DeadLetterBounds, DeadLetterTo};
+
+impl RouteDraft {
+    pub(super) fn dead_letter_bounds(&self) -> DeadLetterBounds {
+        DeadLetterBounds::new(&self.options.dead_letter, self.source.dead_letter_overflow)
+    }
+
+    /// Returns the engine's settings, except those that depend on the store and on other routes.
+    pub(super) fn settings(&self, route: &Route) -> RouteSettings {
+        let options = &self.options;
+        let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
+        let idempotent = options.idempotent && !at_most_once;
+        let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
+        let has_attempt_timeout = attempt_timeout.is_some()
+            || self.sink.times_out_request_attempts && !self.source.unbounded_peer_latency;
+        let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
+        let source_keeps_unacked =
+            self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
+        let (request_timeout, message_timeout) = if route.is_request {
+            (route.timeout, None)
+        } else {
+            (None, route.timeout)
+        };
+        let retry = options.retry;
+        RouteSettings {
+            requests: request_timeout.map(|timeout| RequestSettings {
+                timeout,
+                idempotent,
+                attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
+            }),
+            at_most_once,
+            keeps_received: self.keeps_received(),
+            source_is_queue: self.source.is_queue,
+            keeps_until_sent: !at_most_once
+                || self.keeps_received()
+                || source_keeps_unacked && !self.accepts_loss(),
+            buffer_messages: options
+                .buffer
+                .messages
+                .map_or(self.source.buffer.0, Count::get),
+            buffer_bytes: options.buffer.bytes.map_or(self.source.buffer.1, Size::get),
+            window_bytes: self.source.buffer.1,
+            max_message_bytes: route.max_message_bytes,
+            max_read_bytes: route.max_message_bytes,
+            max_in_flight: if route.is_request {
+                options
+                    .max_in_flight
+                    .get()
+                    .min(options.max_pending_replies.get())
+            } else {
+                options.max_in_flight.get()
+            },
+            overflow: self.overflow(),
+            store_first: self.is_acked_by_store(route.ack_on),
+            fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
+            acks_in_order: self.source.acks_in_order,
+            ordering: options.ordering,
+            timeout: message_timeout,
+            unresponsive_after: attempt_timeout,
+            backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
+            on_unroutable: self.on_unroutable(),
+            dead_letter: match self.dead_letter_to() {
+                DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
+                DeadLetterTo::Stop => DeadLetterTarget::Stop,
+                DeadLetterTo::Broker => DeadLetterTarget::Source,
+                DeadLetterTo::Discard => DeadLetterTarget::Discard,
+            },
+            refuse_when_dead_letters_full: self.dead_letter_bounds().on_full
+                == DeadLetterOverflow::Refuse,
+            max_attempts: options.dead_letter.max_attempts.as_u32(),
+            rate: options.rate_limit.and_then(|rate| {
+                let per_second = rate.per_second.get();
+                let burst = match rate.burst.map_or(0, |burst| burst.as_u32()) {
+                    0 => (per_second / 10.0).max(1.0) as u32,
+                    burst => burst,
+                };
+                Rate::new(per_second, burst)
+            }),
+            dedup: options.dedup.as_ref().map(|dedup| DedupSettings {
+                window: dedup.window.get(),
+                entries: dedup.entries.get(),
+                header: dedup.header.as_str().into(),
+            }),
+            report: options.report.as_ref().map(|report| ReportSettings {
+                interval: report
+                    .min_interval
+                    .map_or(Duration::ZERO, |time| time.get()),
+                max_topics: report.max_topics.get(),
+            }),
+            ..RouteSettings::default()
+        }
+    }
+}
