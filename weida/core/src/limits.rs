@@ -58,7 +58,7 @@ pub struct Limits {
     pub flow_early_bytes: usize,
     /// How long such early datagrams are buffered. Default 1 s.
     pub flow_early_hold: Duration,
-    /// Congestion controller. Default CUBIC.
+    /// Congestion controller. Default [`Congestion::CubicWestwood`].
     pub congestion: Congestion,
     /// Timeout in milliseconds for reading a stream's preamble (magic byte, frame kind and header
     /// length), and separately for reading its header. It starts again if 4 KiB have arrived on the
@@ -124,7 +124,7 @@ impl Default for Limits {
             flow_queue_bytes: 16_384,
             flow_early_bytes: 4096,
             flow_early_hold: Duration::from_secs(1),
-            congestion: Congestion::Cubic,
+            congestion: Congestion::CubicWestwood,
             header_timeout_ms: 10_000,
             max_header_streams: 64,
         }
@@ -134,9 +134,11 @@ impl Default for Limits {
 /// A QUIC congestion controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Congestion {
-    /// RFC 9438, loss-based. As in TCP Westwood+, a loss does not shrink the window below what the
-    /// line has just carried without a queue.
+    /// CUBIC with the window of TCP Westwood+ as its floor: a loss does not shrink the window below
+    /// what the line has just carried without a queue. On a lossy line, it takes more than TCP does.
     #[default]
+    CubicWestwood,
+    /// RFC 9438, loss-based. It treats every loss as congestion.
     Cubic,
     /// RFC 9002 section 7, loss-based and conservative.
     NewReno,
@@ -203,7 +205,7 @@ mod tests {
         assert_eq!(seconds.map(|duration| duration.as_secs()), [10, 30, 1]);
         assert_eq!(
             (limits.path_report, limits.congestion),
-            (false, Congestion::Cubic)
+            (false, Congestion::CubicWestwood)
         );
         assert_eq!(limits.worst_case_header_memory(), 1 << 20);
         assert!(!limits.flows_enabled());

@@ -130,11 +130,14 @@ fn transport(limits: &Limits) -> TransportConfig {
     mtu.interval(MTU_SEARCH_INTERVAL);
     config.mtu_discovery_config(Some(mtu));
 
+    let mut cubic = CubicConfig::default();
+    cubic.initial_window(INITIAL_WINDOW_BYTES);
     match limits.congestion {
-        Congestion::Cubic => {
-            let mut cubic = CubicConfig::default();
-            cubic.initial_window(INITIAL_WINDOW_BYTES);
+        Congestion::CubicWestwood => {
             config.congestion_controller_factory(Arc::new(CubicWestwoodFactory(Arc::new(cubic))));
+        }
+        Congestion::Cubic => {
+            config.congestion_controller_factory(Arc::new(cubic));
         }
         Congestion::NewReno => {
             let mut new_reno = NewRenoConfig::default();

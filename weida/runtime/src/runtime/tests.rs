@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::time::Duration;
 
-use quinn::congestion::{Bbr, Controller, NewReno};
+use quinn::congestion::{Bbr, Controller, Cubic, NewReno};
 use tempfile::TempDir;
 use weida_core::{Congestion, Limits};
 
@@ -92,7 +92,8 @@ async fn configured_congestion_controller_is_used() {
     let is_expected = |controller: Box<dyn Controller>, expected: Congestion| {
         let controller = controller.into_any();
         match expected {
-            Congestion::Cubic => controller.is::<CubicWestwood>(),
+            Congestion::CubicWestwood => controller.is::<CubicWestwood>(),
+            Congestion::Cubic => controller.is::<Cubic>(),
             Congestion::NewReno => controller.is::<NewReno>(),
             Congestion::Bbr => controller.is::<Bbr>(),
         }
@@ -101,7 +102,12 @@ async fn configured_congestion_controller_is_used() {
         congestion,
         ..Limits::default()
     };
-    for congestion in [Congestion::Cubic, Congestion::NewReno, Congestion::Bbr] {
+    for congestion in [
+        Congestion::CubicWestwood,
+        Congestion::Cubic,
+        Congestion::NewReno,
+        Congestion::Bbr,
+    ] {
         let pair = RuntimePair::connect(
             limits_with(congestion),
             limits_with(congestion),
