@@ -130,7 +130,7 @@ pub async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
     let connector = connector.map(TlsConnector::from).map_err(|error| {
         Disconnect::new(
             DisconnectKind::Tls,
-            "failed to load the TLS files for this broker",
+            "failed to load the TLS files for this server",
         )
         .with_detail(error)
         .broken()
@@ -157,17 +157,17 @@ impl Disconnect {
         }
         let reason = match cause {
             Some(InvalidCertificate(CertificateError::BadSignature)) => {
-                "the broker does not have its certificate's key, or the key is RSA with fewer than \
+                "the server does not have its certificate's key, or the key is RSA with fewer than \
                  2048 bits"
             }
-            Some(InvalidCertificate(_)) => "the broker's certificate is not trusted",
+            Some(InvalidCertificate(_)) => "the server's certificate is not trusted",
             Some(PeerIncompatible(_) | AlertReceived(AlertDescription::ProtocolVersion)) => {
-                "the broker offers no compatible TLS 1.2 or 1.3 configuration"
+                "the server offers no compatible TLS 1.2 or 1.3 configuration"
             }
             Some(AlertReceived(AlertDescription::CertificateRequired)) => {
-                "the broker requires a client certificate"
+                "the server requires a client certificate"
             }
-            _ => "the TLS handshake with the broker failed",
+            _ => "the TLS handshake with the server failed",
         };
         Self::new(DisconnectKind::Tls, reason).with_detail(error)
     }

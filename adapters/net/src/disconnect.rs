@@ -109,7 +109,7 @@ impl Disconnect {
     /// The attempt took longer than `connect_timeout`.
     pub const TIMED_OUT: Self = Self::new(
         DisconnectKind::Unreachable,
-        "the broker did not respond within connect_timeout",
+        "the server did not respond within connect_timeout",
     );
 
     /// Creates a transient error. It is retried with backoff, or immediately if it was requested.

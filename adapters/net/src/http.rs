@@ -115,7 +115,7 @@ pub enum HttpError {
     /// The request was not sent.
     #[error(
         "cannot connect: {}{}",
-        .0.reason.replace("broker", "server"),
+        .0.reason,
         .0.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default()
     )]
     Connect(Disconnect),

@@ -80,12 +80,12 @@ pub fn configure_socket(socket: impl AsFd) {
 
 fn unreachable(error: &io::Error) -> Disconnect {
     let reason = match error.kind() {
-        io::ErrorKind::ConnectionRefused => "the broker cannot be reached: connection refused",
-        io::ErrorKind::NotFound => "the broker cannot be reached: host name not found",
+        io::ErrorKind::ConnectionRefused => "the server cannot be reached: connection refused",
+        io::ErrorKind::NotFound => "the server cannot be reached: host name not found",
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "the broker cannot be reached: no route to host"
+            "the server cannot be reached: no route to host"
         }
-        _ => "the broker cannot be reached",
+        _ => "the server cannot be reached",
     };
     let disconnect = Disconnect::new(DisconnectKind::Unreachable, reason);
     match error.kind() {

@@ -11,7 +11,7 @@ pub(crate) fn explain(error: &KrafkaError) -> Disconnect {
     let of_route = |reason| Disconnect::new(Unsupported, reason).route_only();
     let problem = match error {
         KrafkaError::Auth { message, .. } if message.contains("TLS handshake") => {
-            Disconnect::new(Tls, "the TLS handshake with the broker failed")
+            Disconnect::new(Tls, "the TLS handshake with the server failed")
         }
         KrafkaError::Auth { message, .. } if message.contains("IllegalSaslState") => {
             Disconnect::new(Refused, "the listener expects no login; remove it").broken()
@@ -23,7 +23,7 @@ pub(crate) fn explain(error: &KrafkaError) -> Disconnect {
         }
         KrafkaError::Auth { .. } => Disconnect::new(Refused, "the login at the broker failed"),
         KrafkaError::Network(_) | KrafkaError::Timeout { .. } => {
-            Disconnect::new(Unreachable, "the broker cannot be reached")
+            Disconnect::new(Unreachable, "the server cannot be reached")
         }
         KrafkaError::Broker { code, .. } => match code {
             ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId => {

@@ -63,7 +63,7 @@ impl Dial for MemoryDial {
         self.dials.fetch_add(1, Ordering::Relaxed);
         let (client_side, broker_side) = tokio::io::duplex(1 << 20);
         let to_error =
-            |_| Disconnect::new(DisconnectKind::Unreachable, "the broker cannot be reached");
+            |_| Disconnect::new(DisconnectKind::Unreachable, "the server cannot be reached");
         self.streams
             .send((addr.clone(), broker_side))
             .await

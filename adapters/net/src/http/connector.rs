@@ -193,7 +193,7 @@ impl HttpConnector {
             return Ok(Box::new(self.open_socket(url).await?));
         }
         let (tls, name) = self.load_tls(&url.host).await.map_err(|error| {
-            let reason = "failed to load the TLS files for this broker";
+            let reason = "failed to load the TLS files for this server";
             Disconnect::new(DisconnectKind::Tls, reason)
                 .with_detail(error)
                 .broken()

@@ -20,8 +20,8 @@ use crate::expiry::not_after;
 use crate::pin::Pin;
 use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
-const EXPIRED: &str = "the broker's certificate has expired";
-const NOT_VALID_YET: &str = "the broker's certificate is not valid yet; check the system clock";
+const EXPIRED: &str = "the server's certificate has expired";
+const NOT_VALID_YET: &str = "the server's certificate is not valid yet; check the system clock";
 
 /// A refused certificate: the cause, and the pin that would accept it.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ impl ServerCertVerifier for BrokerVerifier {
         let (reason, cause) = match (is_trusted, self.pins.is_empty()) {
             (true, true) if not_after(certificate).is_none_or(|end| end < time) => (EXPIRED, None),
             (true, _) => return Ok(ServerCertVerified::assertion()),
-            (false, false) => ("the broker's certificate does not match `tls.pin`", None),
+            (false, false) => ("the server's certificate does not match `tls.pin`", None),
             (false, true) => match self.verify_chain(certificate, intermediates, name, now) {
                 Ok(()) => return Ok(ServerCertVerified::assertion()),
                 Err(error) => explain(certificate, &error),
@@ -122,7 +122,7 @@ impl ServerCertVerifier for BrokerVerifier {
         let detail = if reason == NOT_VALID_YET {
             format!("it shows {}", humantime::format_rfc3339_seconds(time))
         } else {
-            format!("if this is your broker's key, set tls.pin = '{pin}'{cause}")
+            format!("if this is your server's key, set tls.pin = '{pin}'{cause}")
         };
         let refusal = CertificateRefusal { reason, detail };
         Err(rustls::Error::Other(OtherError(Arc::new(refusal))))
@@ -173,9 +173,9 @@ impl ServerCertVerifier for BrokerVerifier {
 /// Returns why webpki refused a certificate, and its own words where they add names or dates.
 fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<String>) {
     use CertificateError as Cause;
-    const UNTRUSTED: &str = "the broker's certificate is not trusted";
+    const UNTRUSTED: &str = "the server's certificate is not trusted";
     if is_version_1(certificate) {
-        let reason = "the broker's certificate is X.509 version 1, which names no host and cannot \
+        let reason = "the server's certificate is X.509 version 1, which names no host and cannot \
                       be verified with a CA";
         return (reason, None);
     }
@@ -189,21 +189,21 @@ fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<S
         }
         Cause::NotValidForName | Cause::NotValidForNameContext { .. } => {
             if !has_alternative_name(certificate) {
-                let reason = "the broker's certificate has no subjectAltName, so it does not \
+                let reason = "the server's certificate has no subjectAltName, so it does not \
                               match the host name";
                 return (reason, None);
             }
-            "the broker's certificate does not match the host name"
+            "the server's certificate does not match the host name"
         }
         Cause::UnknownIssuer => {
-            let reason = "the broker's certificate is not trusted, because its issuer is not among \
+            let reason = "the server's certificate is not trusted, because its issuer is not among \
                           the CAs (`tls.ca_file`)";
             return (reason, None);
         }
         Cause::Other(OtherError(other))
             if matches!(other.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
         {
-            let reason = "the broker's certificate is not trusted, because it is self-signed or a \
+            let reason = "the server's certificate is not trusted, because it is self-signed or a \
                           CA's, and is not in `tls.ca_file`";
             return (reason, None);
         }

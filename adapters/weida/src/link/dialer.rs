@@ -409,7 +409,7 @@ impl Dialer {
         let port = self.address.port.unwrap_or(DEFAULT_PORT);
         let socket = weida_net::dial_link(&self.address.host, port, &self.settings)
             .await
-            .map_err(|error| error.to_string().replace("the broker", "the port"))?;
+            .map_err(|error| error.to_string())?;
         let dialed = self
             .runtime
             .dial_tunnel(

@@ -180,7 +180,7 @@ bind = "127.0.0.1:{admin}"
     assert!(out.contains("broker plant: connected, MQTT 5"), "{out}");
     let port = free_port();
     let (code, _, stderr) = check(&broker(port), &["--connect"]).await;
-    let refused = "broker plant: the broker cannot be reached: connection refused";
+    let refused = "broker plant: the server cannot be reached: connection refused";
     assert!(
         code == Some(6) && stderr.contains(refused),
         "{code:?} {stderr}"

@@ -180,7 +180,7 @@ async fn bridges_run_concurrently_and_report_why_a_broker_is_disconnected() {
     let mut second = start_bridge(state.path(), &arguments("b")).await;
     assert_prints(
         &first,
-        "dropped 0; mqtt://127.0.0.1:1: the broker cannot be reached",
+        "dropped 0; mqtt://127.0.0.1:1: the server cannot be reached",
     )
     .await;
     second.signal(Signal::Hup).unwrap();

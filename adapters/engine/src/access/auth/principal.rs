@@ -91,13 +91,14 @@ impl PrincipalPattern {
     }
 }
 
+/// The forms of a [`PrincipalPattern`], for error messages.
+const FORMS: &str = "`user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
+                     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*`, `group:NAME`, \
+                     `claim:NAME=VALUE` or `anonymous`";
+
 /// The error for a text that is not a [`PrincipalPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
-     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*`, `group:NAME`, `claim:NAME=VALUE` \
-     or `anonymous`"
-)]
+#[error("expected {FORMS}")]
 pub struct InvalidPrincipal;
 
 impl FromStr for PrincipalPattern {
@@ -164,9 +165,9 @@ impl FromStr for PrincipalPattern {
 impl<'de> Deserialize<'de> for PrincipalPattern {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        text.parse().map_err(|error: InvalidPrincipal| {
+        text.parse().map_err(|InvalidPrincipal| {
             let help = if text.contains([':', '*']) || text.is_empty() {
-                error.to_string().replacen("expected", "write", 1)
+                format!("write {FORMS}")
             } else {
                 format!("write \"user:{text}\" for the user of this name")
             };
