@@ -6,7 +6,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `membership` | This gateway's view of the cluster, with its alarms and metrics |
-//! | `notes` | Shares bans, failed logins and the digests of the configuration |
+//! | `notes` | Shares bans and the digests of the configuration |
 //! | `copy` | The local copy of the store |
 //! | `gateway_id` | The ID that the active gateway uses at brokers |
 //! | `network`, `address` | Detects that another gateway's process has ended |
@@ -36,8 +36,6 @@ use tracing::info;
 use weida_cluster::{ClusterError, ClusterStatus, Coordinator, Ownership, Profile, retry};
 use weida_engine::GatewayId;
 use weida_engine::cluster::{LogError, LogPart, ReplicatedLog};
-use weida_engine::store::key_hash;
-use zeroize::Zeroizing;
 
 use self::copy::CopyFolder;
 pub use self::membership::metrics::ALL as METRICS;
@@ -119,7 +117,7 @@ impl Cluster {
         let transport =
             Transport::start(self.lease, addresses, key_of(&resources)?, observed.clone());
         let transport = Box::pin(transport).await?;
-        let mut profile = self.profile(&resources, startup.admin.address())?;
+        let mut profile = self.profile(&resources, startup.admin.address());
         profile.address = Some(transport.address.clone());
         profile.lock_id = data_dir.lock_id();
         let cluster = &self.settings.name;
@@ -226,28 +224,21 @@ impl Cluster {
         })
     }
 
-    /// Returns the description of this gateway, without an address. Also derives the secret of the
-    /// failed logins from its key.
-    fn profile(&self, resources: &Resources, admin: SocketAddr) -> Result<Profile, RunError> {
+    /// Returns the description of this gateway, without an address.
+    fn profile(&self, resources: &Resources, admin: SocketAddr) -> Profile {
         let config = &self.config;
-        let state = &resources.state;
-        // The private key is the last block. The certificates may differ between the gateways.
-        let pem = Zeroizing::new(key_of(resources)?.to_pem().map_err(fatal)?);
-        let key = pem.rsplit("-----BEGIN").next().unwrap_or_default();
-        let secret = key_hash(&[b"login throttle", key.as_bytes()]);
-        state.bans().security().set_throttle_secret(secret);
-        let fingerprint = state.fingerprint_text();
+        let fingerprint = resources.state.fingerprint_text();
         let settings = [
             ("`gateway.name`", config.gateway.name.clone()),
             ("the key in `identity.key_file`", fingerprint),
             ("`cluster.lease`", format!("{:?}", self.lease)),
         ];
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        Ok(Profile {
+        Profile {
             name: format!("{} ({admin})", host.trim()),
             settings: settings.map(|(key, value)| (key.to_owned(), value)).into(),
             ..Profile::default()
-        })
+        }
     }
 
     /// Reads the bounds of the cluster's members log, which creates that log if necessary.

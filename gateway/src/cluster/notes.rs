@@ -1,5 +1,5 @@
 //! The operator state that a gateway shares in its announcements: the digests of its configuration,
-//! failed logins, and bans.
+//! and bans.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -11,7 +11,6 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use weida_cluster::ClusterStatus;
-use weida_engine::access::auth::SharedFailures;
 use weida_engine::adapter::members::{GatewayPhase, GatewayView};
 use weida_engine::store::key_hash;
 
@@ -32,7 +31,6 @@ const COMPARED_TABLES: [&str; 6] = ["acl", "broker", "credential", "listener", "
 struct OperatorState {
     /// The hash of each of the [`COMPARED_TABLES`].
     configuration: BTreeMap<String, String>,
-    failures: Vec<SharedFailures>,
     /// The hash of all records of bans.
     bans_hash: [u8; 16],
     /// Some of these records, while another gateway has a different hash.
@@ -98,10 +96,7 @@ pub(super) async fn exchange(
         let mut others = status.borrow().gateways.clone();
         others.retain(|gateway| !gateway.is_self && gateway.state != GatewayPhase::Silent);
         let others = Vec::from_iter(others.iter().map(OperatorState::of));
-        // A flood of logins must not cause more announcements than there are ticks.
         if is_tick {
-            let failures = others.iter().flat_map(|other| other.failures.clone());
-            own.failures = bans.security().exchange_failures(failures);
             offset = (offset + BAN_PAGE) % records.borrow().len().next_multiple_of(BAN_PAGE).max(1);
         }
         let loaded = state.reloads().loaded();

@@ -28,4 +28,3 @@ pub use self::login::{Authenticator, ClientInfo, Login, LoginError, address_grou
 pub use self::principal::{InvalidPrincipal, PrincipalKind, PrincipalPattern};
 pub use self::security::{Registration, Revocation, Security};
 pub use self::selector::{Ban, ClientSelector, InvalidSelector};
-pub use self::throttle::SharedFailures;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use super::scram::Verifier;
-use super::throttle::{Attempt, LoginThrottle, SharedFailures};
+use super::throttle::{Attempt, LoginThrottle};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Identity, Login, LoginError};
 use crate::config::{AuthMethod, Limits};
 
@@ -158,27 +158,6 @@ impl Security {
     pub fn record_failure(&self, login: &Login<'_>) {
         let mut throttle = self.throttle.lock();
         throttle.record_failure(login, &self.limits.read(), Instant::now());
-    }
-
-    /// Sets the key of the hashes in [`SharedFailures`], which all gateways of a cluster must have.
-    /// Call this before the first login.
-    pub fn set_throttle_secret(&self, secret: [u8; 16]) {
-        self.throttle.lock().secret = u128::from_be_bytes(secret);
-    }
-
-    /// Counts the failed logins of other gateways, and returns the entries with the most failures
-    /// for them. Repeating an entry has no effect.
-    pub fn exchange_failures(
-        &self,
-        others: impl Iterator<Item = SharedFailures>,
-    ) -> Vec<SharedFailures> {
-        let mut throttle = self.throttle.lock();
-        throttle.exchange(
-            others,
-            &self.limits.read(),
-            Instant::now(),
-            SystemTime::now(),
-        )
     }
 
     /// See [`Authenticator::scram`].

@@ -11,18 +11,13 @@
 //! | was rejected in it | rejected again, without a check |
 //! | was accepted before | checked; if it is short, only until [`MAX_REFUSED`] other tokens were refused |
 //! | is any other | checked in its turn. A wrong one delays the next turn by [`TURN`]. |
-//!
-//! The gateways of a cluster exchange their entries, so that a guess counts on all of them.
 
-use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash, RandomState};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 use super::{Login, LoginError, address_group};
@@ -47,25 +42,10 @@ const MAX_REFUSED: u32 = 256;
 /// The length from which a random token cannot be guessed at any rate.
 const LONG_TOKEN_BYTES: usize = 20;
 
-/// The most entries that a gateway passes to the others, and the most passwords of each.
-const MAX_SHARED: usize = 128;
-const MAX_SHARED_PASSWORDS: usize = 8;
-
-/// The recent failed logins of one user at one address, as gateways exchange them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SharedFailures {
-    key: u64,
-    /// The end of the window or lockout, in seconds since the Unix epoch.
-    until: u64,
-    count: u32,
-    passwords: Vec<u32>,
-}
-
 /// The recent failures of each user at each address. It stores only keyed hashes.
-#[derive(SmartDefault)]
+#[derive(Default)]
 pub(super) struct LoginThrottle {
-    #[default(u128::from(RandomState::new().hash_one(0)) << 64 | u128::from(RandomState::new().hash_one(1)))]
-    pub(super) secret: u128,
+    hasher: RandomState,
     entries: HashMap<u64, Failures>,
     /// The newer and the older half of the accepted tokens.
     tokens: [HashSet<u64>; 2],
@@ -99,9 +79,9 @@ impl fmt::Debug for LoginThrottle {
 }
 
 impl Failures {
-    fn new(until: Instant, now: Instant) -> Self {
+    fn new(now: Instant) -> Self {
         Self {
-            until,
+            until: now + WINDOW,
             count: 0,
             is_locked: false,
             passwords: SmallVec::new(),
@@ -130,18 +110,15 @@ impl Failures {
 }
 
 impl LoginThrottle {
-    fn hash(&self, value: impl Hash) -> u64 {
-        BuildHasherDefault::<DefaultHasher>::default().hash_one((self.secret, value))
-    }
-
     fn key(&self, login: &Login<'_>) -> u64 {
         let address = address_group(login.client.address);
         let listener = login.user.is_empty().then_some(login.client.listener);
-        self.hash((address, login.tenant, login.user, listener))
+        self.hasher
+            .hash_one((address, login.tenant, login.user, listener))
     }
 
     fn secret(&self, login: &Login<'_>) -> u64 {
-        self.hash((self.key(login), login.password))
+        self.hasher.hash_one((self.key(login), login.password))
     }
 
     /// Exempts an accepted token from the lockouts of its address, and returns its turn.
@@ -198,75 +175,23 @@ impl LoginThrottle {
         for half in &mut self.tokens {
             half.remove(&secret);
         }
-        let failures = self.entry(self.key(login), now + WINDOW, now);
+        let failures = self.entry(self.key(login), now);
         failures.add(secret as u32, limits, now);
     }
 
-    /// Returns the current entry of `key`. A new one lasts `until` then.
-    fn entry(&mut self, key: u64, until: Instant, now: Instant) -> &mut Failures {
+    /// Returns the current entry of `key`.
+    fn entry(&mut self, key: u64, now: Instant) -> &mut Failures {
         if self.entries.len() >= MAX_ENTRIES {
             self.make_room(now);
         }
         let failures = self
             .entries
             .entry(key)
-            .or_insert_with(|| Failures::new(until, now));
+            .or_insert_with(|| Failures::new(now));
         if failures.until <= now {
-            *failures = Failures::new(until, now);
+            *failures = Failures::new(now);
         }
         failures
-    }
-
-    /// Merges the entries of `others`, and returns those with the most failures.
-    pub(super) fn exchange(
-        &mut self,
-        others: impl Iterator<Item = SharedFailures>,
-        limits: &Limits,
-        now: Instant,
-        clock: SystemTime,
-    ) -> Vec<SharedFailures> {
-        let clock = clock.duration_since(UNIX_EPOCH).unwrap_or_default();
-        for other in others {
-            let rest = Duration::from_secs(other.until).saturating_sub(clock);
-            if rest.is_zero() {
-                continue;
-            }
-            let until = now + rest.min(WINDOW.max(limits.login_ban.get()));
-            let failures = self.entry(other.key, until, now);
-            if !failures.is_locked && other.count >= limits.login_failures_per_user.as_u32() {
-                failures.is_locked = true;
-                failures.until = until;
-            }
-            // A password that cannot be remembered would count again at each exchange.
-            for password in other.passwords {
-                if failures.passwords.len() < MAX_REMEMBERED {
-                    failures.add(password, limits, now);
-                }
-            }
-            failures.count = failures.count.max(other.count);
-        }
-        self.entries.retain(|_, failures| now < failures.until);
-        let mut entries = Vec::from_iter(&self.entries);
-        let rank = |(key, failures): &(&u64, &Failures)| (Reverse(failures.count), **key);
-        if entries.len() > MAX_SHARED {
-            entries.select_nth_unstable_by_key(MAX_SHARED, rank);
-            entries.truncate(MAX_SHARED);
-        }
-        entries.sort_unstable_by_key(rank);
-        let share = |(key, failures): (&u64, &Failures)| SharedFailures {
-            key: *key,
-            // The margin keeps a time that came from another gateway from being rounded down again.
-            until: (clock + (failures.until - now) + Duration::from_millis(100)).as_secs(),
-            count: failures.count,
-            passwords: Vec::from_iter(
-                failures
-                    .passwords
-                    .iter()
-                    .copied()
-                    .take(MAX_SHARED_PASSWORDS),
-            ),
-        };
-        entries.into_iter().map(share).collect()
     }
 
     /// Frees a quarter of the table. The entries with the fewest failures go first, so that a
@@ -284,38 +209,6 @@ impl LoginThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn guesses_at_two_gateways_add_up_once_and_the_lockout_ends() {
-        let limits = Limits::default();
-        let start = Instant::now();
-        let mut gateways = [(); 2].map(|()| LoginThrottle {
-            secret: 7,
-            ..LoginThrottle::default()
-        });
-        let login = |password| Login {
-            user: "ann",
-            password,
-            ..Login::default()
-        };
-        let mut shared = Vec::new();
-        // The second password is tried at both gateways.
-        let guesses: [&[u8]; 6] = [b"1", b"2", b"2", b"3", b"4", b"5"];
-        for second in 0..80 {
-            let elapsed = Duration::from_secs(second as u64);
-            let now = start + elapsed;
-            let clock = UNIX_EPOCH + elapsed;
-            if let Some(password) = guesses.get(second) {
-                gateways[second % 2].record_failure(&login(password), &limits, now);
-            }
-            for index in [second % 2, 1 - second % 2] {
-                shared = gateways[index].exchange(shared.into_iter(), &limits, now, clock);
-                let is_locked = gateways[index].is_locked(&login(b"right"), now);
-                assert_eq!(is_locked, (5..65).contains(&second), "{second} s");
-            }
-        }
-        assert_eq!(shared, []);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn flood_of_names_stays_bounded_and_keeps_a_lockout() {
