@@ -104,7 +104,7 @@ impl Adapter for Amqp091Broker {
             caps.filters.clear();
         }
         let declares_stream = |queue: &super::config::Queue| queue.kind == QueueKind::Stream;
-        let is_stream = source.stream_offset.is_some()
+        let is_stream = source.start.is_some()
             || source.declare.as_ref().is_some_and(declares_stream)
             || source
                 .arguments
@@ -124,7 +124,7 @@ impl Adapter for Amqp091Broker {
                 caps.native_dead_letters = NativeDeadLetters::Yes;
             }
         }
-        if source.stream_offset.is_some() {
+        if source.start.is_some() {
             caps.native_dead_letters = NativeDeadLetters::No;
         }
         caps

@@ -89,11 +89,11 @@ pub struct SourceConfig {
     /// The properties to declare the queue with.
     pub declare: Option<Queue>,
     /// How the gateway prepares the queue when it connects. The default is `declare` with a
-    /// `declare` table, `passive` with only `stream_offset`, and otherwise `if-missing`.
+    /// `declare` table, `passive` with only `start`, and otherwise `if-missing`.
     pub topology: Option<TopologyMode>,
     /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset. The route
     /// then continues at its stored position, until this key changes to `"first"` or an offset.
-    pub stream_offset: Option<StreamOffset>,
+    pub start: Option<StreamOffset>,
 }
 
 /// `to` at an AMQP 0-9-1 broker.

@@ -34,8 +34,8 @@ pub struct QueueSource {
     pub owns_queue: bool,
     /// See [`SourceConfig::prefetch`].
     pub prefetch: u16,
-    /// See [`SourceConfig::stream_offset`].
-    pub stream_offset: Option<StreamOffset>,
+    /// See [`SourceConfig::start`].
+    pub start: Option<StreamOffset>,
     /// See [`SourceConfig::arguments`].
     pub arguments: BTreeMap<String, Argument>,
 }
@@ -67,8 +67,8 @@ impl QueueSource {
             owns_queue: false,
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),
-            stream_offset: config
-                .stream_offset
+            start: config
+                .start
                 .or_else(|| is_stream.then_some(StreamOffset::Next)),
             arguments: config.arguments.clone(),
         }
@@ -147,7 +147,7 @@ impl SourceConfig {
     }
 
     pub(crate) fn topology(&self) -> Topology {
-        let is_stream = self.stream_offset.is_some();
+        let is_stream = self.start.is_some();
         let mut queue = self.declare.clone().unwrap_or_default();
         queue.name = self.queue_name().into();
         if is_stream && self.declare.is_none() {

@@ -32,7 +32,7 @@ struct PositionRow {
     position: Position,
     /// The addresses of the broker, each with its virtual host.
     addresses: Vec<String>,
-    /// The route's `stream_offset` when the row was written. See `explicit_offset`.
+    /// The route's `start` when the row was written. See `explicit_offset`.
     configured: Option<u64>,
 }
 
@@ -108,7 +108,7 @@ impl PositionStore {
         let configured = explicit_offset(stream.configured);
         let mut changes = stream.changes.subscribe();
         match self.load().await {
-            // The operator rewinds a route by changing `stream_offset`.
+            // The operator rewinds a route by changing `start`.
             Ok(Some(row)) if configured.is_some() && configured != row.configured => {}
             // The broker may only have moved, and then starting at the end would skip the backlog.
             Ok(Some(row)) if !self.is_same_broker(&row) => {
@@ -136,7 +136,7 @@ impl PositionStore {
     }
 }
 
-/// Returns the offset that `stream_offset` names, unless it is relative to the end.
+/// Returns the offset that `start` names, unless it is relative to the end.
 const fn explicit_offset(configured: Option<StreamOffset>) -> Option<u64> {
     match configured {
         Some(StreamOffset::First) => Some(0),

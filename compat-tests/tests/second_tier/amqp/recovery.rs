@@ -73,7 +73,7 @@ async fn stream_is_resumed_after_a_stop_a_kill_and_its_recreation(rabbit: &Rabbi
     let create = || client.queue_with("log", headers("x-queue-type", text("stream")));
     create().await;
     let routes = READERS.map(|reader| {
-        let from = format!("broker = '{reader}', queue = 'log', stream_offset = 'next'");
+        let from = format!("broker = '{reader}', queue = 'log', start = 'next'");
         route(
             reader,
             &from,
@@ -209,7 +209,7 @@ async fn filters_priority_and_original_exchange_are_applied(rabbit: &Rabbit) {
     }
     client.queue("ranked").await;
     client.exchange("origin", "copy.#").await;
-    let stream = "queue = 'mixed', stream_offset = 'first'";
+    let stream = "queue = 'mixed', start = 'first'";
     let sources = [
         (
             "mixed-091",

@@ -40,7 +40,7 @@ async fn kafka() {
 
 #[tokio::test]
 async fn rabbitmq_stream() {
-    let from = "queue = 'in', stream_offset = 'first'";
+    let from = "queue = 'in', start = 'first'";
     check_all(Source::rabbit_stream().await, from).await;
 }
 

@@ -220,7 +220,7 @@ fn invalid_settings_have_the_expected_code() {
             "E055",
         ),
         ("address = \"archive\"", "address = \"uploads\"", "E034"),
-        ("prefetch = 64", "stream_offset = \"oldest\"", "E008"),
+        ("prefetch = 64", "start = \"oldest\"", "E008"),
         ("prefetch = 64", "topic = \"a.#\"", "E009"),
         (
             "delivery = \"at-most-once\"\ntimeout",
@@ -298,7 +298,7 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
             at_most_once,
         ),
         (
-            "broker = 'rabbit', queue = 'q', stream_offset = 'first'",
+            "broker = 'rabbit', queue = 'q', start = 'first'",
             "",
             at_least_once,
         ),

@@ -95,8 +95,8 @@ impl QueueConsumer {
         let prefetch = config
             .prefetch
             .min(u16::try_from(fitting).unwrap_or(u16::MAX));
-        let position = StreamPosition::new(config.route.name.clone(), config.stream_offset)
-            .reporting_to(&handle);
+        let position =
+            StreamPosition::new(config.route.name.clone(), config.start).reporting_to(&handle);
         Ok(Self {
             handle,
             metrics: Arc::clone(metrics),

@@ -79,7 +79,7 @@ pub struct SourceConfig {
     /// Where to start in a RabbitMQ stream or an Event Hubs partition: `"first"`, `"last"`,
     /// `"next"`, or an offset (at Event Hubs, a sequence number). The route then continues at its
     /// stored position, until this key changes to `"first"` or an offset.
-    pub stream_offset: Option<StreamOffset>,
+    pub start: Option<StreamOffset>,
     /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`. The
     /// route stops if the broker does not confirm one.
     pub filters: BTreeMap<String, Argument>,

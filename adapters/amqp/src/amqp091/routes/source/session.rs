@@ -114,7 +114,7 @@ impl<'a> ConsumeSession<'a> {
         queue: &'a str,
     ) -> Self {
         Self {
-            is_stream: source.config.stream_offset.is_some()
+            is_stream: source.config.start.is_some()
                 || source.config.arguments.contains_key(STREAM_OFFSET),
             source,
             connection,

@@ -57,8 +57,8 @@ impl NodeReader {
         let route = &config.route;
         let source = cx.source(&route.id)?;
         let gateway_id = cx.process.gateway_id.to_string();
-        let position = StreamPosition::new(route.name.clone(), config.from.stream_offset)
-            .reporting_to(&source);
+        let position =
+            StreamPosition::new(route.name.clone(), config.from.start).reporting_to(&source);
         Ok(Self {
             source,
             metrics: Arc::clone(metrics),

@@ -10,7 +10,7 @@ use crate::arguments::Argument;
 /// Returns whether a source's address may be a topic, as far as the configuration shows.
 pub(crate) fn may_be_topic(from: &SourceConfig, address: &str) -> bool {
     from.queue.is_none()
-        && from.stream_offset.is_none()
+        && from.start.is_none()
         && !is_rabbitmq_queue(address)
         && StreamKind::of(address, false).is_none()
         // Artemis writes a queue of an address as `ADDRESS::QUEUE`.
