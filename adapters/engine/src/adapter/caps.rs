@@ -392,9 +392,6 @@ pub struct SinkCaps {
     /// Whether the destination receives the [identity headers](crate::message::identity) of each
     /// message.
     pub names_senders: Support,
-    /// Whether messages sent to this sink keep the loop detection headers, so that the gateway
-    /// recognises them if they come back.
-    pub keeps_loop_headers: Support,
     /// Whether a cycle of routes through this broker is a configuration error. Otherwise looping
     /// messages are dropped at run time.
     pub rejects_cycles: bool,
@@ -450,7 +447,6 @@ impl SinkCaps {
             keeps_order: true,
             reports_interest: false,
             names_senders: Support::Yes,
-            keeps_loop_headers: Support::Yes,
             rejects_cycles: false,
             namespace: None,
             node: GraphNode::Unknown,

@@ -15,6 +15,9 @@ const HINTS: &[Hint] = &[
     // Removed keys. They have no aliases.
     hint("route.from", "stream_offset", "rename it to `start`")
         .only(&["amqp091", "amqp10", "kafka", "nats"]),
+    hint("broker.mqtt", "connections",
+        "remove it; for more connections, divide the routes among several `[[broker]]` tables")
+        .only(&["mqtt"]),
 
     // Common guesses
     hint("broker", URL_GUESSES, "rename it to `url`, and start the value with a scheme"),

@@ -16,9 +16,7 @@ use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
-use crate::config::{
-    BrokerOptions, BrokerSourceConfig, SinkConfig, VersionChoice, filter, intersects,
-};
+use crate::config::{BrokerOptions, BrokerSourceConfig, SinkConfig, filter, intersects};
 
 const NOT_CONNECTED: &str = "the broker was not reached yet";
 
@@ -54,11 +52,10 @@ impl Adapter for MqttBroker {
         if let Some(Err(_)) = common.username.as_deref().map(UserName::parse) {
             reject("username", "use at most 65535 bytes, without NUL");
         }
-        // Leave space for the connection number that is appended to the client ID.
         if let Some(id) = &mqtt.client_id
-            && (!(1..=65_530).contains(&id.len()) || ClientId::parse(id).is_err())
+            && (id.is_empty() || ClientId::parse(id).is_err())
         {
-            reject("mqtt.client_id", "use 1 to 65530 bytes, without NUL");
+            reject("mqtt.client_id", "use 1 to 65535 bytes, without NUL");
         }
         for (key, topic) in [
             ("mqtt.availability", &mqtt.availability),
@@ -146,14 +143,6 @@ impl Adapter for MqttBroker {
         let mqtt = &cx.instance().options.mqtt;
         if mqtt.version.name_before_5().is_some() {
             caps.names_senders = Support::No("MQTT has no user properties before version 5");
-        }
-        if mqtt.version != VersionChoice::V5 && mqtt.connections.get() > 1 {
-            // MQTT 3.1.1 has no properties for loop markers. Each connection remembers the markers
-            // of the messages that it published, so another connection cannot restore them.
-            caps.keeps_loop_headers = Support::No(
-                "MQTT 3.1.1 cannot mark messages across several `mqtt.connections`; set \
-                 `mqtt.version = \"5\"`",
-            );
         }
         caps
     }

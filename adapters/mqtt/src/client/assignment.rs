@@ -10,24 +10,26 @@
 //!
 //! | Sessions | Client ID | Routes |
 //! | --- | --- | --- |
-//! | the `mqtt.connections` *configured* ones | `ID`, or `ID-1`, `ID-2`, ... | all sinks, and sources |
+//! | the *main* one | `ID` | all sinks, and sources |
 //! | *added* ones | `ID-session-2`, `ID-session-3`, ... | sources that fit no other session |
 //!
 //! The broker holds a route's backlog in its session, so a route is placed only once. It then
 //! stays as long as its ID does, whatever happens to its other keys. The exception is a route that
 //! reads what a sink publishes, once only the sink's connection can recognize these echoes: it
-//! moves to a configured session. MQTT 5 is assumed until the broker accepts an older version.
+//! moves to the main session. MQTT 5 is assumed until the broker accepts an older version.
 
 use weida_engine::adapter::ComponentError;
 use weida_engine::{GatewayId, RouteId};
 
 use crate::broker::store::StoredSession;
 use crate::codec::{ClientId, TopicFilter};
-use crate::config::client::{Broker, BrokerSource, ClientConfig};
+use crate::config::client::{Broker, BrokerSink, BrokerSource, ClientConfig};
 use crate::config::{VersionChoice, intersects};
 use crate::routes::REPLY_PREFIX;
 use crate::routes::client::{OtherSource, RouteAssignment};
 
+/// The index of the session that has all sinks.
+pub(super) const MAIN_SESSION: usize = 0;
 /// Maximum number of added sessions. Further routes share one.
 pub(super) const MAX_ADDED_SESSIONS: usize = 64;
 /// The text in front of the number in the client ID of an added session.
@@ -37,9 +39,8 @@ const ADDED_INFIX: &str = "-session-";
 #[derive(Debug, Clone)]
 pub(super) struct SessionAssignment {
     base_id: String,
-    /// The client ID of each session. The configured sessions come first.
+    /// The client ID of each session. The main session comes first.
     pub(super) client_ids: Vec<ClientId>,
-    pub(super) configured: usize,
     subscriptions: Vec<RouteSubscription>,
     /// Whether the broker allows added sessions, as far as is known.
     allows_added: bool,
@@ -85,27 +86,19 @@ impl SessionAssignment {
         stored: &[StoredSession],
     ) -> Result<Self, ComponentError> {
         let mqtt = broker.mqtt();
-        let configured = broker.mqtt().connections.get();
         let stored_ids = stored.iter().map(|session| &*session.row.client_id);
         let (mut added, others): (Vec<_>, Vec<_>) =
             stored_ids.partition(|id| base_of_added(id).is_some());
         added.sort_unstable();
-        let stored_base = match others.into_iter().min() {
-            Some(id) if configured > 1 => Some(id.strip_suffix("-1").unwrap_or(id)),
-            Some(id) => Some(id),
-            None => added.first().copied().and_then(base_of_added),
-        };
+        let stored_main = others.into_iter().min();
+        let stored_base = stored_main.or_else(|| added.first().copied().and_then(base_of_added));
         let base_id = match mqtt.client_id.as_deref().or(stored_base) {
             Some(id) => id.to_owned(),
             None if broker.options.shares_server => format!("weida-{gateway}-{}", broker.name),
             None => format!("weida-{gateway}"),
         };
         added.retain(|id| mqtt.client_id.is_none() || base_of_added(id) == Some(&*base_id));
-        let client_ids = (1..=configured).map(|number| match configured {
-            1 => ClientId::parse(&base_id),
-            _ => ClientId::parse(&format!("{base_id}-{number}")),
-        });
-        let client_ids = client_ids.chain(added.into_iter().map(ClientId::parse));
+        let client_ids = std::iter::once(&*base_id).chain(added).map(ClientId::parse);
         let client_ids: Vec<_> = client_ids.collect::<Result<_, _>>()?;
         let mut subscriptions = Vec::new();
         for (session, client_id) in client_ids.iter().enumerate() {
@@ -128,7 +121,6 @@ impl SessionAssignment {
         Ok(Self {
             base_id,
             client_ids,
-            configured,
             subscriptions,
             allows_added: true,
             has_loop_markers: true,
@@ -161,7 +153,7 @@ impl SessionAssignment {
         (sources.iter().zip(owners))
             .filter(|(source, _)| self.needs_sink_session(source))
             .filter_map(|(_, owner)| *owner)
-            .filter(|session| *session >= self.configured)
+            .filter(|session| *session != MAIN_SESSION)
             .collect()
     }
 
@@ -174,9 +166,7 @@ impl SessionAssignment {
         let owners = self.place(config, previous_sessions.clone())?;
         let mut routes = Vec::new();
         routes.resize_with(self.client_ids.len(), RouteAssignment::default);
-        for (index, sink) in config.sinks.iter().enumerate() {
-            routes[index % self.configured].sinks.push(sink.clone());
-        }
+        routes[MAIN_SESSION].sinks.clone_from(&config.sinks);
         let previous = std::mem::take(&mut self.subscriptions);
         let is_kept = |old: &RouteSubscription| {
             let mut sources = config.sources.iter().zip(&owners);
@@ -231,18 +221,15 @@ impl SessionAssignment {
         mut owners: Vec<Option<usize>>,
     ) -> Result<Vec<usize>, ComponentError> {
         let sources = &config.sources;
-        let configured = self.configured;
         // All routes of a session move together, because they may share a subscription.
         let must_move = self.sessions_to_leave(sources, &owners);
         let mut readers = vec![SessionReaders::default(); self.client_ids.len()];
-        for (index, sink) in config.sinks.iter().enumerate() {
-            readers[index % configured].other |= sink.awaits_replies();
-        }
-        for (index, (source, owner)) in sources.iter().zip(&mut owners).enumerate() {
+        readers[MAIN_SESSION].other = config.sinks.iter().any(BrokerSink::awaits_replies);
+        for (source, owner) in sources.iter().zip(&mut owners) {
             if owner.map_or(self.needs_sink_session(source), |session| {
                 must_move.contains(&session)
             }) {
-                *owner = Some(index % configured);
+                *owner = Some(MAIN_SESSION);
             }
             if let Some(session) = *owner {
                 readers[session].add(source);
@@ -258,7 +245,6 @@ impl SessionAssignment {
         unplaced.sort_by_key(|index| sources[*index].spills);
         for index in unplaced {
             let source = &sources[index];
-            let round_robin = (0..configured).map(|offset| (index + offset) % configured);
             let placed = || {
                 let pairs = sources.iter().zip(&owners);
                 pairs.filter_map(|(other, owner)| owner.map(|session| (other, session)))
@@ -267,18 +253,12 @@ impl SessionAssignment {
                 .filter(|&(other, _)| overlap(source, other))
                 .map(|(_, session)| session)
                 .collect();
-            let usable = if self.allows_added {
-                readers.len()
-            } else {
-                configured
-            };
+            let usable = if self.allows_added { readers.len() } else { 1 };
             let find = |wanted: SessionReaders, avoided: &[usize]| {
-                let added = configured..usable;
-                let mut sessions = round_robin.clone().chain(added);
-                sessions.find(|session| readers[*session] == wanted && !avoided.contains(session))
+                (0..usable)
+                    .find(|session| readers[*session] == wanted && !avoided.contains(session))
             };
             let kind = SessionReaders::of(source);
-            let preferred = index % configured;
             let empty = find(SessionReaders::default(), &[]);
             let alike = find(kind, &[]);
             let twin = placed().find(|&(other, _)| share(source, other));
@@ -286,19 +266,19 @@ impl SessionAssignment {
                 Some(session)
             } else if source.spills {
                 empty
-            } else if readers[preferred].spilling || overlapping.contains(&preferred) {
+            } else if readers[MAIN_SESSION].spilling || overlapping.contains(&MAIN_SESSION) {
                 find(kind, &overlapping).or(empty)
             } else {
-                Some(preferred)
+                Some(MAIN_SESSION)
             };
             let session = match fitting {
                 Some(session) => session,
-                None if may_isolate && readers.len() < configured + MAX_ADDED_SESSIONS => {
+                None if may_isolate && readers.len() <= MAX_ADDED_SESSIONS => {
                     self.add_session()?;
                     readers.push(SessionReaders::default());
                     readers.len() - 1
                 }
-                None => alike.unwrap_or(preferred),
+                None => alike.unwrap_or(MAIN_SESSION),
             };
             readers[session].add(source);
             owners[index] = Some(session);

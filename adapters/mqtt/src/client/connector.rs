@@ -279,20 +279,13 @@ impl MqttClient {
     ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
         let broker = &config.broker;
         let mqtt = config.broker.mqtt();
-        let needs_restart = |key: &str, reason| {
-            Err(ComponentError::needs_restart(
-                format!("broker.{}{key}", broker.name),
-                reason,
-            ))
-        };
-        let mut assignment = self.sessions.lock().assignment.clone();
-        if mqtt.connections.get() != 1 || assignment.configured != 1 {
-            let reason = "its routes are distributed over several `mqtt.connections`";
-            return needs_restart("", reason);
-        }
         if mqtt.client_id != self.client_id {
-            return needs_restart(".mqtt.client_id", "it identifies the session at the broker");
+            return Err(ComponentError::needs_restart(
+                format!("broker.{}.mqtt.client_id", broker.name),
+                "it identifies the session at the broker",
+            ));
         }
+        let mut assignment = self.sessions.lock().assignment.clone();
         let running = assignment.client_ids.len();
         let mut updates =
             Update::for_sessions(&mut assignment, config, cx, &self.metrics, unchanged)?;

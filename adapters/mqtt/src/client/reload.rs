@@ -13,7 +13,7 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::adapter::source_state::{SourceState, SourceStates, StateRecorder};
 use weida_engine::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
 
-use super::assignment::SessionAssignment;
+use super::assignment::{MAIN_SESSION, SessionAssignment};
 use super::subscriptions::Subscriptions;
 use super::trial::FirstSession;
 use crate::broker::store::BrokerRows;
@@ -68,8 +68,8 @@ impl Update {
             let handover = Handover {
                 subscribed: others.swap_remove(number).subscribed,
                 others,
-                is_added: number >= assignment.configured,
-                is_spare: number >= assignment.configured && routes.sources.is_empty(),
+                is_added: number != MAIN_SESSION,
+                is_spare: number != MAIN_SESSION && routes.sources.is_empty(),
             };
             let has_persistent_routes = routes.sources.iter().any(is_reliable)
                 || routes.sinks.iter().any(|sink| sink.to.qos.get() > 0);
@@ -207,7 +207,7 @@ impl ClientSessions {
         }
     }
 
-    /// Moves the routes of an added session to the configured ones.
+    /// Moves the routes of an added session to the main one.
     pub(super) fn give_up(
         &mut self,
         client_id: &ClientId,
@@ -217,7 +217,7 @@ impl ClientSessions {
         self.reassign(metrics)
     }
 
-    /// Moves the routes that read what a sink publishes to the configured sessions, because a
+    /// Moves the routes that read what a sink publishes to the main session, because a
     /// connection has a version before MQTT 5.
     pub(super) fn lose_loop_markers(
         &mut self,

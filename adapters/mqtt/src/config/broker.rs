@@ -61,9 +61,6 @@ pub struct BrokerMqtt {
     /// Maximum number of unacknowledged messages from the broker. MQTT 5 only.
     #[default(Count::new(256))]
     pub receive_maximum: Count<1, 65_535>,
-    /// The number of connections that share the routes. Their client IDs end in `-1`, `-2`, ...
-    #[default(Count::new(1))]
-    pub connections: Count<1, 64>,
     /// The action for a route whose QoS the broker does not support.
     pub qos_cap: QosCap,
     /// After an outage, forwards the deletion of retained messages that the broker no longer sends.

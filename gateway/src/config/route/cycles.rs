@@ -54,8 +54,7 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
     }
 }
 
-/// Reports cycles, and messages that would return to the gateway without loop detection being able
-/// to recognize them.
+/// Reports cycles, and routes that publish messages where they came from.
 pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut Diagnostics) {
     let checked = routes
         .iter()
@@ -66,14 +65,6 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
     for writer in &edges {
         let mut readers: Vec<usize> = (0..edges.len()).collect();
         readers.retain(|reader| writer.may_feed(&edges[*reader]));
-        if let Some(reason) = writer.route.sink.keeps_loop_headers.reason()
-            && let Some(reader) = readers.first()
-        {
-            let reader = &edges[*reader].route.route.name;
-            report!(out, error "E039" at writer.route.section.location(),
-                "messages of this route would come back through route `{reader}`: {reason}";
-                help: "give the destination a topic prefix that the other route does not read");
-        }
         if republishes_unchanged(writer.route) {
             let to = &writer.route.to;
             let key = writer.route.sink.template_key;
@@ -113,7 +104,6 @@ fn republishes_unchanged(route: &RouteConfig) -> bool {
     matches!(sink.node, GraphNode::Broker(_))
         && sink.node == source.node
         && !sink.rejects_cycles
-        && sink.keeps_loop_headers.is_yes()
         && from.section.text("bucket") == route.to.section.text("bucket")
         && (template.is_identity() || filters.into_iter().any(is_kept))
 }

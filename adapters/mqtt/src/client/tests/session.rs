@@ -2,7 +2,6 @@
 
 use weida_engine::Outcome;
 
-use super::super::dial::Tcp;
 use super::*;
 use crate::codec::{Packet, QoS, ReasonCode, RetainHandling, Utf8Bytes, Version};
 
@@ -64,29 +63,6 @@ async fn a_fixed_version_is_never_changed() {
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V5);
     }
     fixture.stop().await;
-}
-
-#[tokio::test]
-async fn connections_share_the_routes_and_have_distinct_client_ids() {
-    let route_table = MemoryRouteTable::new();
-    let mut sources = Vec::new();
-    for name in ["one", "two", "three"] {
-        route_table.add_ingress(name, Outcome::Receipt);
-        sources.push(source(name, name, 1));
-    }
-    let mut broker = broker();
-    broker.options.mqtt.connections = Count::new(2);
-    let config = config(broker, sources, Vec::new());
-    let cx = route_table.context();
-    let starter = mpsc::channel(1).0;
-    let (_, connections) =
-        MqttClient::with_connections(&config, &cx, None, starter, || Tcp).unwrap();
-    let mut seen = Vec::new();
-    for connection in connections {
-        let filters = connection.session.subscriptions.filters();
-        seen.push((connection.client_id.as_str().to_owned(), filters.count()));
-    }
-    assert_eq!(seen, [("gw-1".to_owned(), 2), ("gw-2".to_owned(), 1)]);
 }
 
 #[tokio::test(start_paused = true)]
