@@ -2,11 +2,12 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `io` | Listening sockets, handshakes, and the task that drives each connection |
+//! | `io` | The read and write buffers of a connection |
 //! | `auth`, `acl` | Authentication and authorization |
 //! | `session` | Sessions, queues, wills and takeover |
 //! | `router` | Subscription matching, shared subscriptions and retained messages |
 //! | `settlement`, `waiting_sinks` | The outcomes of routed messages, and the routes that wait |
+//! | `verdict` | The result of a client's publish |
 //! | `replies` | Routed requests that wait for a client's reply |
 //! | [`store`] | Persistence of sessions and retained messages |
 //! | `quota` | The tenants' shares of a limit |
@@ -22,6 +23,7 @@ pub(crate) mod session;
 pub(crate) mod settlement;
 pub mod store;
 pub(crate) mod sys;
+pub(crate) mod verdict;
 pub(crate) mod waiting_sinks;
 
 use std::sync::Arc;

@@ -17,9 +17,10 @@
 //! | --- | --- |
 //! | `adapter`, `import`, `setup` | The gateway's `Adapter` trait, and the Mosquitto importer |
 //! | `server` | Builds, runs and reloads a `broker` and its `routes` |
+//! | `listener` | Listening sockets, handshakes, and the task that drives each connection |
 //! | `client` | Connections to existing brokers |
 //! | `routes` | Route sources and sinks, at listeners and at existing brokers |
-//! | `broker` | The listeners, with their sessions, subscriptions and store |
+//! | `broker` | The listeners' sessions, subscriptions and store |
 //! | [`metrics`] | Metric names and counters |
 //! | `config` | The MQTT keys of the configuration file |
 //! | `state` | Connection state machines, without I/O |
@@ -36,6 +37,7 @@ pub mod codec;
 pub mod config;
 mod error;
 mod import;
+mod listener;
 pub mod metrics;
 mod routes;
 mod server;

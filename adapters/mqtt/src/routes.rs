@@ -11,7 +11,7 @@
 //! | `requester` | replies to the requests of MQTT clients |
 
 pub(crate) mod client;
-mod headers;
+pub(crate) mod headers;
 pub(crate) mod listener;
 mod outgoing;
 mod requester;

@@ -1,6 +1,7 @@
 //! The MQTT server: all listeners of a gateway, with their sessions and routes.
 
 mod reload;
+mod resend;
 mod state;
 mod tenants;
 
@@ -17,18 +18,16 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::store::StoreClock;
 
 pub use self::reload::PreparedConfig;
+use self::resend::RetainedResenders;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
-use crate::broker::io::{
-    BoundListener, BoundSocket, ClientEvent, ListenerState, PublishHandlerFactory as _,
-    reauthorize_retained, restore,
-};
 use crate::broker::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
 use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
+use crate::listener::{BoundListener, BoundSocket, ListenerState, reauthorize_retained, restore};
 use crate::metrics::{CloseCause, ListenerMetrics};
-use crate::routes::listener::{Egress, IngressRoutes, RetainedResenders};
+use crate::routes::listener::{ClientEvent, Egress};
 
 /// Minimum time allowed for the final store writes, even after the drain timeout.
 const MIN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +124,7 @@ impl MqttServer {
 /// A listener to run, and the token that closes only this listener.
 #[derive(Debug)]
 pub(super) struct ListenerTask {
-    listener: BoundListener<IngressRoutes>,
+    listener: BoundListener,
     closing: CancellationToken,
 }
 
@@ -190,7 +189,7 @@ impl ServerTask {
             let event = ClientEvent::Disconnected(CloseCause::Lost);
             let name = &client.session_ref().listener;
             for context in contexts.iter().filter(|context| *context.name == **name) {
-                context.handlers.publish_event(&client, event);
+                context.routes.publish_event(&client, event);
             }
         }
         drop(contexts);

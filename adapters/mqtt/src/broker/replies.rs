@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use weida_engine::GatewayId;
 
-use crate::broker::io::{PublishRejection, PublishVerdict};
+use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode, TopicName};
 use crate::metrics::{Counter, RejectionCause};
 

@@ -36,7 +36,7 @@ const NATIVE_FIELDS: [&str; 4] = [DELETION, REPLY_TO, CORRELATION, EXPIRY];
 
 /// Removes the properties that only a gateway may set, except `weida-via`, which a configured
 /// broker passes on. Returns the number removed.
-pub(super) fn remove_reserved(properties: &mut UserProperties) -> u64 {
+pub(crate) fn remove_reserved(properties: &mut UserProperties) -> u64 {
     remove(properties, is_gateway_only)
 }
 
@@ -87,17 +87,17 @@ impl HeaderCache {
 }
 
 /// The properties of a publish to map into an envelope. Reserved names have already been removed.
-pub(super) struct MappedProperties<'a> {
-    pub(super) message: &'a MessageProperties,
+pub(crate) struct MappedProperties<'a> {
+    pub(crate) message: &'a MessageProperties,
     /// The QoS of the original publish, regardless of the route's.
-    pub(super) qos: QoS,
+    pub(crate) qos: QoS,
     /// Whether this is a request route. The gateway then sends the reply itself, so the Response
     /// Topic and the Correlation Data are not forwarded.
-    pub(super) is_request: bool,
+    pub(crate) is_request: bool,
     /// Whether the RETAIN flag is set and the route forwards it.
-    pub(super) retained: bool,
+    pub(crate) retained: bool,
     /// Headers that identify the publisher, if the route adds them.
-    pub(super) client_headers: &'a [(&'static str, &'a str)],
+    pub(crate) client_headers: &'a [(&'static str, &'a str)],
 }
 
 impl MappedProperties<'_> {
@@ -110,7 +110,7 @@ impl MappedProperties<'_> {
     ///
     /// # Errors
     /// Fails if the headers exceed [`weida_engine::message::limits::MAX_HEADERS_BYTES`].
-    pub(super) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
+    pub(crate) fn fill(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
         let message = self.message;
         if let Some(lifetime) = message.lifetime() {
             envelope.expires_at = Some(envelope.received_at + lifetime);
@@ -216,7 +216,7 @@ impl TraceProperties {
 }
 
 /// Returns whether a route published the message, and not a client.
-pub(super) fn is_routed(message: &MessageProperties) -> bool {
+pub(crate) fn is_routed(message: &MessageProperties) -> bool {
     message.user_properties.iter().any(|(name, _)| name == VIA)
 }
 

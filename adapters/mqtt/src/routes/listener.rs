@@ -4,14 +4,12 @@
 //! | --- | --- |
 //! | `source` | route source for the publishes of a session, and for connects and disconnects |
 //! | `sink` | route sink that delivers to sessions |
-//! | `resend` | sends a listener's retained messages through a route again |
 //! | `settle` | conversion of a route's acknowledgement to a reason code |
 
-mod resend;
 mod settle;
 mod sink;
 mod source;
 
-pub(crate) use self::resend::RetainedResenders;
 pub(crate) use self::sink::Egress;
-pub(crate) use self::source::{IngressRoutes, RouteSource};
+pub(crate) use self::source::events::ClientEvent;
+pub(crate) use self::source::{DispatchResult, IngressRoutes, RouteSource, SessionIngress};

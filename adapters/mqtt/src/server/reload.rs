@@ -12,16 +12,16 @@ use weida_net::PreparedTls;
 
 use super::MqttServer;
 use super::state::{ListenerHandle, ReloadTasks, ServerState};
-use crate::broker::io::{
+use crate::config::Config;
+use crate::listener::{
     BoundSocket, ListenerState, ServerContext, reauthorize_retained, reauthorize_sessions,
 };
-use crate::config::Config;
-use crate::routes::listener::{Egress, IngressRoutes};
+use crate::routes::listener::Egress;
 
 /// A configuration that can replace the active one. Dropping it changes nothing.
 pub struct PreparedConfig {
     server: Arc<ServerState>,
-    contexts: Vec<ServerContext<IngressRoutes>>,
+    contexts: Vec<ServerContext>,
     /// The newly bound socket of each listener whose address changed.
     sockets: Vec<Option<BoundSocket>>,
     egress: Vec<Egress>,
@@ -70,7 +70,7 @@ impl MqttServer {
 }
 
 /// Returns whether `handle` is the same listener at the same address.
-fn is_unchanged(handle: &ListenerHandle, context: &ServerContext<IngressRoutes>) -> bool {
+fn is_unchanged(handle: &ListenerHandle, context: &ServerContext) -> bool {
     let current = handle.state.current();
     current.name == context.name && current.config.bind == context.config.bind
 }

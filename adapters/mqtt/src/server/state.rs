@@ -18,9 +18,6 @@ use super::ListenerTask;
 use super::tenants::Tenants;
 use crate::broker::GroupHandle;
 use crate::broker::acl::RecentRules;
-use crate::broker::io::{
-    self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
-};
 use crate::broker::replies::PendingReplies;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
@@ -29,6 +26,9 @@ use crate::broker::sys::SysTopics;
 use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
+};
+use crate::listener::{
+    BoundListener, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
 };
 use crate::metrics::ListenerMetrics;
 use crate::routes::listener::{Egress, IngressRoutes, RouteSource};
@@ -55,7 +55,7 @@ pub(super) struct ServerState {
 /// A handle to an active listener.
 #[derive(Debug)]
 pub(super) struct ListenerHandle {
-    pub(super) state: Arc<ListenerState<IngressRoutes>>,
+    pub(super) state: Arc<ListenerState>,
     pub(super) address: Bind,
     /// Closes the listening socket.
     pub(super) closing: CancellationToken,
@@ -64,14 +64,11 @@ pub(super) struct ListenerHandle {
 impl ListenerHandle {
     /// Creates the handle and the task of a listener. The listener accepts connections once the
     /// task runs.
-    pub(super) fn new(
-        state: Arc<ListenerState<IngressRoutes>>,
-        socket: BoundSocket,
-    ) -> (Self, ListenerTask) {
+    pub(super) fn new(state: Arc<ListenerState>, socket: BoundSocket) -> (Self, ListenerTask) {
         let closing = CancellationToken::new();
         let address = socket.addr.clone();
         let task = ListenerTask {
-            listener: io::BoundListener::new(Arc::clone(&state), socket, closing.clone()),
+            listener: BoundListener::new(Arc::clone(&state), socket, closing.clone()),
             closing: closing.clone(),
         };
         (
@@ -134,7 +131,7 @@ impl ServerState {
         self.listeners.lock()
     }
 
-    pub(super) fn current_contexts(&self) -> Vec<Arc<ServerContext<IngressRoutes>>> {
+    pub(super) fn current_contexts(&self) -> Vec<Arc<ServerContext>> {
         self.listeners()
             .iter()
             .map(|handle| handle.state.current())
@@ -172,7 +169,7 @@ impl ServerState {
         config: &Config,
         cx: &ComponentContext,
         certificates: &mut Vec<PreparedTls>,
-    ) -> Result<Vec<ServerContext<IngressRoutes>>, ComponentError> {
+    ) -> Result<Vec<ServerContext>, ComponentError> {
         let rules: Arc<[ParsedAclRule]> = config.acl.clone().into();
         let mut contexts = Vec::new();
         for listener in &config.listeners {
@@ -241,7 +238,7 @@ impl ServerState {
                     |previous| Arc::clone(&previous.rejection_slots),
                 ),
                 cx: cx.clone(),
-                handlers: Arc::new(routes),
+                routes: Arc::new(routes),
                 durable: self.durable,
                 can_deliver: !listener.options.mqtt.routes_only
                     || config.egress.iter().any(same_group),
@@ -254,7 +251,7 @@ impl ServerState {
         Ok(contexts)
     }
 
-    fn active_listener(&self, name: &str) -> Option<Arc<ServerContext<IngressRoutes>>> {
+    fn active_listener(&self, name: &str) -> Option<Arc<ServerContext>> {
         let listeners = self.listeners();
         let mut contexts = listeners.iter().map(|handle| handle.state.current());
         contexts.find(|context| *context.name == *name)
@@ -349,7 +346,7 @@ fn group_key(listener: &Listener) -> GroupKey {
 
 /// Returns the first changed setting that cannot be reloaded because sessions depend on it.
 fn unreloadable_change(
-    previous: &ServerContext<IngressRoutes>,
+    previous: &ServerContext,
     listener: &Listener,
     group: &ListenerGroup,
 ) -> Option<&'static str> {
@@ -395,7 +392,7 @@ fn sources(
 /// the certificates of connected clients are verified again.
 fn tls(
     listener: &Listener,
-    previous: Option<&ServerContext<IngressRoutes>>,
+    previous: Option<&ServerContext>,
     certificates: &mut Vec<PreparedTls>,
 ) -> Result<Option<ServerTls>, ComponentError> {
     let Some(files) = &listener.common.tls else {

@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_engine::Pressure;
 
-use crate::broker::io::{PublishFinisher, TenantShare};
 use crate::broker::quota::{Quota, QuotaPool};
 use crate::broker::router::RetainedQuota;
 use crate::broker::session::{MemoryBudget, SessionSlots};
 use crate::config::{AuthMethod, Config, Listener};
+use crate::listener::{PublishFinisher, TenantShare};
 
 /// Maximum number of publishes that may wait for their routes after their clients have
 /// disconnected.

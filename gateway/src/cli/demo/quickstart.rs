@@ -54,7 +54,7 @@ pub(in crate::cli) struct Arguments {
 
 /// The default log filter: warnings, and why an MQTT client was rejected or disconnected. The last
 /// directive enables the span that names the client.
-const LOG_FILTER: &str = "warn,weida_mqtt::broker::io=info,weida_mqtt::broker::io::listener=warn,\
+const LOG_FILTER: &str = "warn,weida_mqtt::listener=info,weida_mqtt::listener::bound=warn,\
                           weida_mqtt::broker::session::connection_handle=info";
 
 const fn loopback(port: u16) -> SocketAddr {

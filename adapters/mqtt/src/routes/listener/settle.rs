@@ -2,7 +2,7 @@
 
 use weida_engine::{Ack, AckAction, DropCause, Outcome, Refusal};
 
-use crate::broker::io::{PublishRejection, PublishVerdict};
+use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::ReasonCode;
 use crate::metrics::RejectionCause;
 

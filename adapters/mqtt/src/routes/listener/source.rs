@@ -16,18 +16,16 @@ use tokio::time::{Instant, timeout_at};
 use weida_engine::adapter::RouteStats;
 use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
+use self::events::ClientEvent;
 use self::route_input::{ClientMessage, RouteInput};
 use super::settle::publish_rejection;
-use crate::broker::io::{
-    ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,
-    PublishVerdict,
-};
 use crate::broker::replies::PendingReplies;
 use crate::broker::router::{Router, Trie};
 use crate::broker::session::ConnectionHandle;
+use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
-use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
+use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
 use crate::routes::headers;
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::MQTT;
@@ -47,7 +45,7 @@ pub(crate) struct RouteSource {
 impl RouteSource {
     /// Returns whether both feed the same engine. A route gets another one if it changes between
     /// requests and one-way messages.
-    pub(super) fn has_engine_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_engine_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.stats, &other.stats)
     }
 }
@@ -97,12 +95,8 @@ impl IngressRoutes {
     pub(crate) fn sources(&self) -> impl Iterator<Item = (&Arc<RouteSource>, &Arc<Router>)> {
         self.routes.iter().map(|source| (source, &self.router))
     }
-}
 
-impl PublishHandlerFactory for IngressRoutes {
-    type PublishHandler = SessionIngress;
-
-    fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> SessionIngress {
+    pub(crate) fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> SessionIngress {
         SessionIngress {
             routes: Arc::clone(self),
             client_handle: Arc::clone(client_handle),
@@ -110,15 +104,18 @@ impl PublishHandlerFactory for IngressRoutes {
         }
     }
 
-    fn has_event_routes(&self) -> bool {
+    pub(crate) fn has_event_routes(&self) -> bool {
         !self.event_routes.is_empty()
     }
 
-    fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
+    /// Passes an event to the routes that ask for it, without waiting for them.
+    pub(crate) fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
         events::publish(&self.event_routes, client, event);
     }
 
-    fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
+    /// Moves a connection's handler, with its publishes in flight, to this configuration after a
+    /// reload.
+    pub(crate) fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
         handler.routes = Arc::clone(self);
         let Some(inputs) = &mut handler.inputs else {
             return;
@@ -132,7 +129,37 @@ impl PublishHandlerFactory for IngressRoutes {
     }
 }
 
+/// The immediate results of the routes that matched a publish.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DispatchResult {
+    /// Number of routes that accepted or buffered it.
+    pub(crate) accepted: u32,
+    /// Number of routes that rejected it.
+    pub(crate) rejected: u32,
+    /// The first rejection.
+    pub(crate) rejection: Option<PublishRejection>,
+}
+
+impl DispatchResult {
+    /// Returns the number of matching routes. Each reports one result for a publish that has a
+    /// serial number.
+    pub(crate) fn matched_routes(self) -> u32 {
+        self.accepted + self.rejected
+    }
+
+    /// Returns the result to count for a QoS 0 publish or will that no local subscriber received.
+    pub(crate) fn result(self) -> PublishResult {
+        match self {
+            Self { accepted: 1.., .. } => PublishResult::Ok,
+            Self { rejected: 1.., .. } => PublishResult::Refused,
+            _ => PublishResult::NoSubscriber,
+        }
+    }
+}
+
 /// Passes the publishes of one connection to its routes, and tracks those in flight.
+///
+/// A QoS 1 or 2 publish is identified by a `serial` number that is unique on its connection.
 pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
     client_handle: Arc<ConnectionHandle>,
@@ -247,45 +274,17 @@ impl SessionIngress {
             .as_mut()
             .map_or(&mut [], |inputs| &mut inputs.busy)
     }
-}
 
-/// Validates the Response Topic of a request. The gateway must not publish a reply where the
-/// client itself may not publish, nor where a route writes.
-fn requester(
-    route: &Route,
-    publish: &Publish,
-    client: &ConnectionHandle,
-    routes: &mut RequestRoutes,
-) -> Result<Requester, PublishRejection> {
-    let Some(requester) = Requester::new(publish, routes) else {
-        let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
-        return Err(rejection.with_reason(
-            "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
-             subscribe to that topic for the reply",
-        ));
-    };
-    if !client
-        .access()
-        .may_reply_to(route, requester.response_topic())
-    {
-        return Err(not_authorized());
-    }
-    Ok(requester)
-}
-
-fn not_authorized() -> PublishRejection {
-    publish_rejection(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
-}
-
-impl PublishHandler for SessionIngress {
-    fn sanitize(&mut self, publish: &mut Publish) {
+    /// Removes the user properties that a client may not set.
+    pub(crate) fn sanitize(&self, publish: &mut Publish) {
         if let Some(message) = publish.properties.message.allocated_mut() {
             let removed = headers::remove_untrusted(&mut message.user_properties);
             self.routes.metrics.reserved_meta_removed.add(removed);
         }
     }
 
-    fn handle_reply(&mut self, publish: &Publish) -> PublishVerdict {
+    /// Handles a publish below `$reply/`, which can only be the reply to a pending request.
+    pub(crate) fn handle_reply(&self, publish: &Publish) -> PublishVerdict {
         self.routes.replies.on_reply(
             publish,
             self.client_handle.session().number(),
@@ -293,7 +292,14 @@ impl PublishHandler for SessionIngress {
         )
     }
 
-    fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult {
+    /// Passes a publish to the matching routes. Each of them later reports one result for `serial`.
+    /// QoS 0 has no serial number and no results.
+    pub(crate) fn dispatch(
+        &mut self,
+        publish: &Publish,
+        serial: Option<u64>,
+        now: Instant,
+    ) -> DispatchResult {
         let mut result = DispatchResult::default();
         let mut request_routes = RequestRoutes::default();
         self.for_each_route(publish, serial, now, |input, message| {
@@ -335,7 +341,14 @@ impl PublishHandler for SessionIngress {
         result
     }
 
-    fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
+    /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
+    /// the number of those routes; each reports a result for `serial`.
+    pub(crate) fn reject_too_large(
+        &mut self,
+        publish: &Publish,
+        serial: Option<u64>,
+        now: Instant,
+    ) -> u32 {
         let mut routes = 0;
         self.for_each_route(publish, serial, now, |input, message| {
             input.reject_too_large(message);
@@ -345,7 +358,9 @@ impl PublishHandler for SessionIngress {
         routes
     }
 
-    fn poll_settled(
+    /// Passes waiting publishes to their routes and reports the results that are ready. `cx` is
+    /// woken when there is more to do.
+    pub(crate) fn poll_settled(
         &mut self,
         cx: &mut Context<'_>,
         now: Instant,
@@ -377,30 +392,38 @@ impl PublishHandler for SessionIngress {
         }
     }
 
-    fn drop_deadline(&self) -> Option<Instant> {
+    /// Returns when [`poll_settled`](Self::poll_settled) has to drop QoS 0 messages that wait for
+    /// a full route.
+    pub(crate) fn drop_deadline(&self) -> Option<Instant> {
         self.inputs.as_ref()?.qos0_deadline
     }
 
-    fn is_full(&self) -> bool {
+    /// Returns whether reading should pause because the QoS 0 buffer is full. This ends when a
+    /// route accepts messages, or at [`drop_deadline`](Self::drop_deadline).
+    pub(crate) fn is_full(&self) -> bool {
         self.inputs.as_ref().is_some_and(|inputs| inputs.qos0_full)
     }
 
-    fn backlog_bytes(&self) -> usize {
+    /// Returns the number of bytes that are waiting for full routes.
+    pub(crate) fn backlog_bytes(&self) -> usize {
         self.inputs
             .as_ref()
             .map_or(0, |inputs| inputs.backlog_bytes)
     }
 
-    fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict)) {
+    /// Like [`poll_settled`](Self::poll_settled), for a connection that has ended.
+    pub(crate) fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict)) {
         let mut cx = Context::from_waker(Waker::noop());
         self.poll_settled(&mut cx, Instant::now(), settled);
     }
 
-    fn abandon(&mut self) {
+    /// Drops the publishes that are waiting for full routes. None of them has been acknowledged.
+    pub(crate) fn abandon(&mut self) {
         self.busy().iter_mut().for_each(RouteInput::abandon);
     }
 
-    fn in_flight(&self) -> u32 {
+    /// Returns the number of publishes in flight in routes.
+    pub(crate) fn in_flight(&self) -> u32 {
         let Some(inputs) = &self.inputs else {
             return 0;
         };
@@ -408,7 +431,13 @@ impl PublishHandler for SessionIngress {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    fn shrink(&mut self) {
+    /// Returns whether no publish is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight() == 0
+    }
+
+    /// Frees the memory that an [idle](Self::is_idle) handler keeps for the next publish.
+    pub(crate) fn shrink(&mut self) {
         self.inputs
             .take_if(|inputs| inputs.first_route.is_none() && !inputs.uses_several_routes);
         if let Some(inputs) = &mut self.inputs {
@@ -420,7 +449,8 @@ impl PublishHandler for SessionIngress {
         }
     }
 
-    async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
+    /// Waits for all publishes in flight after the connection has ended, and reports their results.
+    pub(crate) async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
         let mut drain = async |handler: &mut Self| {
             poll_fn(|cx| {
                 handler.poll_settled(cx, Instant::now(), &mut settled);
@@ -438,4 +468,32 @@ impl PublishHandler for SessionIngress {
             drain(&mut self).await;
         }
     }
+}
+
+/// Validates the Response Topic of a request. The gateway must not publish a reply where the
+/// client itself may not publish, nor where a route writes.
+fn requester(
+    route: &Route,
+    publish: &Publish,
+    client: &ConnectionHandle,
+    routes: &mut RequestRoutes,
+) -> Result<Requester, PublishRejection> {
+    let Some(requester) = Requester::new(publish, routes) else {
+        let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
+        return Err(rejection.with_reason(
+            "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
+             subscribe to that topic for the reply",
+        ));
+    };
+    if !client
+        .access()
+        .may_reply_to(route, requester.response_topic())
+    {
+        return Err(not_authorized());
+    }
+    Ok(requester)
+}
+
+fn not_authorized() -> PublishRejection {
+    publish_rejection(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
 }

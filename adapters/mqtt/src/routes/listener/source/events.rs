@@ -14,12 +14,19 @@ use tokio::time::Instant;
 use weida_engine::{Envelope, Principal, Topic};
 
 use super::RouteSource;
-use crate::broker::io::ClientEvent;
 use crate::broker::session::ConnectionHandle;
 use crate::codec::TopicName;
+use crate::metrics::CloseCause;
 use crate::routes::topic::MQTT;
 
 const PREFIX: &str = "$SYS/gateway/clients/";
+
+/// A change of a client's connection that routes can receive.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ClientEvent {
+    Connected,
+    Disconnected(CloseCause),
+}
 
 /// Returns whether `source` may receive events. A leading wildcard does not match `$SYS`.
 pub(crate) fn may_receive(source: &RouteSource) -> bool {

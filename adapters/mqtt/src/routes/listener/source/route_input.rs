@@ -17,10 +17,10 @@ use weida_engine::{
 
 use super::super::settle;
 use super::{IngressRoutes, PublishRejection, RouteSource, not_authorized};
-use crate::broker::io::PublishVerdict;
 use crate::broker::router::PublishContext;
 use crate::broker::session::ConnectionHandle;
 use crate::broker::session::message::Message;
+use crate::broker::verdict::PublishVerdict;
 use crate::codec::{Publish, QoS};
 use crate::metrics::{Operation, RejectionCause};
 use crate::routes::headers::{HeaderCache, MappedProperties};

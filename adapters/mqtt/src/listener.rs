@@ -1,0 +1,25 @@
+//! Network layer of the MQTT listener: admission, TLS, WebSocket and one driver task per
+//! connection.
+
+mod acceptor;
+mod acks;
+mod bound;
+mod connection;
+mod context;
+mod handshake;
+mod login_watch;
+mod rate;
+mod reauthorize;
+mod rejection;
+mod restore;
+mod stream;
+mod tenant;
+mod token_bucket;
+mod upgrade;
+mod will;
+
+pub(crate) use bound::{BoundListener, BoundSocket};
+pub(crate) use context::{ListenerState, ServerContext, server_limits};
+pub(crate) use reauthorize::{reauthorize_retained, reauthorize_sessions};
+pub(crate) use restore::restore;
+pub(crate) use tenant::{PublishFinisher, TenantShare};

@@ -1,0 +1,47 @@
+//! Loads messages that a long session queue has paged out to the store.
+
+use std::task::{Context, Poll};
+
+use weida_engine::BoxFuture;
+
+use super::ConnectionDriver;
+use crate::broker::session::MessageCopy;
+
+/// A read from the store in progress.
+pub(super) struct PageLoad {
+    /// Sequence number of the last requested message.
+    last: u64,
+    copies: BoxFuture<'static, Vec<MessageCopy>>,
+}
+
+impl ConnectionDriver {
+    /// Refills the front of the queue from the store. Returns whether any messages were loaded.
+    pub(super) fn load_paged_out(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut loaded = false;
+        loop {
+            if let Some(load) = &mut self.outgoing.loading {
+                let Poll::Ready(copies) = load.copies.as_mut().poll(cx) else {
+                    return loaded;
+                };
+                let last = load.last;
+                self.outgoing.loading = None;
+                loaded = true;
+                // They may have been queued under the ACL rules of an earlier run.
+                let access = self.client_handle.access();
+                let is_allowed = |copy: &MessageCopy| access.may_deliver(copy.message.topic());
+                self.session
+                    .outbound()
+                    .finish_load(last, copies, is_allowed);
+            }
+            let Some(range) = self.session.outbound().start_load() else {
+                return loaded;
+            };
+            let last = *range.end();
+            let copies = self.session.persister().load_copies(range);
+            self.outgoing.loading = copies.map(|copies| PageLoad { last, copies });
+            if self.outgoing.loading.is_none() {
+                return loaded;
+            }
+        }
+    }
+}

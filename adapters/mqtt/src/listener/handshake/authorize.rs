@@ -1,0 +1,267 @@
+//! Authenticates and authorizes a CONNECT, and acquires its session.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+use weida_engine::Untrusted;
+use weida_engine::access::auth::{Identity, Permit, Registration};
+use weida_net::TlsClient;
+
+use super::super::rejection::ConnectRejection;
+use super::super::stream::Stream;
+use super::Handshake;
+use crate::broker::acl::AccessDenied;
+use crate::broker::auth::{self, ClientAddr, Credentials};
+use crate::broker::session::{
+    AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, Session, SessionGuard,
+    SessionRequest, StoreHealth,
+};
+use crate::codec::{Connect, ReasonCode, Will};
+use crate::metrics::RejectionCause;
+
+/// How long CONNACK waits for the store to commit the session.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A session that has been acquired for a client but is not being served yet.
+pub(super) struct AcquiredSession {
+    pub(super) session_guard: SessionGuard,
+    pub(super) assigned_id: Option<String>,
+    pub(super) registration: Registration,
+}
+
+impl Handshake<'_> {
+    /// Decides whether a CONNECT gets a session. The order of the checks reveals as little as
+    /// possible to unauthenticated clients.
+    pub(super) async fn admit(
+        &mut self,
+        stream: &mut Stream,
+        remote: ClientAddr,
+        connect: &Connect,
+        stop: &CancellationToken,
+        permit: &Permit,
+    ) -> Result<AcquiredSession, Option<ConnectRejection>> {
+        let server = self.server;
+        let reject = |reason, cause| Some(ConnectRejection::new(reason, cause));
+        if stop.is_cancelled() {
+            return Err(reject(
+                ReasonCode::ServerUnavailable,
+                RejectionCause::Draining,
+            ));
+        }
+        let requested_id = connect.client_id.as_str();
+        let identity = self.authenticate(stream, remote, connect).await?;
+        let client = auth::client_info(&server.config, remote, requested_id);
+        let checked = server.cx.security().check(&identity, client);
+        checked.map_err(|revocation| Some(revocation.into()))?;
+        if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
+            return Err(reject(
+                ReasonCode::ClientIdentifierNotValid,
+                RejectionCause::NameTooLong,
+            ));
+        }
+        let assigned_id = requested_id.is_empty().then(assigned_client_id);
+        let client_id: Arc<str> = assigned_id.as_deref().unwrap_or(requested_id).into();
+        let login = server.client_login(identity, client_id, Some(remote));
+        let principal = login.identity.principal();
+        let access = server
+            .permissions_of(&login)
+            .map_err(|denied| match denied {
+                AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
+                AccessDenied::ClientId => reject(
+                    ReasonCode::ClientIdentifierNotValid,
+                    RejectionCause::NotAuthorized,
+                ),
+            })?;
+        let mut will = connect.will.as_ref();
+        if let Some(denied) = will.take_if(|will| !access.may_set_will(&will.topic, will.retain)) {
+            // A bridge sets a will below `$SYS` by default, and works without it.
+            if !denied.topic.is_reserved() && !connect.bridge {
+                return Err(Some(ConnectRejection::NOT_AUTHORIZED));
+            }
+            info!(
+                %principal,
+                topic = ?Untrusted(denied.topic.as_str()),
+                "will ignored: the ACL does not allow its topic"
+            );
+        }
+        server.claim_ownerless_queue(&login);
+        let key = server.session_key(&login);
+        let table_key = server.table_key(&key);
+        let is_new = !server.sessions.contains(&table_key);
+        let has_permission = !access.is_empty();
+        let is_full = server.is_full() || server.tenant.slots.is_full();
+        if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
+            return Err(Some(ConnectRejection::LIMIT));
+        }
+        let expiry_secs = if is_new && !has_permission {
+            // An offline session could not be evicted.
+            0
+        } else {
+            server.session_expiry(server.requested_expiry(connect), principal)
+        };
+        // Do not start a session that cannot be persisted. With a full store, existing sessions may
+        // still resume and drain their messages.
+        let check_store = || match server.sessions.journal().health() {
+            _ if expiry_secs == 0 || !server.persists_sessions() => Ok(()),
+            StoreHealth::Failing => Err(Some(ConnectRejection::STORE_UNAVAILABLE)),
+            StoreHealth::Full if is_new => Err(Some(ConnectRejection::LIMIT)),
+            StoreHealth::Full | StoreHealth::Healthy => Ok(()),
+        };
+        check_store()?;
+        let mut request = SessionRequest {
+            clean_start: connect.clean_start,
+            persistent: expiry_secs > 0,
+            has_evicted: is_full,
+            settings: server.session_settings(principal),
+            key,
+            info: server.connection_info(login, access, Some(remote)),
+            table_key,
+        };
+        request.info.tls.clone_from(&self.tls);
+        let mut session_guard = self.acquire(&request).await.map_err(Some)?;
+        let registration = server.register(&session_guard.client_handle);
+        let registration = registration.map_err(|revocation| Some(revocation.into()))?;
+        permit.logged_in(has_permission);
+        if permit.is_evicted() {
+            return Err(Some(ConnectRejection::LIMIT));
+        }
+        if session_guard.took_over {
+            server.metrics.takeovers_same.add(1);
+        }
+        let will = will.map(detached).map(Box::new);
+        let token = session_guard.persist(
+            DisconnectPolicy {
+                expiry_secs,
+                will,
+                keep_will_stored: false,
+            },
+            server.routes.has_event_routes(),
+        );
+        let mut waiter = CommitWaiter::new(server.sessions.journal());
+        let committed = poll_fn(|cx| waiter.poll(token, cx));
+        let deadline = self.deadline.min(Instant::now() + COMMIT_TIMEOUT);
+        if token != JournalToken::COMMITTED && timeout_at(deadline, committed).await.is_err() {
+            // The client is rejected. Dropping the guard undoes the changes to the session.
+            return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
+        }
+        // A full store commits the token without writing the session.
+        check_store()?;
+        session_guard.confirm();
+        Ok(AcquiredSession {
+            session_guard,
+            assigned_id,
+            registration,
+        })
+    }
+
+    /// Frees a session for a client with permissions. Clients without any are evicted first, then
+    /// anonymous ones. Returns whether there was such a client.
+    fn evict_for(&self, identity: &Identity) -> bool {
+        let server = self.server;
+        if server.admission.evict_one() {
+            return true;
+        }
+        let is_listener_full = server.is_full();
+        let frees_a_slot = |session: &Session| {
+            let login = session.login();
+            !is_listener_full
+                || login.is_some_and(|login| login.session_ref.listener == server.name)
+        };
+        !identity.principal().is_anonymous()
+            && server
+                .sessions
+                .evict_anonymous(&server.tenant.slots, frees_a_slot)
+    }
+
+    #[cfg_attr(
+        not(feature = "scram"),
+        expect(
+            clippy::needless_pass_by_ref_mut,
+            unused_variables,
+            reason = "only SCRAM exchanges further packets"
+        )
+    )]
+    async fn authenticate(
+        &mut self,
+        stream: &mut Stream,
+        remote: ClientAddr,
+        connect: &Connect,
+    ) -> Result<Identity, Option<ConnectRejection>> {
+        #[cfg(feature = "scram")]
+        if connect.properties.authentication_method.is_some() {
+            return Box::pin(self.authenticate_scram(stream, remote, connect)).await;
+        }
+        let server = self.server;
+        let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
+        let credentials = Credentials {
+            user_name: connect.user_name.as_ref().map(|name| name.as_str()),
+            password: connect.password.as_ref().map(|password| password.expose()),
+            certificate: certificate.as_ref(),
+            from: remote,
+            client_id: connect.client_id.as_str(),
+        };
+        let started_at = Instant::now();
+        let identity = auth::authenticate(server.cx.security(), &server.config, credentials).await;
+        server
+            .metrics
+            .logins
+            .observe(started_at.elapsed().as_secs_f64());
+        identity.map_err(|error| Some(error.into()))
+    }
+
+    async fn acquire(&self, request: &SessionRequest) -> Result<SessionGuard, ConnectRejection> {
+        let server = self.server;
+        let sessions = &self.server.sessions;
+        // A removed user must not keep its replacement from using the client ID.
+        let is_abandoned = |session: &Session| {
+            let is_known = |identity| server.knows(&server.group_auth, &identity);
+            session.access().is_empty()
+                || session
+                    .login()
+                    .is_some_and(|login| !is_known(login.identity))
+        };
+        let mut acquired = sessions.acquire(request).await;
+        if matches!(acquired, Err(AcquireError::OtherPrincipal))
+            && !request.key.principal.is_anonymous()
+            && sessions.end_offline_if(&request.table_key, is_abandoned)
+        {
+            acquired = sessions.acquire(request).await;
+        }
+        acquired.map_err(|error| match error {
+            AcquireError::OtherPrincipal => {
+                server.metrics.takeovers_other.add(1);
+                let reason = ReasonCode::ClientIdentifierNotValid;
+                ConnectRejection::new(reason, RejectionCause::ClientIdInUse)
+            }
+            AcquireError::Busy => {
+                ConnectRejection::new(ReasonCode::ServerBusy, RejectionCause::Internal)
+            }
+            AcquireError::Limit => ConnectRejection::LIMIT,
+        })
+    }
+}
+
+/// Copies a will, so that it does not keep the CONNECT packet's buffer alive.
+fn detached(will: &Will) -> Will {
+    let mut will = will.clone();
+    will.topic = will.topic.detached();
+    will.payload = bytes::Bytes::copy_from_slice(&will.payload);
+    will
+}
+
+/// Generates a client ID: `auto-` followed by 128 random bits in base 62.
+fn assigned_client_id() -> String {
+    const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let mut number: u128 = rand::rng().random();
+    let mut id = String::from("auto-");
+    for _ in 0..22 {
+        id.push(char::from(BASE62[(number % 62) as usize]));
+        number /= 62;
+    }
+    id
+}
