@@ -15,7 +15,8 @@
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 //!
 //! To follow a message, read [`admit`], [`dispatch`] and [`complete`], and for a failure [`retry`]
-//! and [`reject`].
+//! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spill`] those why it
+//! moves to disk.
 
 mod admit;
 mod complete;
@@ -23,6 +24,7 @@ mod dead_letters;
 mod dispatch;
 mod evidence;
 mod isolate;
+mod key_state;
 mod keys;
 mod memory;
 mod order;
@@ -31,6 +33,7 @@ mod report;
 mod retry;
 mod saturation;
 mod sources;
+mod spill;
 mod spool;
 mod spool_lock;
 mod status;
@@ -381,7 +384,7 @@ impl RouteCore {
     /// See [`Engine::pending_range`](super::Engine::pending_range).
     pub(crate) fn pending_range(&self) -> Option<std::ops::Range<u64>> {
         let in_memory = self.entries.iter().map(|(_, entry)| entry.seq);
-        let skipped = self.keys.states.values();
+        let skipped = self.keys.table.values();
         let skipped = skipped.filter_map(|key| key.skipped.first().copied());
         let unread = (self.spool.messages > 0).then_some(self.spool.cursor);
         let first = in_memory.chain(skipped).chain(unread).min();

@@ -5,7 +5,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use super::keys::KeyState;
+use super::spill::Unspooled;
+use super::spool::SpoolReason;
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
     SourceOptions, State,
@@ -21,9 +22,8 @@ pub(super) enum Admission {
     Wait,
     /// Queue it in memory.
     Queue,
-    /// Write it to the spool, either because its ordering key is blocked or because the route
-    /// spools all messages.
-    Spill { whole_route: bool },
+    /// Write it to the spool.
+    Spill(SpoolReason),
     /// Finish it at once.
     Finish(Outcome),
 }
@@ -192,7 +192,7 @@ impl RouteCore {
         probes.retain(|index| {
             let entry = &self.entries[*index];
             entry.state == State::DeadLettering
-                || (seen.insert(entry.key) && self.keys.states.contains_key(&entry.key))
+                || (seen.insert(entry.key) && self.keys.table.contains_key(&entry.key))
         });
         probes
     }
@@ -242,11 +242,8 @@ impl RouteCore {
         if self.spool_locks > 0 {
             return Admission::Wait;
         }
-        let source_may_spool = (options.spool_when_slow || self.would_be_lost(message))
-            && self.settings.can_spool
-            && self.spool.exists;
-        let is_held = self.is_stopped() && !options.replay;
-        if is_held && !source_may_spool {
+        let is_held = self.holds_back(options);
+        if is_held && !self.source_asks_to_spool(message, options) {
             return Admission::Wait;
         }
         let size = message.size + ENTRY_OVERHEAD;
@@ -261,26 +258,7 @@ impl RouteCore {
             return Admission::Queue;
         }
 
-        // The route, the source and the key can each allow the message into the spool.
-        let route_spools = self.spool.exists && self.settings.overflow == Overflow::Spill;
-        let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
-        let source_spools =
-            source_may_spool && (is_held || !drops) && !self.is_expendable(&message.envelope);
-        let whole_route = route_spools || source_spools;
-        let key_spools = self
-            .spooling_key(message)
-            .is_some_and(|key| whole_route || self.may_spool_key(key));
-        let is_behind = self.spool.behind.is_some_and(|behind| now < behind.until);
-        let prefers_spool = key_spools
-            || (whole_route && (is_behind || !self.is_connected()))
-            || (route_spools && self.settings.store_first);
-
-        // A message that is queued in memory would overtake the unread rows.
-        let is_spool_drained = self.spool.cursor == self.next_seq;
-        if is_spool_drained && !prefers_spool && !is_held && self.has_capacity(size) {
-            return Admission::Queue;
-        }
-        if whole_route || key_spools {
+        if let Some(reason) = self.spool_reason(Unspooled::Arriving(message, options), now) {
             let max_bytes = RouteSettings::spool_write_bytes(
                 self.settings.buffer_bytes,
                 self.settings.overflow,
@@ -288,25 +266,33 @@ impl RouteCore {
             if !self.spool.has_capacity(size, max_bytes) {
                 return Admission::Wait;
             }
-            return Admission::Spill { whole_route };
+            return Admission::Spill(reason);
+        }
+        if self.can_queue(message, options) {
+            return Admission::Queue;
         }
         if is_held || options.replay {
             return Admission::Wait;
         }
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.
-        if !is_spool_drained && !self.is_expendable(&message.envelope) {
+        if self.spool.cursor < self.next_seq && !self.is_expendable(&message.envelope) {
             return Admission::Wait;
         }
         self.apply_overflow(size, now)
     }
 
-    /// Returns whether the route is about to close without admitting a message that only the
-    /// gateway has, such as one from a ZeroMQ socket.
-    fn would_be_lost(&self, message: &PendingMessage) -> bool {
-        self.phase == Phase::Draining
-            && (self.controls.paused || self.halted || !self.is_connected())
-            && self.is_only_copy(message)
+    /// Returns whether a message can be queued in memory now.
+    pub(super) fn can_queue(&self, message: &PendingMessage, options: SourceOptions) -> bool {
+        // It would overtake any unread rows.
+        self.spool.cursor == self.next_seq
+            && !self.holds_back(options)
+            && self.has_capacity(message.size + ENTRY_OVERHEAD)
+    }
+
+    /// Returns whether the route is stopped for a source with these options.
+    pub(super) fn holds_back(&self, options: SourceOptions) -> bool {
+        self.is_stopped() && !options.replay
     }
 
     /// Returns whether the route takes no messages until an operator acts.
@@ -315,22 +301,13 @@ impl RouteCore {
     }
 
     /// Returns whether the route has to keep a message that its sender has not kept.
-    fn is_only_copy(&self, message: &PendingMessage) -> bool {
+    pub(super) fn is_only_copy(&self, message: &PendingMessage) -> bool {
         // The splitter tags parts for its own use.
         let may_be_unacknowledged =
             message.tag.is_none() || (message.envelope.is_part && self.settings.keeps_received);
         may_be_unacknowledged
             && !message.envelope.redeliverable
             && !self.is_expendable(&message.envelope)
-    }
-
-    /// Returns the state of a message's key, if earlier messages of the key went to the spool.
-    fn spooling_key(&self, message: &PendingMessage) -> Option<&KeyState> {
-        if !self.spool.exists || self.keys.states.is_empty() {
-            return None;
-        }
-        let key = self.keys.states.get(&self.key_of(&message.envelope))?;
-        (key.is_spooling || !key.skipped.is_empty()).then_some(key)
     }
 
     /// Applies the `overflow` policy to a message that can be neither queued in order nor spooled.
@@ -366,13 +343,13 @@ impl RouteCore {
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
-        let spills = matches!(admission, Admission::Spill { .. });
+        let spills = matches!(admission, Admission::Spill(_));
         let seq = self.take_seq(spills);
         let index = self.insert(message, Some(id), seq, now);
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
             (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
-            (Admission::Spill { whole_route }, None) => self.spill(index, whole_route),
+            (Admission::Spill(reason), None) => self.spill(index, reason),
             (Admission::Queue | Admission::Wait, None) => {
                 self.spool.has_unspooled_entries = true;
                 self.enqueue_new(index, now);
@@ -421,7 +398,7 @@ impl RouteCore {
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_capacity(size) && self.settings.requests.is_none() {
-            let waiting = self.keys.states.values().filter_map(|key| {
+            let waiting = self.keys.table.values().filter_map(|key| {
                 // Keep an accepted message while an earlier one of its key may be in flight. An
                 // earlier one that is only in the spool does not keep it.
                 let may_drop =

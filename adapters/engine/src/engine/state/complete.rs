@@ -124,10 +124,10 @@ impl RouteCore {
         let entry = &mut self.entries[id.index];
         entry.is_exempt_from_limits = true;
         self.window.exempt(entry.size);
-        let key = entry.key;
-        if let Some(state) = self.keys.states.get_mut(&key) {
-            state.in_flight = state.in_flight.saturating_sub(1);
-            self.refresh_key(key, now);
+        let key_id = entry.key;
+        if let Some(key) = self.keys.table.get_mut(&key_id) {
+            key.in_flight = key.in_flight.saturating_sub(1);
+            self.refresh_key(key_id, now);
         }
     }
 
@@ -214,7 +214,7 @@ impl RouteCore {
                 self.handle_failure(index, outcome, reason, was_alone, now);
             }
         }
-        if !self.keys.states.is_empty() {
+        if !self.keys.table.is_empty() {
             self.refresh_key(key, now);
         }
     }
@@ -273,8 +273,8 @@ impl RouteCore {
         let exempt_size = was_exempt.then_some(entry.size);
         self.window.remove(exempt_size, epoch != self.epoch);
         // `exempt_from_limits` has already subtracted an exempt message from its key.
-        if !was_exempt && let Some(state) = self.keys.states.get_mut(&entry.key) {
-            state.in_flight = state.in_flight.saturating_sub(1);
+        if !was_exempt && let Some(key) = self.keys.table.get_mut(&entry.key) {
+            key.in_flight = key.in_flight.saturating_sub(1);
         }
         if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
             dedup.record_completed(id, delivered, now);
@@ -354,7 +354,7 @@ impl RouteCore {
     /// sources. With `reopen`, the route then starts again, as after a panic.
     pub(crate) fn close(&mut self, reopen: bool, now: Instant) {
         let keys = std::mem::take::<Keys>(&mut self.keys);
-        let skipped = keys.states.values().filter_map(|key| key.skipped.first());
+        let skipped = keys.table.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
         self.ready = Queue::default();
         self.reports = Reports::default();

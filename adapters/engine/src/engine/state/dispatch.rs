@@ -121,7 +121,7 @@ impl RouteCore {
             return None;
         }
         Some(Candidate {
-            index: self.keys.states.get(&key)?.next_index()?,
+            index: self.keys.table.get(&key)?.next_index()?,
             is_in_key_queue: true,
         })
     }
@@ -132,7 +132,7 @@ impl RouteCore {
     /// they were sent from there, they would overtake the one that waits for a retry.
     fn move_to_key_queue(&mut self, candidate: Candidate, now: Instant) -> bool {
         let key = self.entries[candidate.index].key;
-        if candidate.is_in_key_queue || !self.keys.states.contains_key(&key) {
+        if candidate.is_in_key_queue || !self.keys.table.contains_key(&key) {
             return false;
         }
         self.ready.pop_front();
@@ -151,8 +151,8 @@ impl RouteCore {
             return false;
         };
         // A probe is sent out of turn: the earlier messages are still waiting.
-        if let Some(state) = self.keys.states.get(&entry.key)
-            && state.probe == Some(entry.seq)
+        if let Some(key) = self.keys.table.get(&entry.key)
+            && key.probe() == Some(entry.seq)
         {
             return false;
         }
@@ -187,16 +187,16 @@ impl RouteCore {
         if !dedup.is_in_flight(id) {
             return false;
         }
-        let key = self.entries[index].key;
-        let state = self.key_state(key);
+        let key_id = self.entries[index].key;
+        let key = self.key_mut(key_id);
         // The other copy has another key or is exempt from the limits, so this key cannot wait for
         // it. A duplicate is preferred to a loss.
-        if state.in_flight == 0 {
+        if key.in_flight == 0 {
             return false;
         }
         // This copy is needed only if the one in flight fails.
-        state.awaits_in_flight = true;
-        self.refresh_key(key, now);
+        key.state.settle();
+        self.refresh_key(key_id, now);
         true
     }
 
@@ -244,23 +244,23 @@ impl RouteCore {
     /// Takes a message that is now in flight out of its queue, and counts it for its key.
     fn dequeue_sent(&mut self, candidate: Candidate, now: Instant) {
         let entry = &self.entries[candidate.index];
-        let key = entry.key;
+        let key_id = entry.key;
         if !candidate.is_in_key_queue {
             self.ready.pop_front();
         }
         self.keys.last_sent_was_retry = false;
-        let has_state = !self.keys.states.is_empty() && self.keys.states.contains_key(&key);
+        let has_state = !self.keys.table.is_empty() && self.keys.table.contains_key(&key_id);
         if !has_state && !self.is_one_in_flight_per_key() {
             return;
         }
-        // `key_state` would scan all entries, and count this one a second time.
-        let state = self.keys.states.entry(key).or_default();
+        // `key_mut` would scan all entries, and count this one a second time.
+        let key = self.keys.table.entry(key_id).or_default();
         if candidate.is_in_key_queue {
-            state.queue.remove(entry.seq);
-            state.probe = None;
+            key.queue.remove(entry.seq);
+            key.set_probe(None);
         }
-        state.in_flight += 1;
-        self.keys.last_sent_was_retry = state.is_failing();
-        self.refresh_key(key, now);
+        key.in_flight += 1;
+        self.keys.last_sent_was_retry = key.is_failing();
+        self.refresh_key(key_id, now);
     }
 }

@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::RouteCore;
-use super::keys::{KeyState, RetryWait};
+use super::key_state::Wait;
+use super::keys::Key;
 use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::Reason;
 
@@ -58,7 +59,7 @@ pub(super) struct RouteEvidence {
 
 impl RouteEvidence {
     /// Returns whether another key has succeeded with a message that was sent during this wait.
-    pub(super) fn singles_out(&self, wait: &RetryWait) -> bool {
+    pub(super) fn singles_out(&self, wait: &Wait) -> bool {
         self.healthy_serial >= Some(wait.first_serial)
     }
 
@@ -88,20 +89,20 @@ pub(super) struct KeyEvidence {
 
 impl RouteCore {
     /// Records that the delivery with this serial number has succeeded.
-    pub(super) fn record_success(&mut self, key: u64, serial: u64, now: Instant) {
+    pub(super) fn record_success(&mut self, key_id: u64, serial: u64, now: Instant) {
         let evidence = &mut self.evidence;
         evidence.deliveries += 1;
         evidence.is_spreading = false;
-        let state = self.keys.states.get_mut(&key);
-        if !state.as_deref().is_some_and(KeyState::is_delayed) {
+        let key = self.keys.table.get_mut(&key_id);
+        if !key.as_deref().is_some_and(Key::is_delayed) {
             self.keys.other_keys_delivering = true;
             evidence.healthy_serial = evidence.healthy_serial.max(Some(serial));
         }
-        if let Some(state) = state {
-            state.evidence = None;
+        if let Some(key) = key {
+            key.evidence = None;
         }
         if !evidence.faulty_keys.is_empty() {
-            evidence.faulty_keys.remove(&key);
+            evidence.faulty_keys.remove(&key_id);
         }
         let longest = self.settings.backoff.1;
         if evidence
@@ -116,8 +117,8 @@ impl RouteCore {
     /// Forgets all evidence, because the destination may have changed.
     pub(super) fn reset_evidence(&mut self) {
         self.evidence = RouteEvidence::default();
-        for state in self.keys.states.values_mut() {
-            state.evidence = None;
+        for key in self.keys.table.values_mut() {
+            key.evidence = None;
         }
     }
 
@@ -131,41 +132,41 @@ impl RouteCore {
     ) -> Option<Reason> {
         let entry = &mut self.entries[index];
         let failed_before = std::mem::replace(&mut entry.has_failed_uncertainly, true);
-        let key = entry.key;
+        let key_id = entry.key;
         let seq = entry.seq;
         let sent_at = entry.sent_at.unwrap_or(now);
-        if self.evidence.faulty_keys.contains(&key) || self.is_key_at_fault(key, now) {
+        if self.evidence.faulty_keys.contains(&key_id) || self.is_key_at_fault(key_id, now) {
             let evidence = "the topic has failed for ten minutes while others were accepted";
             return Some(format!("{reason} ({evidence})").into());
         }
-        let state = self.key_state(key);
-        let is_overtaken = state.overtaken.is_some_and(|later| {
+        let key = self.key_mut(key_id);
+        let is_overtaken = key.overtaken.is_some_and(|later| {
             seq < later.seq && (later.at..later.at + EVIDENCE_LASTS).contains(&sent_at)
         });
         if !(failed_before && is_overtaken) {
             return None;
         }
-        state.evidence = None;
+        key.evidence = None;
         self.evidence.last_fault = Some(now);
         Some(format!("{reason} (a later message of the topic was accepted)").into())
     }
 
     /// Counts the time for which a key has failed while other keys succeeded.
-    fn is_key_at_fault(&mut self, key: u64, now: Instant) -> bool {
+    fn is_key_at_fault(&mut self, key_id: u64, now: Instant) -> bool {
         let deliveries = self.evidence.deliveries;
         let is_spreading = self.evidence.is_spreading;
-        let state = self.keys.states.get(&key);
+        let key = self.keys.table.get(&key_id);
         let isolated_after = if self.cannot_skip() {
             // After an outage, the spool's reader can get this far within a few retries.
             1
-        } else if self.is_full() || state.is_some_and(|state| !self.may_spool_key(state)) {
+        } else if self.is_full() || key.is_some_and(|key| !self.may_spool_key(key)) {
             ISOLATED_AFTER
         } else {
             u32::MAX
         };
-        let state = self.key_state(key);
-        let Some(evidence) = &mut state.evidence else {
-            state.evidence = Some(KeyEvidence {
+        let key = self.key_mut(key_id);
+        let Some(evidence) = &mut key.evidence else {
+            key.evidence = Some(KeyEvidence {
                 since: now,
                 counted_until: now,
                 deliveries,
@@ -188,13 +189,13 @@ impl RouteCore {
             return false;
         }
         if self.evidence.faulty_keys.len() < MAX_FAULTY_KEYS {
-            self.evidence.faulty_keys.insert(key);
+            self.evidence.faulty_keys.insert(key_id);
         }
         true
     }
 
     /// Chooses the probe that follows an uncertain failure of the message `seq`, if one is due.
-    pub(super) fn choose_probe(&mut self, key: u64, seq: u64, now: Instant) {
+    pub(super) fn choose_probe(&mut self, key_id: u64, seq: u64, now: Instant) {
         // A route that stops at an undeliverable message must never pass one.
         if self.settings.dead_letter == DeadLetterTarget::Stop {
             return;
@@ -203,24 +204,25 @@ impl RouteCore {
             Some(at) if now < at + KEY_FAULT_AFTER => PROBE_AGAIN_AFTER,
             Some(_) | None => PROBE_AFTER,
         };
-        let Some(state) = self.keys.states.get_mut(&key) else {
+        let Some(key) = self.keys.table.get_mut(&key_id) else {
             return;
         };
         let is_due = |evidence: &KeyEvidence| evidence.since + delay <= now;
-        let Some(mut evidence) = state.evidence.take_if(|evidence| is_due(evidence)) else {
+        let Some(mut evidence) = key.evidence.take_if(|evidence| is_due(evidence)) else {
             return;
         };
-        if state.first_seq() == Some(seq) {
+        if key.first_seq() == Some(seq) {
             evidence.probes = evidence.probes.wrapping_add(1);
-            state.probe = if evidence.probes % NEWEST_EVERY == 0 {
-                state.last_seq().filter(|last| *last > seq)
+            let probe = if evidence.probes % NEWEST_EVERY == 0 {
+                key.last_seq().filter(|last| *last > seq)
             } else {
-                let next = state.seq_after(evidence.probed.max(seq));
-                let next = next.or_else(|| state.seq_after(seq));
+                let next = key.seq_after(evidence.probed.max(seq));
+                let next = next.or_else(|| key.seq_after(seq));
                 evidence.probed = next.unwrap_or(seq);
                 next
             };
+            key.set_probe(probe);
         }
-        state.evidence = Some(evidence);
+        key.evidence = Some(evidence);
     }
 }

@@ -10,17 +10,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::PROBE_AFTER;
-use super::keys::{KeyState, WaitCause};
+use super::key_state::{Wait, WaitCause};
+use super::keys::Key;
 use super::saturation::MIN_WINDOW;
-use super::spool::{Behind, MAX_SKIPPED, READ_ROWS};
-use super::{ENTRY_OVERHEAD, Entry, Phase, RouteCore, Row, State};
-use crate::engine::settings::{DeadLetterTarget, Overflow};
+use super::spool::{MAX_SKIPPED, READ_ROWS, SPOOL_AFTER};
+use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
+use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::{DropCause, Outcome};
 
-/// How long a message may be undelivered before it is written to the spool.
-const SPOOL_AFTER: Duration = Duration::from_secs(1);
-/// The usual time of a synced write. The spool cannot relieve a source of a faster destination.
-const WRITE_TIME: Duration = Duration::from_millis(20);
 /// How long a key may wait before its messages are moved to the spool.
 const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
 /// How long a key may wait before its messages are moved to the spool, if it is unknown whether
@@ -32,88 +29,11 @@ const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
 const FEW_MESSAGES: usize = 32;
 
 impl RouteCore {
-    /// Writes the messages in memory that have waited too long, or that a shutdown would lose.
-    pub(super) fn spool_waiting(&mut self, now: Instant) {
-        let spills = self.settings.overflow == Overflow::Spill;
-        let can_spool = self.settings.can_spool;
-        let is_draining = self.phase == Phase::Draining;
-        let unanswered = self.unanswered_keys(now);
-        let any_blocking = can_spool
-            && (self.mark_blocking_keys(now)
-                || self.window.exempt_count() > 0
-                || !unanswered.is_empty());
-        let any_source_spools = can_spool
-            && self
-                .sources
-                .iter()
-                .any(|source| source.options.spool_when_slow);
-        if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
-            return;
-        }
-        if spills || any_source_spools {
-            self.check_if_behind(spills, now);
-        }
-        let is_down = !self.is_connected();
-        let blocks = self.settings.overflow == Overflow::Block;
-        let needs_row = |entry: &Entry| {
-            let source_spools = entry
-                .source
-                .is_some_and(|(id, _)| self.sources[id].options.spool_when_slow);
-            let key_spools = self
-                .keys
-                .states
-                .get(&entry.key)
-                .is_some_and(|key| key.is_spooling)
-                || unanswered.contains(&entry.key);
-            let would_be_lost = is_draining && !entry.envelope.redeliverable;
-            let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
-            let is_wanted = spills && is_late
-                || can_spool && (key_spools || entry.is_exempt_from_limits)
-                || can_spool && is_late && (would_be_lost || source_spools && blocks);
-            is_wanted && self.may_get_row(entry)
-        };
-        for index in self.select(needs_row) {
-            self.request_row(index);
-        }
-    }
-
-    /// Starts or extends the period in which messages are spooled as they arrive. Otherwise the
-    /// spool would take only one window of the source per [`SPOOL_AFTER`].
-    fn check_if_behind(&mut self, spills: bool, now: Instant) {
-        let mut undelivered = 0;
-        let mut longest_wait = Duration::ZERO;
-        for (_, entry) in self.entries.iter() {
-            // Such a message is spooled by itself, and says nothing about the other keys.
-            let key = self.keys.states.get(&entry.key);
-            let is_isolated = entry.is_exempt_from_limits || key.is_some_and(|key| key.is_spooling);
-            if !is_isolated && matches!(entry.state, State::Queued | State::InFlight { .. }) {
-                undelivered += 1;
-                longest_wait = longest_wait.max(now - entry.admitted_at);
-            }
-        }
-        let full_windows = if spills {
-            self.sources.sample_windows()
-        } else {
-            0
-        };
-        let is_slow = longest_wait >= WRITE_TIME;
-        let is_late = longest_wait >= SPOOL_AFTER;
-        self.spool.behind.take_if(|behind| behind.until <= now);
-        let window = match self.spool.behind {
-            Some(Behind { window, .. }) if is_late || (is_slow && undelivered > window) => window,
-            None if is_slow && full_windows > 0 => full_windows,
-            None if is_late => usize::MAX,
-            Some(_) | None => return,
-        };
-        let until = now + SPOOL_AFTER;
-        self.spool.behind = Some(Behind { until, window });
-    }
-
     /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a
     /// route with `overflow = "block"` leaves the rest at its source instead of moving them to the
     /// spool.
     pub(super) fn may_look_ahead(&self) -> bool {
-        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
+        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.table.is_empty();
         let is_spool_small = self.spool.messages < LOOK_AHEAD
             && self.spool.bytes < self.settings.buffer_bytes as u64;
         self.sink.has_consumers == Some(true)
@@ -121,12 +41,8 @@ impl RouteCore {
     }
 
     /// Returns whether the spool may take more messages of a key.
-    pub(super) fn may_spool_key(&self, key: &KeyState) -> bool {
-        match key
-            .wait
-            .as_ref()
-            .map(|wait| (wait.cause, self.sink.has_consumers))
-        {
+    pub(super) fn may_spool_key(&self, key: &Key) -> bool {
+        match key.wait().map(|wait| (wait.cause, self.sink.has_consumers)) {
             // Such an answer may depend on the message, even if all have the same destination.
             Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
                 let (messages, bytes) = self.spool.at_last_delivery;
@@ -142,71 +58,71 @@ impl RouteCore {
     }
 
     /// Returns whether a key is waiting and may be blocking the messages of other keys.
-    fn may_block_others(&self, key: &KeyState, now: Instant) -> bool {
-        // Without a connection, no other key could be delivered either.
-        if !self.is_connected() {
-            return false;
-        }
-        let Some(wait) = &key.wait else {
+    fn may_block_others(&self, key: &Key, now: Instant) -> bool {
+        let Some(wait) = key.wait() else {
             return false;
         };
-        let has_waited = |delay| wait.since + delay <= now;
+        // Without a connection, no other key could be delivered either.
+        self.is_connected()
+            && self
+                .blocks_after(key, wait)
+                .is_some_and(|time| wait.has_lasted(time, now))
+    }
+
+    /// Returns how long a key waits before it counts as blocking others. The more likely it is that
+    /// they could be delivered, the shorter is the time. `None` means that they could not.
+    fn blocks_after(&self, key: &Key, wait: &Wait) -> Option<Duration> {
+        use WaitCause::{ConnectionLost, NoSubscriber, QueueFull, Unavailable, Uncertain};
+
         let is_singled_out = self.evidence.singles_out(wait);
+        let is_overtaken = key
+            .first_seq()
+            .is_some_and(|seq| seq < self.newest_delivered);
         match (wait.cause, self.sink.has_consumers) {
-            (WaitCause::ConnectionLost, _) => false,
+            (ConnectionLost, _) => None,
             // A spooled message cannot be rejected to its source, so let the probes decide first.
-            (WaitCause::Uncertain, _) if self.settings.dead_letter == DeadLetterTarget::Source => {
-                (is_singled_out && key.queue.len() >= FEW_MESSAGES)
-                    || has_waited(PROBE_AFTER + LOOK_AHEAD_AFTER)
-            }
-            (WaitCause::Uncertain, _) => {
-                (is_singled_out && self.settings.acks_in_order) || has_waited(SPOOL_AFTER)
-            }
-            (WaitCause::Unavailable, None) if is_singled_out => has_waited(SPOOL_KEY_AFTER),
-            // If the key has used up the source's window, no message arrives that could show that
-            // the other destinations work.
-            (WaitCause::Unavailable, None) => {
-                let is_overtaken = key
-                    .first_seq()
-                    .is_some_and(|seq| seq < self.newest_delivered);
-                if self.settings.fixed_destination {
-                    false
-                } else if is_overtaken {
-                    has_waited(SPOOL_KEY_AFTER)
+            (Uncertain, _) if self.settings.dead_letter == DeadLetterTarget::Source => {
+                if is_singled_out && key.queue.len() >= FEW_MESSAGES {
+                    Some(Duration::ZERO)
                 } else {
-                    let smallest_window = MIN_WINDOW.min(self.settings.window_messages());
-                    self.entries.len() >= smallest_window && has_waited(LOOK_AHEAD_AFTER)
+                    Some(PROBE_AFTER + LOOK_AHEAD_AFTER)
                 }
             }
-            (
-                WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber,
-                Some(any),
-            ) => any && has_waited(SPOOL_KEY_AFTER),
-            (WaitCause::QueueFull | WaitCause::NoSubscriber, None) => {
-                has_waited(if self.keys.other_keys_delivering {
-                    SPOOL_KEY_AFTER
-                } else {
-                    LOOK_AHEAD_AFTER
-                })
+            (Uncertain, _) if is_singled_out && self.settings.acks_in_order => Some(Duration::ZERO),
+            (Uncertain, _) => Some(SPOOL_AFTER),
+            (Unavailable | QueueFull | NoSubscriber, Some(any)) => any.then_some(SPOOL_KEY_AFTER),
+            (Unavailable, None) if is_singled_out => Some(SPOOL_KEY_AFTER),
+            (Unavailable, None) if self.settings.fixed_destination => None,
+            (Unavailable, None) if is_overtaken => Some(SPOOL_KEY_AFTER),
+            // If the key has used up the source's window, no message arrives that could show that
+            // the other destinations work.
+            (Unavailable, None) => {
+                let smallest_window = MIN_WINDOW.min(self.settings.window_messages());
+                (self.entries.len() >= smallest_window).then_some(LOOK_AHEAD_AFTER)
             }
+            (QueueFull | NoSubscriber, None) if self.keys.other_keys_delivering => {
+                Some(SPOOL_KEY_AFTER)
+            }
+            (QueueFull | NoSubscriber, None) => Some(LOOK_AHEAD_AFTER),
         }
     }
 
-    /// Marks the keys that may block others, so that their messages are moved to the spool. Returns
-    /// whether any key is marked.
-    fn mark_blocking_keys(&mut self, now: Instant) -> bool {
-        let is_blocking =
-            |key| self.may_spool_key(key) && (key.is_spooling || self.may_block_others(key, now));
-        let marks: Vec<bool> = self.keys.states.values().map(is_blocking).collect();
-        for (key, is_spooling) in self.keys.states.values_mut().zip(&marks) {
-            key.is_spooling = *is_spooling;
+    /// Marks the keys that may block others, so that their messages are moved to the spool.
+    pub(super) fn mark_blocking_keys(&mut self, now: Instant) {
+        let is_blocking = |key: &Key| {
+            self.may_spool_key(key) && (key.blocks_others() || self.may_block_others(key, now))
+        };
+        let marks: Vec<bool> = self.keys.table.values().map(is_blocking).collect();
+        for (key, blocks_others) in self.keys.table.values_mut().zip(marks) {
+            if let Some(wait) = key.state.wait_mut() {
+                wait.blocks_others = blocks_others;
+            }
         }
-        marks.contains(&true)
     }
 
     /// Returns the keys with a message that the destination has left unanswered while it accepted
     /// later ones, if that holds back the source's acknowledgements.
-    fn unanswered_keys(&self, now: Instant) -> BTreeSet<u64> {
+    pub(super) fn unanswered_keys(&self, now: Instant) -> BTreeSet<u64> {
         if !self.settings.acks_in_order || !self.settings.can_spool || self.window.is_empty() {
             return BTreeSet::new();
         }
@@ -224,28 +140,27 @@ impl RouteCore {
     /// which is retried.
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
-        for state in self.keys.states.values() {
-            if state
-                .wait
-                .as_ref()
-                .is_some_and(|wait| wait.since + SPOOL_AFTER <= now)
+        for key in self.keys.table.values() {
+            if key
+                .wait()
+                .is_some_and(|wait| wait.has_lasted(SPOOL_AFTER, now))
             {
                 let can_unload = |index: &usize| {
                     let entry = &self.entries[*index];
                     entry.row == Row::Written
                         && !entry.has_overtaken
-                        && state.probe != Some(entry.seq)
+                        && key.probe() != Some(entry.seq)
                 };
-                unloaded.extend(state.queue.indices().skip(1).filter(can_unload));
+                unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
             }
         }
         unloaded.truncate(MAX_SKIPPED.saturating_sub(self.keys.skipped));
         for index in unloaded.into_iter().rev() {
-            let key = self.entries[index].key;
+            let key_id = self.entries[index].key;
             let seq = self.entries[index].seq;
-            self.key_state(key).queue.remove(seq);
+            self.key_mut(key_id).queue.remove(seq);
             self.unload(index);
-            self.skip(key, seq, now);
+            self.skip(key_id, seq, now);
         }
     }
 
@@ -256,8 +171,8 @@ impl RouteCore {
 
     /// Returns whether more messages are needed to tell the cause of an uncertain failure.
     pub(super) fn needs_evidence(&self) -> bool {
-        self.keys.states.values().any(|key| {
-            let cause = key.wait.as_ref().map(|wait| wait.cause);
+        self.keys.table.values().any(|key| {
+            let cause = key.wait().map(|wait| wait.cause);
             cause == Some(WaitCause::Uncertain) && self.may_spool_key(key)
         })
     }
@@ -278,12 +193,12 @@ impl RouteCore {
     /// behind a failing one. They cannot be spooled, and the source would otherwise drop the messages
     /// of all keys.
     pub(super) fn shed_waiting(&mut self, now: Instant) {
-        if self.keys.states.is_empty() || !self.is_full() {
+        if self.keys.table.is_empty() || !self.is_full() {
             return;
         }
         let mut shed = Vec::new();
-        for state in self.keys.states.values() {
-            if let Some(wait) = &state.wait
+        for key in self.keys.table.values() {
+            if let Some(wait) = key.wait()
                 && wait.cause == WaitCause::Uncertain
                 && self.evidence.singles_out(wait)
             {
@@ -291,7 +206,7 @@ impl RouteCore {
                     let envelope = &self.entries[*index].envelope;
                     envelope.at_most_once && !envelope.redeliverable
                 };
-                let older = state.queue.indices().skip(1).take(state.queue.len() / 2);
+                let older = key.queue.indices().skip(1).take(key.queue.len() / 2);
                 shed.extend(older.filter(may_drop));
             }
         }
@@ -310,14 +225,14 @@ impl RouteCore {
             return;
         }
         let mut oldest = Vec::new();
-        for state in self.keys.states.values() {
-            if let Some(wait) = &state.wait
+        for key in self.keys.table.values() {
+            if let Some(wait) = key.wait()
                 && wait.cause == WaitCause::NoSubscriber
                 && wait.others_had_consumers
-                && self.may_block_others(state, now)
+                && self.may_block_others(key, now)
             {
-                let first_skipped = state.skipped.first().copied().unwrap_or(u64::MAX);
-                let entries = state
+                let first_skipped = key.skipped.first().copied().unwrap_or(u64::MAX);
+                let entries = key
                     .queue
                     .indices()
                     .filter(|index| self.entries[*index].may_be_removed())

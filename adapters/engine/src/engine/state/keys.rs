@@ -1,8 +1,8 @@
 //! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
-//! A key has a [`KeyState`] only while it waits for a retry, has spooled messages (*rows*) that the
-//! spool reader skipped, or is limited to one message in flight. Other messages never touch this
-//! table.
+//! A key is in this table only while its [state](KeyState) is not `Sending`, while it has spooled
+//! messages (*rows*) that the spool reader skipped, or while the sink limits it to one message in
+//! flight. Other messages never touch the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::KeyEvidence;
+use super::key_state::{KeyState, Wait};
 use super::order::Overtaking;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
-use crate::message::outcome::Reason;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 const REFILL_BELOW: usize = 64;
@@ -74,45 +74,37 @@ impl Queue {
 
 #[derive(Debug, Default)]
 pub(super) struct Keys {
-    pub(super) states: BTreeMap<u64, KeyState>,
-    /// Keys that can send now and are not [failing](KeyState::is_failing), by the sequence number
+    pub(super) table: BTreeMap<u64, Key>,
+    /// Keys that can send now and are not [failing](Key::is_failing), by the sequence number
     /// of their first message.
     pub(super) runnable: BTreeSet<(u64, u64)>,
     /// Failing keys that can send now, by the end of their backoff and then as in `runnable`.
     pub(super) due_retries: BTreeSet<((Instant, u64), u64)>,
     /// Whether the route's last delivery was for a failing key.
     pub(super) last_sent_was_retry: bool,
-    /// Keys by the time at which their backoff or serial sending ends.
+    /// Keys by the time at which their backoff or recovery ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
     /// Keys that need their skipped rows read from the spool, ordered by the first such row.
     pub(super) needs_refill: BTreeSet<(u64, u64)>,
     /// The number of skipped rows of all keys.
     pub(super) skipped: usize,
-    /// Whether a message of a key without a backoff has been delivered since `states` was last
+    /// Whether a message of a key without a backoff has been delivered since `table` was last
     /// empty.
     pub(super) other_keys_delivering: bool,
 }
 
+/// The state and the messages of an ordering key.
 #[derive(Debug, Default)]
-pub(super) struct KeyState {
+pub(super) struct Key {
+    pub(super) state: KeyState,
     pub(super) queue: Queue,
     /// Rows that the spool reader left on disk while this key was waiting.
     pub(super) skipped: BTreeSet<u64>,
     pub(super) in_flight: usize,
-    /// Whether sending is paused until the messages in flight have finished. Any of them may fail
-    /// and then has to be resent first.
-    pub(super) awaits_in_flight: bool,
-    pub(super) wait: Option<RetryWait>,
-    /// The time until which only one message is in flight. A destination that was just full may
-    /// reject one message and accept the next, which would reorder them.
-    pub(super) serial_until: Option<Instant>,
+    /// The uncertain failures since the last success, which can span several waits.
     pub(super) evidence: Option<KeyEvidence>,
-    /// The message that is sent next, ahead of the first and regardless of `wait`.
-    pub(super) probe: Option<u64>,
-    /// While this is set, only one message is in flight.
+    /// The latest success ahead of a message that is still queued.
     pub(super) overtaken: Option<Overtaking>,
-    /// Whether the key's messages go to the spool so that they do not block other keys.
-    pub(super) is_spooling: bool,
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
@@ -122,16 +114,34 @@ pub(super) struct KeyState {
     needs_refill: Option<u64>,
 }
 
-impl KeyState {
+impl Key {
+    pub(super) const fn wait(&self) -> Option<&Wait> {
+        self.state.wait()
+    }
+
+    pub(super) fn probe(&self) -> Option<u64> {
+        self.wait()?.probe
+    }
+
+    pub(super) const fn set_probe(&mut self, seq: Option<u64>) {
+        if let Some(wait) = self.state.wait_mut() {
+            wait.probe = seq;
+        }
+    }
+
+    pub(super) fn blocks_others(&self) -> bool {
+        self.wait().is_some_and(|wait| wait.blocks_others)
+    }
+
     /// Returns whether a delivery of this key has recently failed.
     pub(super) fn is_delayed(&self) -> bool {
-        self.wait.is_some() || self.serial_until.is_some() || !self.skipped.is_empty()
+        self.state.deadline().is_some() || !self.skipped.is_empty()
     }
 
     /// Returns whether this key has failed at least twice in a row. After a single failure, as in a
     /// short outage, the key keeps its place among the others.
     pub(super) fn is_failing(&self) -> bool {
-        self.wait.as_ref().is_some_and(|wait| wait.failures > 1)
+        self.wait().is_some_and(|wait| wait.failures > 1)
     }
 
     /// Returns the sequence number of the oldest message that waits in memory or in the spool.
@@ -155,29 +165,38 @@ impl KeyState {
         queued.into_iter().chain(skipped).min()
     }
 
-    /// Clears the limits that no longer apply, and a probe whose message is gone.
-    fn clear_ended_limits(&mut self, now: Instant) {
-        self.serial_until.take_if(|until| *until <= now);
-        if self.in_flight == 0 {
-            self.awaits_in_flight = false;
-            let oldest = self.first_seq();
-            self.overtaken
-                .take_if(|later| oldest.is_none_or(|seq| seq > later.seq));
-        }
-        if let Some(seq) = self.probe
+    /// Drops what refers to messages that are gone, and advances the state.
+    fn advance(&mut self, now: Instant) {
+        if let Some(seq) = self.probe()
             && self.queue.get(seq).is_none()
             && !self.skipped.contains(&seq)
         {
-            self.probe = None;
+            self.set_probe(None);
         }
+        if self.in_flight == 0 {
+            let oldest = self.first_seq();
+            self.overtaken
+                .take_if(|later| oldest.is_none_or(|seq| seq > later.seq));
+            if oldest.is_none() {
+                self.evidence = None;
+                self.state.clear_wait();
+            }
+        }
+        self.state
+            .advance(self.in_flight, self.overtaken.is_some(), now);
     }
 
-    /// Returns whether the key may send only while it has no message in flight.
-    const fn is_limited_to_one(&self) -> bool {
-        self.awaits_in_flight
-            || self.wait.is_some()
-            || self.overtaken.is_some()
-            || self.serial_until.is_some()
+    /// Returns whether the key has to wait for its messages in flight.
+    const fn is_busy(&self, is_one_per_key: bool) -> bool {
+        self.in_flight > 0 && (is_one_per_key || !matches!(self.state, KeyState::Sending))
+    }
+
+    /// Returns whether the key is in a backoff, and has no probe to send meanwhile.
+    fn is_backing_off(&self, now: Instant) -> bool {
+        let has_probe = self
+            .probe()
+            .is_some_and(|seq| self.queue.get(seq).is_some());
+        self.wait().is_some_and(|wait| now < wait.until) && !has_probe
     }
 
     /// Returns the sequence number of the oldest waiting message, unless it is only in the spool.
@@ -191,44 +210,18 @@ impl KeyState {
     fn needed_row(&self) -> Option<u64> {
         let first_skipped = *self.skipped.first()?;
         // A key in backoff needs only its first message and its probe in memory.
-        let can_refill = self.wait.is_none() && self.queue.len() < REFILL_BELOW;
+        let can_refill = self.wait().is_none() && self.queue.len() < REFILL_BELOW;
         if can_refill || self.first_in_memory().is_none() {
             return Some(first_skipped);
         }
-        self.probe.filter(|seq| self.skipped.contains(seq))
+        self.probe().filter(|seq| self.skipped.contains(seq))
     }
 
     /// Returns the entry that the key sends next.
     pub(super) fn next_index(&self) -> Option<usize> {
-        let probe = self.probe.and_then(|seq| self.queue.get(seq));
+        let probe = self.probe().and_then(|seq| self.queue.get(seq));
         probe.or_else(|| Some(self.queue.front()?.1))
     }
-}
-
-/// The retry state of a key. After `until`, its first message is sent alone.
-#[derive(Debug)]
-pub(super) struct RetryWait {
-    pub(super) cause: WaitCause,
-    pub(super) reason: Reason,
-    pub(super) since: Instant,
-    /// The serial number of the route's first delivery after `since`.
-    pub(super) first_serial: u64,
-    pub(super) failed_at: Instant,
-    pub(super) until: Instant,
-    pub(super) failures: u32,
-    /// Whether the destination had consumers for other keys when the last attempt failed.
-    pub(super) others_had_consumers: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WaitCause {
-    Unavailable,
-    /// The key's queue is full. Other keys may have other queues.
-    QueueFull,
-    NoSubscriber,
-    ConnectionLost,
-    /// See [`evidence`](super::evidence).
-    Uncertain,
 }
 
 impl RouteCore {
@@ -239,75 +232,54 @@ impl RouteCore {
             || self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
     }
 
-    /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
-    pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
-        if self.keys.states.is_empty() {
+    /// Returns a key, and adds it to the table if necessary. Call `refresh_key` after changing it.
+    pub(super) fn key_mut(&mut self, key: u64) -> &mut Key {
+        if self.keys.table.is_empty() {
             self.keys.other_keys_delivering = false;
         }
         let entries = &self.entries;
         let total = self.window.in_flight();
-        self.keys.states.entry(key).or_insert_with(|| {
+        self.keys.table.entry(key).or_insert_with(|| {
             let in_flight = entries.iter().map(|(_, entry)| entry);
             let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
-            KeyState {
+            Key {
                 in_flight: in_flight
                     .take(total)
                     .filter(|entry| entry.key == key && !entry.is_exempt_from_limits)
                     .count(),
-                ..KeyState::default()
+                ..Key::default()
             }
         })
     }
 
-    /// Updates the indexes for a key, and removes its state if it is no longer needed.
-    pub(super) fn refresh_key(&mut self, key: u64, now: Instant) {
+    /// Advances a key's state and updates the indexes. Removes the key if it is no longer needed.
+    pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
         let is_one_per_key = self.is_one_in_flight_per_key();
-        let Keys {
-            states,
-            runnable,
-            due_retries,
-            timers,
-            needs_refill,
-            ..
-        } = &mut self.keys;
-        let Some(state) = states.get_mut(&key) else {
+        let keys = &mut self.keys;
+        let Some(key) = keys.table.get_mut(&id) else {
             return;
         };
-        state.clear_ended_limits(now);
-        let is_blocked = state.in_flight > 0 && (is_one_per_key || state.is_limited_to_one());
-        let is_idle = state.queue.is_empty() && state.skipped.is_empty() && !is_blocked;
-        let is_unused = is_idle && state.serial_until.is_none();
-        let backoff_end = state.wait.as_ref().map(|wait| wait.until);
-        let backoff = backoff_end.filter(|until| *until > now);
-
-        let has_probe = state
-            .probe
-            .is_some_and(|seq| state.queue.get(seq).is_some());
-        let may_send = !is_blocked && (backoff.is_none() || has_probe);
-        let sendable = if may_send {
-            state.first_in_memory()
-        } else {
+        key.advance(now);
+        let is_busy = key.is_busy(is_one_per_key);
+        let sendable = if is_busy || key.is_backing_off(now) {
             None
+        } else {
+            key.first_in_memory()
         };
-        let (in_order, due_retry) = if state.is_failing() {
-            (None, backoff_end.zip(sendable))
+        let deadline = key.state.deadline();
+        let (in_order, due_retry) = if key.is_failing() {
+            (None, deadline.zip(sendable))
         } else {
             (sendable, None)
         };
-        reindex(runnable, key, &mut state.runnable, in_order);
-        reindex(due_retries, key, &mut state.due_retry, due_retry);
-        let needed = state.needed_row();
-        reindex(needs_refill, key, &mut state.needs_refill, needed);
-        if is_unused {
-            reindex(timers, key, &mut state.timer, None);
-            states.remove(&key);
-            return;
-        }
-        let timer = backoff.or(state.serial_until);
-        reindex(timers, key, &mut state.timer, timer);
-        if is_idle {
-            state.wait = None;
-            state.evidence = None;
+        let needed = key.needed_row();
+        let timer = deadline.filter(|at| *at > now);
+        reindex(&mut keys.runnable, id, &mut key.runnable, in_order);
+        reindex(&mut keys.due_retries, id, &mut key.due_retry, due_retry);
+        reindex(&mut keys.needs_refill, id, &mut key.needs_refill, needed);
+        reindex(&mut keys.timers, id, &mut key.timer, timer);
+        if !is_busy && timer.is_none() && key.first_seq().is_none() {
+            keys.table.remove(&id);
         }
     }
 
@@ -316,15 +288,15 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         entry.state = State::Queued;
         let seq = entry.seq;
-        let key = entry.key;
-        match self.keys.states.get_mut(&key) {
+        let key_id = entry.key;
+        match self.keys.table.get_mut(&key_id) {
             None => self.ready.insert(seq, index),
-            Some(state) => {
-                state.queue.insert(seq, index);
+            Some(key) => {
+                key.queue.insert(seq, index);
                 if entry.row == Row::None {
-                    state.has_rows = false;
+                    key.has_rows = false;
                 }
-                self.refresh_key(key, now);
+                self.refresh_key(key_id, now);
             }
         }
     }
@@ -332,12 +304,12 @@ impl RouteCore {
     /// Takes a queued entry out of its queue.
     pub(super) fn dequeue(&mut self, index: usize, now: Instant) {
         let seq = self.entries[index].seq;
-        let key = self.entries[index].key;
+        let key_id = self.entries[index].key;
         if !self.ready.remove(seq)
-            && let Some(state) = self.keys.states.get_mut(&key)
+            && let Some(key) = self.keys.table.get_mut(&key_id)
         {
-            state.queue.remove(seq);
-            self.refresh_key(key, now);
+            key.queue.remove(seq);
+            self.refresh_key(key_id, now);
         }
     }
 
@@ -347,26 +319,26 @@ impl RouteCore {
     }
 
     /// Ends the backoff of one key.
-    pub(crate) fn retry_key_now(&mut self, key: u64, now: Instant) {
-        if let Some(state) = self.keys.states.get_mut(&key)
-            && let Some(wait) = &mut state.wait
+    pub(crate) fn retry_key_now(&mut self, key_id: u64, now: Instant) {
+        if let Some(key) = self.keys.table.get_mut(&key_id)
+            && let Some(wait) = key.state.wait_mut()
         {
             wait.until = wait.until.min(now);
-            self.refresh_key(key, now);
+            self.refresh_key(key_id, now);
         }
     }
 
     /// See [`Completer::waiting`](crate::Completer::waiting).
-    pub(crate) fn waiting(&self, key: u64) -> u64 {
-        let state = self.keys.states.get(&key);
-        state.map_or(0, |state| (state.queue.len() + state.skipped.len()) as u64)
+    pub(crate) fn waiting(&self, key_id: u64) -> u64 {
+        let key = self.keys.table.get(&key_id);
+        key.map_or(0, |key| (key.queue.len() + key.skipped.len()) as u64)
     }
 
     /// Ends the backoff of every key at most `delay` after its last failure.
     pub(super) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
-        let keys: Vec<u64> = self.keys.states.keys().copied().collect();
+        let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
-            if let Some(wait) = &mut self.key_state(key).wait {
+            if let Some(wait) = self.key_mut(key).state.wait_mut() {
                 wait.until = wait.until.min(wait.failed_at + delay);
             }
             self.refresh_key(key, now);

@@ -174,24 +174,24 @@ impl RouteCore {
     /// Finishes a message that the destination has accepted, unless it may have to be sent again.
     pub(super) fn finish_in_order(&mut self, index: usize, outcome: Outcome, now: Instant) {
         let entry = &self.entries[index];
-        if !self.keys.states.contains_key(&entry.key) {
+        if !self.keys.table.contains_key(&entry.key) {
             return self.finish(index, outcome, now);
         }
         let may_resend = (self.has_ordered_destination()
             || self.settings.ordering != Ordering::None)
             && !self.is_at_most_once(&entry.envelope)
             && !entry.recalled;
-        let key = entry.key;
+        let key_id = entry.key;
         let seq = entry.seq;
         let was_unconfirmed = entry.was_unconfirmed;
-        let Some(state) = self.keys.states.get_mut(&key) else {
+        let Some(key) = self.keys.table.get_mut(&key_id) else {
             return;
         };
         // Later messages that arrived before this one lose their confirmations and are sent
         // again, so that the newest arrives last.
-        let overtaken = state.overtaken.take();
+        let overtaken = key.overtaken.take();
         if let Some(overtaken) = overtaken {
-            for later in state.queue.range(seq..=overtaken.seq) {
+            for later in key.queue.range(seq..=overtaken.seq) {
                 let later = &mut self.entries[later];
                 if later.accepted.take().is_none() {
                     continue;
@@ -205,11 +205,11 @@ impl RouteCore {
                 }
             }
         }
-        let first = state.queue.front().map(|(_, first)| &self.entries[first]);
+        let first = key.queue.front().map(|(_, first)| &self.entries[first]);
         let is_evidence = first.is_some_and(|first| first.has_failed_uncertainly);
-        let has_overtaken = state.first_seq().is_some_and(|first| first < seq);
+        let has_overtaken = key.first_seq().is_some_and(|first| first < seq);
         if has_overtaken && (may_resend || is_evidence || overtaken.is_some()) {
-            state.overtaken = Some(Overtaking { seq, at: now });
+            key.overtaken = Some(Overtaking { seq, at: now });
         }
         if has_overtaken && may_resend {
             let entry = &mut self.entries[index];

@@ -95,7 +95,7 @@ impl RouteCore {
         // Earlier messages of the topic may be on disk, with values that are unknown here.
         let skipped = self
             .keys
-            .states
+            .table
             .get(&entry.key)
             .and_then(|key| key.skipped.first());
         let is_early = seq >= self.spool.cursor || skipped.is_some_and(|first| *first < seq);

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::{RetryWait, WaitCause};
+use super::key_state::{KeyState, Wait, WaitCause};
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
 use crate::engine::settings::Unroutable;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
-use crate::metrics::RetryCause;
 
 /// A message that was in flight at this many connection losses is sent alone.
 const SUSPECT_AFTER: u32 = 2;
@@ -19,7 +18,7 @@ const POISON_AFTER: u32 = 4;
 /// because a broken link is then the more likely cause.
 const POISON_AGAIN_AFTER: u32 = 8;
 /// How long a key sends one message at a time after its destination was full.
-const SERIAL_SEND_PERIOD: Duration = Duration::from_secs(5);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
 impl Entry {
     /// Returns whether the message is suspected of ending connections.
@@ -31,11 +30,8 @@ impl Entry {
 impl RouteCore {
     /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
     pub(super) fn end_backoff(&mut self, key: u64) {
-        if let Some(state) = self.keys.states.get_mut(&key)
-            && !state.awaits_in_flight
-        {
-            state.wait = None;
-            state.is_spooling = false;
+        if let Some(key) = self.keys.table.get_mut(&key) {
+            key.state.end_wait();
         }
     }
 
@@ -175,32 +171,27 @@ impl RouteCore {
             return self.finish(index, Outcome::Unavailable, now);
         }
         entry.retried = true;
-        let key = entry.key;
+        let key_id = entry.key;
         let seq = entry.seq;
         let losses = entry.connection_losses;
-        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
+        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.table.is_empty();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
-        let state = self.key_state(key);
+        let key = self.key_mut(key_id);
         // Of the messages that were in flight together, only the first to fail extends the backoff.
-        let starts_wait = !state.awaits_in_flight || state.wait.is_none();
-        state.awaits_in_flight = true;
-        state.queue.insert(seq, index);
-        let wait_cause = wait.as_ref().map(|(cause, _)| *cause);
-        let retry_cause = match wait_cause.unwrap_or(WaitCause::ConnectionLost) {
-            WaitCause::Unavailable
-            | WaitCause::QueueFull
-            | WaitCause::NoSubscriber
-            | WaitCause::Uncertain => RetryCause::Refused,
-            WaitCause::ConnectionLost => RetryCause::Disconnected,
-        };
-        self.counters.retries[retry_cause as usize] += 1;
+        let starts_wait = !matches!(key.state, KeyState::Settling(Some(_)));
+        key.state.settle();
+        key.queue.insert(seq, index);
+        let cause = wait
+            .as_ref()
+            .map_or(WaitCause::ConnectionLost, |(cause, _)| *cause);
+        self.counters.retries[cause.retry_cause() as usize] += 1;
         let Some((cause, reason)) = wait else {
             return;
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
         if starts_wait && !is_first_loss {
-            self.start_backoff(key, cause, reason, others_had_consumers, now);
+            self.start_backoff(key_id, cause, reason, others_had_consumers, now);
         }
     }
 
@@ -213,29 +204,27 @@ impl RouteCore {
         others_had_consumers: bool,
         now: Instant,
     ) {
-        let previous = self.key_state(key).wait.take();
-        let failures = previous.as_ref().map_or(0, |wait| wait.failures);
+        let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
         let mut until = now + backoff_delay(self.settings.backoff, failures, key);
         if cause == WaitCause::Uncertain {
             until = until.max(self.evidence.schedule_retry(now));
         }
-        let is_connected = self.is_connected();
-        let next_serial = self.window.next_serial();
-        let state = self.key_state(key);
-        // A full destination may refuse one message and accept the next, which would reorder them.
-        if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
-            state.serial_until = Some(until + SERIAL_SEND_PERIOD);
-        }
-        state.wait = Some(RetryWait {
+        let may_be_full =
+            matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && self.is_connected();
+        let wait = Wait {
             cause,
             reason,
-            since: previous.as_ref().map_or(now, |wait| wait.since),
-            first_serial: previous.map_or(next_serial, |wait| wait.first_serial),
-            failed_at: now,
-            others_had_consumers,
-            until,
+            since: now,
+            first_serial: self.window.next_serial(),
             failures: failures.saturating_add(1),
-        });
+            failed_at: now,
+            until,
+            recovery_end: may_be_full.then(|| until + RECOVERY_PERIOD),
+            others_had_consumers,
+            probe: None,
+            blocks_others: false,
+        };
+        self.key_mut(key).state.start_wait(wait);
     }
 }
 

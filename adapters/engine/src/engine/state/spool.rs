@@ -11,8 +11,8 @@
 //! behind the rows on disk.
 //!
 //! An ordering key that is in retry backoff is *waiting*. The reader skips its rows and records
-//! their numbers, so that they do not block other keys. [`isolate`](super::isolate) decides when the
-//! messages of such a key are written.
+//! their numbers, so that they do not block other keys. [`spill`](super::spill) decides when a
+//! message is written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +29,8 @@ use crate::engine::store::{
 };
 use crate::message::outcome::{DropCause, Outcome};
 
+/// How long a message may be undelivered before it is late.
+pub(super) const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
@@ -72,6 +74,15 @@ pub(super) struct Spool {
     /// After a failure, no call that failed is repeated before this time.
     pub(super) retry_at: Option<Instant>,
     io_failed: bool,
+}
+
+/// The reason why a message is written to the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpoolReason {
+    /// The route cannot deliver it promptly. All earlier messages are written too.
+    Late,
+    /// Its ordering key holds up others. The earlier messages of that key are written too.
+    BlocksOthers,
 }
 
 /// The period in which a route spools messages as they arrive.
@@ -157,15 +168,15 @@ impl Spool {
 }
 
 impl RouteCore {
-    pub(super) fn spill(&mut self, index: usize, whole_route: bool) {
+    pub(super) fn spill(&mut self, index: usize, reason: SpoolReason) {
         // After a crash, the spool is sent before anything that a source redelivers. To keep the
         // order, a message therefore never gets a row before the earlier ones of its key.
         let key = self.entries[index].key;
-        if whole_route {
+        if reason == SpoolReason::Late {
             if std::mem::take(&mut self.spool.has_unspooled_entries) {
                 self.request_rows(|_| true);
             }
-        } else if !std::mem::replace(&mut self.key_state(key).has_rows, true) {
+        } else if !std::mem::replace(&mut self.key_mut(key).has_rows, true) {
             self.request_rows(|entry| entry.key == key);
         }
         let entry = &mut self.entries[index];
@@ -315,19 +326,19 @@ impl RouteCore {
             limit = limit.max(1);
         }
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
-        for (first, key) in &self.keys.needs_refill {
-            let state = self.keys.states.get(key)?;
-            if state.probe == Some(*first) {
+        for (first, key_id) in &self.keys.needs_refill {
+            let key = self.keys.table.get(key_id)?;
+            if key.probe() == Some(*first) {
                 return Some(Rows::List(vec![*first]));
             }
-            let is_stuck = state.queue.front().is_none_or(|(seq, _)| seq > *first);
-            let mut limit = if state.wait.is_some() { 1 } else { limit };
-            if is_stuck && state.in_flight == 0 {
+            let is_stuck = key.queue.front().is_none_or(|(seq, _)| seq > *first);
+            let mut limit = if key.wait().is_some() { 1 } else { limit };
+            if is_stuck && key.in_flight == 0 {
                 limit = limit.max(1);
             }
             if limit > 0 {
                 return Some(Rows::List(
-                    state.skipped.iter().copied().take(limit).collect(),
+                    key.skipped.iter().copied().take(limit).collect(),
                 ));
             }
         }
@@ -466,15 +477,15 @@ impl RouteCore {
     }
 
     /// Returns whether the reader leaves this key's rows on disk.
-    fn is_skipped(&self, key: u64) -> bool {
-        let state = self.keys.states.get(&key);
-        state.is_some_and(|state| {
-            !state.skipped.is_empty() || (state.wait.is_some() && !state.queue.is_empty())
+    fn is_skipped(&self, key_id: u64) -> bool {
+        let key = self.keys.table.get(&key_id);
+        key.is_some_and(|key| {
+            !key.skipped.is_empty() || (key.wait().is_some() && !key.queue.is_empty())
         })
     }
 
     pub(super) fn skip(&mut self, key: u64, seq: u64, now: Instant) {
-        self.key_state(key).skipped.insert(seq);
+        self.key_mut(key).skipped.insert(seq);
         self.keys.skipped += 1;
         self.refresh_key(key, now);
     }
@@ -492,14 +503,14 @@ impl RouteCore {
             }
             Rows::List(seqs) => {
                 lost = seqs.len().saturating_sub(rows.len()) as u64;
-                let mut states = self.keys.states.iter_mut();
-                if let Some((key, state)) = states.find(|(_, s)| s.skipped.contains(&seqs[0])) {
+                let mut keys = self.keys.table.iter_mut();
+                if let Some((key_id, key)) = keys.find(|(_, s)| s.skipped.contains(&seqs[0])) {
                     for seq in seqs {
-                        if state.skipped.remove(seq) {
+                        if key.skipped.remove(seq) {
                             self.keys.skipped -= 1;
                         }
                     }
-                    owner = Some(*key);
+                    owner = Some(*key_id);
                 }
             }
         }
@@ -508,10 +519,10 @@ impl RouteCore {
                 lost += 1;
                 continue;
             };
-            let key = owner.unwrap_or_else(|| self.key_of(&envelope));
+            let key_id = owner.unwrap_or_else(|| self.key_of(&envelope));
             let is_expendable = self.is_expendable(&envelope);
-            if owner.is_none() && !is_expendable && self.is_skipped(key) {
-                self.skip(key, seq, now);
+            if owner.is_none() && !is_expendable && self.is_skipped(key_id) {
+                self.skip(key_id, seq, now);
                 continue;
             }
             self.spool.messages = self.spool.messages.saturating_sub(1);
@@ -519,7 +530,7 @@ impl RouteCore {
             self.spool.oldest = envelope.received_at;
             let index = self.insert(PendingMessage::new(None, envelope), None, seq, now);
             let entry = &mut self.entries[index];
-            entry.key = key;
+            entry.key = key_id;
             entry.row = if is_expendable {
                 Row::None
             } else {
@@ -527,8 +538,8 @@ impl RouteCore {
             };
             self.enqueue_new(index, now);
         }
-        if let Some(key) = owner {
-            self.refresh_key(key, now);
+        if let Some(key_id) = owner {
+            self.refresh_key(key_id, now);
         }
         self.count_lost_rows(lost);
     }

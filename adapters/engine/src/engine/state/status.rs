@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::WaitCause;
+use super::keys::Key;
 use super::timers::SINK_IDLE;
 use super::{RouteCore, State};
 use crate::engine::ConnectionState;
@@ -119,11 +119,7 @@ impl RouteCore {
         now: Instant,
     ) -> Vec<Status> {
         let mut problems = self.outages(source);
-        let waits = self
-            .keys
-            .states
-            .values()
-            .filter_map(|key| key.wait.as_ref());
+        let waits = self.keys.table.values().filter_map(Key::wait);
         let newest = waits.clone().max_by_key(|wait| wait.failed_at);
         if let Some((failed_at, reason)) = self.activity.current_failure(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
@@ -133,13 +129,7 @@ impl RouteCore {
             }
         }
         if let Some(wait) = newest {
-            let state = match wait.cause {
-                WaitCause::Unavailable
-                | WaitCause::QueueFull
-                | WaitCause::NoSubscriber
-                | WaitCause::Uncertain => Blocked,
-                WaitCause::ConnectionLost => Retrying,
-            };
+            let state = wait.cause.route_state();
             let since = waits.map(|wait| wait.since).min();
             problems.push(Status::new(state, wait.reason.clone(), since));
         }

@@ -191,8 +191,8 @@ impl RouteCore {
         if self.outage.suspension == Some(Suspension::Disconnected) {
             self.set_suspension(None);
         }
-        for state in self.keys.states.values_mut() {
-            state.serial_until = None;
+        for key in self.keys.table.values_mut() {
+            key.state.skip_recovery();
         }
         self.retry_now(now);
     }
