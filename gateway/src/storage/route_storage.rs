@@ -169,7 +169,8 @@ impl RouteStore for RouteStorage {
     }
 
     fn dead_letter(&self, mut dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
-        let original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
+        let mut original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
+        original.is_live = false;
         dead_letter.envelope = Arc::new(original);
         Box::pin(async move {
             let settings = self.settings.load_full();

@@ -66,12 +66,35 @@ pub(crate) struct MessageRow<'a> {
     via: Vec<[u8; 8]>,
     session: SenderRow<'a>,
     peer: Option<Cow<'a, str>>,
-    pub(crate) at_most_once: bool,
+    class: MessageClass,
     id: (u64, u64),
     original: Original,
     name_values: Headers,
     is_part: bool,
     arrival: Option<NonZeroU64>,
+}
+
+/// The guarantee of a stored message.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
+enum MessageClass {
+    #[default]
+    Queued,
+    /// See [`Envelope::at_most_once`].
+    AtMostOnce,
+    /// See [`Envelope::is_live`].
+    Live,
+}
+
+impl MessageClass {
+    const fn of(envelope: &Envelope) -> Self {
+        if envelope.at_most_once {
+            Self::AtMostOnce
+        } else if envelope.is_live {
+            Self::Live
+        } else {
+            Self::Queued
+        }
+    }
 }
 
 /// The client that sent a stored message.
@@ -138,7 +161,7 @@ impl<'a> MessageRow<'a> {
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             session: SenderRow::new(envelope.session.as_deref()),
             peer: envelope.peer_text(),
-            at_most_once: envelope.at_most_once,
+            class: MessageClass::of(envelope),
             id: envelope.id.into_parts(),
             original: envelope.original.clone(),
             name_values: envelope.name_values.clone(),
@@ -183,7 +206,8 @@ impl<'a> MessageRow<'a> {
             stored_peer_id: self.peer.map(Into::into),
             id: MessageId::from_parts(self.id.0, self.id.1),
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
-            at_most_once: self.at_most_once,
+            at_most_once: self.class == MessageClass::AtMostOnce,
+            is_live: self.class == MessageClass::Live,
             // The row remains until the message is delivered, so the store can redeliver it.
             redeliverable: true,
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
@@ -284,6 +308,7 @@ mod tests {
         }));
         before.name_values.push("json.site", "7").unwrap();
         before.is_part = true;
+        before.is_live = true;
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
@@ -313,7 +338,7 @@ mod tests {
         assert_eq!(after.original, before.original);
         assert_eq!(after.name_values, before.name_values);
         assert_eq!(after.arrival, before.arrival);
-        assert!(after.is_part);
+        assert!(after.is_part && after.is_live);
         assert!(after.redeliverable);
     }
 }

@@ -50,6 +50,10 @@ pub struct RouteSettings {
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
     /// from blocking others even if `overflow` is not [`Overflow::Spill`].
     pub can_spool: bool,
+    /// Whether a message that is not delivered promptly is spooled, also while the route is paused.
+    /// Unlike with [`Overflow::Spill`], at-most-once messages stay in memory, and the spool makes no
+    /// message wait for a subscriber. Requires [`Overflow::Block`] and `can_spool`.
+    pub spools_when_late: bool,
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
@@ -103,6 +107,7 @@ impl Default for RouteSettings {
             overflow: Overflow::Block,
             store_first: false,
             can_spool: false,
+            spools_when_late: false,
             fixed_destination: false,
             acks_in_order: false,
             ordering: Ordering::None,

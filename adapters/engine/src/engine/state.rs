@@ -28,6 +28,7 @@ mod key_state;
 mod keys;
 mod memory;
 mod order;
+mod park;
 mod reject;
 mod report;
 mod retry;
@@ -54,6 +55,7 @@ use self::evidence::RouteEvidence;
 use self::keys::{Keys, Queue};
 use self::memory::{Entries, OpenRequests};
 use self::order::{Confirmation, SendLists, SendOrder};
+use self::park::Parked;
 use self::report::Reports;
 use self::sources::Sources;
 use self::spool::Spool;
@@ -112,6 +114,7 @@ pub(crate) struct RouteCore {
 
     dead_letters: PendingDeadLetters,
     spool: Spool,
+    parked: Parked,
     /// The number of [`SpoolLock`](super::SpoolLock)s.
     pub(super) spool_locks: usize,
 
@@ -267,7 +270,7 @@ enum State {
     Spilling,
     /// Waiting for the end of its topic's interval. See [`report`].
     Held,
-    /// In `ready`, or in the queue of its key.
+    /// In `ready`, in the queue of its key, or [parked](park).
     Queued,
     /// At the sink.
     InFlight {
@@ -316,6 +319,7 @@ impl RouteCore {
             after_poison: false,
             dead_letters: PendingDeadLetters::default(),
             spool: Spool::new(spool, now),
+            parked: Parked::default(),
             spool_locks: 0,
             throttle: Throttle::default(),
             dedup: None,
@@ -446,6 +450,9 @@ impl RouteCore {
         if self.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
+        if !self.parked.queue.is_empty() {
+            self.unpark(now);
+        }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);
         }
@@ -494,7 +501,9 @@ impl RouteCore {
     pub(crate) fn unfinished(&self) -> usize {
         let is_safe = |entry: &Entry| entry.row == Row::Written && entry.state == State::Queued;
         let entries = self.entries.iter().filter(|(_, entry)| !is_safe(entry));
-        entries.count().max(self.open_requests.count())
+        // Waiting would not get a parked message delivered.
+        let count = entries.count().saturating_sub(self.parked.queue.len());
+        count.max(self.open_requests.count())
     }
 
     pub(crate) fn counters(&self) -> Counters {

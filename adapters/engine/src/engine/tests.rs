@@ -1,5 +1,6 @@
 //! Tests of the engine through its handles, in virtual time.
 
+mod defaults;
 mod failures;
 mod limits;
 mod report;

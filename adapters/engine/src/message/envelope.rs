@@ -66,6 +66,9 @@ pub struct Envelope {
     /// Whether the message arrived without an acknowledgement on a route that keeps such messages.
     /// No sender waits for it, so it need not be synced at once.
     pub is_unacknowledged: bool,
+    /// Whether the message was spooled only to relieve its source. If it has no subscriber, it is
+    /// treated like one that has just arrived.
+    pub is_live: bool,
     /// Whether the source redelivers the message until it is acknowledged.
     pub redeliverable: bool,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
@@ -102,6 +105,7 @@ impl Envelope {
             dead_letter: None,
             at_most_once: false,
             is_unacknowledged: false,
+            is_live: false,
             redeliverable: false,
             accepts_several_replies: false,
             is_part: false,

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use tokio::time::Instant;
 
 use super::spill::Unspooled;
-use super::spool::SpoolReason;
+use super::spool::{SPOOL_AFTER, SpoolReason};
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
     SourceOptions, State,
@@ -24,6 +24,8 @@ pub(super) enum Admission {
     Queue,
     /// Write it to the spool.
     Spill(SpoolReason),
+    /// Keep it in memory, behind the spool. See [`park`](super::park).
+    Park,
     /// Finish it at once.
     Finish(Outcome),
 }
@@ -271,6 +273,9 @@ impl RouteCore {
         if self.can_queue(message, options) {
             return Admission::Queue;
         }
+        if self.spools_when_late() && message.envelope.at_most_once {
+            return self.make_way(message, now);
+        }
         if is_held || options.replay {
             return Admission::Wait;
         }
@@ -280,6 +285,25 @@ impl RouteCore {
             return Admission::Wait;
         }
         self.apply_overflow(size, now)
+    }
+
+    /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
+    /// It waits as on a route that blocks, unless that would keep those from the spool.
+    fn make_way(&self, message: &PendingMessage, now: Instant) -> Admission {
+        // The messages behind a part are still in the splitter.
+        let is_in_the_way = self.sources.has_reliable_backlog() || message.envelope.is_part;
+        let has_rows = self.spool.messages > 0 || !self.spool.spilling.is_empty();
+        if (is_in_the_way || has_rows) && self.can_park(message) {
+            return Admission::Park;
+        }
+        let may_get_room = self.is_connected()
+            && !self.is_stopped()
+            && !self.spool.is_behind(now)
+            && now < message.envelope.received_at + SPOOL_AFTER;
+        if is_in_the_way && !may_get_room {
+            return Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
+        }
+        Admission::Wait
     }
 
     /// Returns whether a message can be queued in memory now.
@@ -343,13 +367,14 @@ impl RouteCore {
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
-        let spills = matches!(admission, Admission::Spill(_));
+        let spills = matches!(admission, Admission::Spill(_) | Admission::Park);
         let seq = self.take_seq(spills);
         let index = self.insert(message, Some(id), seq, now);
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
             (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
             (Admission::Spill(reason), None) => self.spill(index, reason),
+            (Admission::Park, None) => self.park(index),
             (Admission::Queue | Admission::Wait, None) => {
                 self.spool.has_unspooled_entries = true;
                 self.enqueue_new(index, now);
@@ -377,7 +402,7 @@ impl RouteCore {
             .memory_limit
             .map_or(limit, |lower| lower.min(limit));
         let used = self.entries.len() - self.spool.spilling.len() - self.window.exempt_count();
-        let used = used - self.reports.held.len();
+        let used = used - self.reports.held.len() - self.parked.queue.len();
         limit.saturating_sub(used.max(self.open_requests.count()))
     }
 
@@ -392,7 +417,8 @@ impl RouteCore {
     pub(super) fn has_capacity(&self, size: usize) -> bool {
         let bytes = self.buffered_bytes().max(self.open_requests.bytes());
         // An empty route admits a message of any size, which would otherwise wait forever.
-        self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
+        let is_empty = bytes == self.parked.bytes;
+        self.free_slots() > 0 && (is_empty || bytes + size <= self.settings.buffer_bytes)
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.

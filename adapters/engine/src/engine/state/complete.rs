@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 
 use super::keys::{Keys, Queue};
+use super::park::Parked;
 use super::report::Reports;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
@@ -357,6 +358,7 @@ impl RouteCore {
         let skipped = keys.table.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
         self.ready = Queue::default();
+        self.parked = Parked::default();
         self.reports = Reports::default();
         self.send_lists.clear();
         self.dead_letters.clear();

@@ -306,6 +306,7 @@ impl RouteCore {
         let seq = self.entries[index].seq;
         let key_id = self.entries[index].key;
         if !self.ready.remove(seq)
+            && !self.remove_parked(index)
             && let Some(key) = self.keys.table.get_mut(&key_id)
         {
             key.queue.remove(seq);

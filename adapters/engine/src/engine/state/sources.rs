@@ -18,6 +18,8 @@ pub(super) struct Sources {
     blocked: VecDeque<SourceId>,
     /// Every source with `is_notified`. May also hold sources that have since polled or left.
     notified: Vec<SourceId>,
+    /// The messages in all backlogs that are not at-most-once.
+    reliable: usize,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +56,7 @@ impl Sources {
 
     pub(super) fn remove(&mut self, id: SourceId) -> Source {
         self.blocked.retain(|other| *other != id);
+        self.reliable -= count_reliable(&self.slab[id].backlog);
         self.slab.remove(id)
     }
 
@@ -79,12 +82,18 @@ impl Sources {
         !self.blocked.is_empty()
     }
 
+    /// Returns whether a backlog has a message that is not at-most-once.
+    pub(super) const fn has_reliable_backlog(&self) -> bool {
+        self.reliable > 0
+    }
+
     /// Moves `batch` to the end of a source's backlog.
     pub(super) fn append(&mut self, id: SourceId, batch: &mut VecDeque<PendingMessage>) {
         if batch.is_empty() {
             return;
         }
         let source = &mut self.slab[id];
+        self.reliable += count_reliable(batch);
         source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
         if source.backlog.is_empty() {
             std::mem::swap(&mut source.backlog, batch);
@@ -120,6 +129,9 @@ impl Sources {
         let source = &mut self.slab[id];
         let message = source.backlog.pop_front()?;
         source.backlog_bytes -= message.size;
+        if !message.envelope.at_most_once {
+            self.reliable -= 1;
+        }
         if source.backlog.is_empty() {
             self.blocked.pop_front();
         } else if self.blocked.len() > 1 && !source.has_priority() {
@@ -139,6 +151,7 @@ impl Sources {
         let backlog = std::mem::take(&mut source.backlog).into_iter();
         let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|message| remove(message));
         source.backlog = remaining;
+        self.reliable -= count_reliable(&removed);
         source.backlog_bytes -= removed.iter().map(|message| message.size).sum::<usize>();
         if source.backlog.is_empty() {
             self.blocked.retain(|other| *other != id);
@@ -232,6 +245,13 @@ impl Sources {
             self.notified.push(id);
         }
     }
+}
+
+fn count_reliable(messages: &VecDeque<PendingMessage>) -> usize {
+    messages
+        .iter()
+        .filter(|message| !message.envelope.at_most_once)
+        .count()
 }
 
 impl Index<SourceId> for Sources {

@@ -45,6 +45,16 @@ impl RouteCore {
             .then_some(SpoolReason::BlocksOthers)
     }
 
+    /// Returns whether the setting `spools_when_late` is in effect.
+    pub(super) const fn spools_when_late(&self) -> bool {
+        self.settings.spools_when_late && self.settings.can_spool && self.spool.exists
+    }
+
+    /// Returns whether the spool takes the late messages of every source.
+    pub(super) fn relieves_sources(&self) -> bool {
+        self.settings.overflow == Overflow::Spill || self.spools_when_late()
+    }
+
     /// Returns whether the spool takes the message if it is late.
     fn source_must_not_wait(&self, message: Unspooled<'_>) -> bool {
         let spills = self.settings.overflow == Overflow::Spill;
@@ -58,7 +68,8 @@ impl RouteCore {
             }
             Unspooled::Admitted(entry, _) => {
                 let asks = |(id, _)| self.sources[id].options.spool_when_slow;
-                let is_asked = blocks && entry.source.is_some_and(asks);
+                let is_asked =
+                    self.spools_when_late() || (blocks && entry.source.is_some_and(asks));
                 let would_be_lost = self.phase == Phase::Draining && !entry.envelope.redeliverable;
                 spills || (self.settings.can_spool && (is_asked || would_be_lost))
             }
@@ -73,7 +84,7 @@ impl RouteCore {
         match message {
             Unspooled::Arriving(message, options) => {
                 self.settings.store_first
-                    || self.spool.behind.is_some_and(|behind| now < behind.until)
+                    || self.spool.is_behind(now)
                     || !self.can_queue(message, options)
                     || self.spooled_key(message).is_some()
             }
@@ -110,7 +121,8 @@ impl RouteCore {
         let would_be_lost = self.phase == Phase::Draining
             && (self.controls.paused || self.halted || !self.is_connected())
             && self.is_only_copy(message);
-        (options.spool_when_slow || would_be_lost) && self.settings.can_spool && self.spool.exists
+        let is_asked = self.settings.spools_when_late || options.spool_when_slow || would_be_lost;
+        is_asked && self.settings.can_spool && self.spool.exists
     }
 
     /// Returns a message's key, if earlier messages of the key went to the spool.
@@ -155,7 +167,7 @@ impl RouteCore {
                 longest_wait = longest_wait.max(now - entry.admitted_at);
             }
         }
-        let full_windows = if self.settings.overflow == Overflow::Spill {
+        let full_windows = if self.relieves_sources() {
             self.sources.sample_windows()
         } else {
             0

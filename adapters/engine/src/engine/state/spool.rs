@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::Queue;
+use super::keys::{Key, Queue};
 use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
@@ -142,6 +142,11 @@ impl Spool {
         self.append_failed && (!self.unwritten.is_empty() || self.appending.is_some())
     }
 
+    /// Returns whether messages count as late when they arrive.
+    pub(super) fn is_behind(&self, now: Instant) -> bool {
+        self.behind.is_some_and(|behind| now < behind.until)
+    }
+
     pub(super) fn remove_row(&mut self, seq: u64) {
         self.finished.push(seq);
     }
@@ -205,6 +210,13 @@ impl RouteCore {
 
     pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
+        // The default spool changes where a message waits, but not whether it waits for a subscriber.
+        if self.settings.spools_when_late
+            && entry.sent_at.is_none()
+            && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
+        {
+            Arc::make_mut(&mut entry.envelope).is_live = true;
+        }
         entry.row = Row::Pending;
         self.spool.unwritten.insert((entry.seq, index));
     }
@@ -322,7 +334,7 @@ impl RouteCore {
         let used = self.buffered_bytes();
         let mut limit = self.free_slots().min(self.fitting_rows()).min(READ_ROWS);
         // An empty route reads a row even if it is larger than the buffer.
-        if used == 0 {
+        if used == self.parked.bytes {
             limit = limit.max(1);
         }
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
@@ -397,6 +409,7 @@ impl RouteCore {
             if is_next && !self.is_skipped(key) {
                 self.spool.cursor = seq + 1;
                 self.enqueue_new(index, now);
+                self.unpark(now);
             } else {
                 self.unload(index);
             }
@@ -432,6 +445,7 @@ impl RouteCore {
                 self.spool.unwritten.remove(&(seq, index));
             }
             self.enqueue_new(index, now);
+            self.unpark(now);
         }
     }
 
@@ -495,11 +509,13 @@ impl RouteCore {
         let mut owner = None;
         match requested {
             Rows::Range(range, limit) => {
-                self.spool.cursor = match rows.last() {
+                let end = match rows.last() {
                     // The read stopped at its limit, so the range may have more rows.
                     Some(last) if rows.len() >= *limit => last.seq + 1,
                     Some(_) | None => range.end,
                 };
+                // Parked messages may have moved the cursor during the read.
+                self.spool.cursor = self.spool.cursor.max(end);
             }
             Rows::List(seqs) => {
                 lost = seqs.len().saturating_sub(rows.len()) as u64;
@@ -515,6 +531,7 @@ impl RouteCore {
             }
         }
         for SpoolRow { seq, envelope } in rows {
+            self.unpark_before(seq, now);
             let Some(envelope) = envelope else {
                 lost += 1;
                 continue;

@@ -207,11 +207,13 @@ impl RouteCore {
 
     /// Returns whether the route keeps consuming while its destination is disconnected.
     fn consumes_during_outage(&self) -> bool {
-        match self.settings.overflow {
-            Overflow::Block | Overflow::Reject => false,
-            Overflow::Spill => !self.spool.is_failing(),
-            Overflow::DropNewest | Overflow::DropOldest => true,
+        if self.relieves_sources() {
+            return !self.spool.is_failing();
         }
+        matches!(
+            self.settings.overflow,
+            Overflow::DropNewest | Overflow::DropOldest
+        )
     }
 
     fn update_suspension(&mut self, now: Instant) {

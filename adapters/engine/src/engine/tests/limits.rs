@@ -9,10 +9,17 @@ const STEP: Duration = Duration::from_millis(5);
 /// The messages that Mosquitto sends without an acknowledgement.
 const WINDOW: usize = 20;
 
-/// Offers `per_step` messages every [`STEP`] for 20 s to a route that spills. Returns the longest
-/// queue at the source, and how many messages were spooled.
+/// Offers `per_step` messages every [`STEP`] for 20 s to a route that spills, and to one that
+/// spools by default. Returns the longest queue at the source, and how many messages were spooled.
 async fn offer(per_step: usize, latency: Duration) -> (usize, usize) {
-    let mut route = Route::new(|settings| settings.overflow = Overflow::Spill);
+    let spills = Route::new(|settings| settings.overflow = Overflow::Spill);
+    let result = offer_to(spills, per_step, latency).await;
+    let by_default = Route::new(|settings| settings.spools_when_late = true);
+    assert_eq!(offer_to(by_default, per_step, latency).await, result);
+    result
+}
+
+async fn offer_to(mut route: Route, per_step: usize, latency: Duration) -> (usize, usize) {
     let mut in_flight = VecDeque::new();
     let mut queued = 0;
     let mut longest = 0;

@@ -228,6 +228,9 @@ impl World {
             },
             store_first: spills && random.random_bool(0.3),
             can_spool: self.can_spool,
+            spools_when_late: overflow == Overflow::Block
+                && self.options.spool_when_slow
+                && self.ends.acks_in_order,
             ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
             dead_letter: [DeadLetterTarget::Store, DeadLetterTarget::Source]
                 [random.random_range(0..2)],
