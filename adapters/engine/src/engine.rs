@@ -318,6 +318,7 @@ impl Engine {
                 requests.extend(std::iter::from_fn(|| shared.core.poll_store()));
                 if let Some(store) = store {
                     store.set_spooled_bytes(shared.core.spooled_bytes());
+                    shared.core.set_dead_letter_room(store.dead_letter_room());
                 }
                 shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
@@ -354,6 +355,13 @@ impl Engine {
             shared.core.set_paused(paused) || was_for_reload
         });
         changed.unwrap_or(false)
+    }
+
+    /// Returns the destination's answer if messages of a denied topic wait in the spool, because the
+    /// dead-letter queue is full.
+    #[must_use]
+    pub fn denial(&self) -> Option<Reason> {
+        self.lock().core.denial()
     }
 
     /// Makes the route treat its destination as disconnected, or ends that for `None`. The route's

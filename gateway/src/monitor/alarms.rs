@@ -273,6 +273,13 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
         {
             current.push(alarm("source_gap", name, gaps.reason.into_owned()));
         }
+        if let Some(denial) = route.engine().denial() {
+            let message = format!(
+                "{denial}, so messages wait in the spool. Allow the topic at the destination, then \
+                 run `routes dead replay {name}`"
+            );
+            current.push(alarm("topic_denied", name, message));
+        }
         let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
         if evicted.is_some_and(|at| now < at + EVICTION_ALARM_DURATION) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";

@@ -290,6 +290,15 @@ impl DeadLetterQueue {
         (index.rows.len() - index.uncounted(), index.bytes)
     }
 
+    /// Returns how many more dead letters and payload bytes are within `bounds`.
+    pub(crate) fn room(&self, bounds: &DeadLetterBounds) -> (usize, u64) {
+        let (count, bytes) = self.index.lock().size_of(false);
+        (
+            bounds.max_messages.saturating_sub(count),
+            bounds.max_bytes.saturating_sub(bytes),
+        )
+    }
+
     /// See [`RouteStore::overflow_room`](weida_engine::engine::RouteStore::overflow_room).
     pub(crate) fn overflow_room(&self, bounds: &DeadLetterBounds) -> Option<(usize, u64)> {
         let (count, bytes) = self.index.lock().size_of(true);

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
+use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
@@ -185,6 +186,15 @@ impl RouteStore for RouteStorage {
                 .push(&dead_letter, row, &settings.bounds)
                 .await
         })
+    }
+
+    fn dead_letter_room(&self) -> Option<(usize, u64)> {
+        let settings = self.settings.load();
+        // The operator has chosen what becomes of further dead letters.
+        if settings.forward.is_some() || settings.bounds.on_full == DeadLetterOverflow::DropOldest {
+            return None;
+        }
+        Some(self.dead_letters.room(&settings.bounds))
     }
 
     fn overflow_room(&self) -> Option<(usize, u64)> {

@@ -264,6 +264,8 @@ pub struct MemoryRouteStore {
     rows: Mutex<BTreeMap<u64, Arc<Envelope>>>,
     dead_letters: Arc<Mutex<Vec<DeadLetter>>>,
     is_full: AtomicBool,
+    max_rows: Mutex<Option<usize>>,
+    max_dead_letters: Mutex<Option<usize>>,
 }
 
 impl MemoryRouteStore {
@@ -276,6 +278,17 @@ impl MemoryRouteStore {
     /// Makes writes fail, or succeed again.
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Limits the rows of the spool.
+    pub fn set_max_rows(&self, max: usize) {
+        *self.max_rows.lock() = Some(max);
+    }
+
+    /// Sets the number of dead letters at which the store reports that it has no room. It still
+    /// accepts more, like one that evicts.
+    pub fn set_max_dead_letters(&self, max: usize) {
+        *self.max_dead_letters.lock() = Some(max);
     }
 
     fn write(&self, write: impl FnOnce()) -> StoreFuture<'_, ()> {
@@ -296,6 +309,10 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+        let needed = self.rows.lock().len() + rows.len();
+        if self.max_rows.lock().is_some_and(|max| needed > max) {
+            return Box::pin(ready(Err(StoreUnavailable)));
+        }
         self.write(|| self.rows.lock().extend(rows))
     }
 
@@ -325,6 +342,11 @@ impl RouteStore for MemoryRouteStore {
 
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
         self.write(|| self.dead_letters.lock().push(letter))
+    }
+
+    fn dead_letter_room(&self) -> Option<(usize, u64)> {
+        let max = (*self.max_dead_letters.lock())?;
+        Some((max.saturating_sub(self.dead_letters.lock().len()), u64::MAX))
     }
 }
 

@@ -21,6 +21,7 @@
 mod admit;
 mod complete;
 mod dead_letters;
+mod denied;
 mod dispatch;
 mod evidence;
 mod isolate;

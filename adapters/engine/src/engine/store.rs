@@ -34,6 +34,12 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Stores a dead letter durably. Several calls run at once.
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()>;
 
+    /// Returns how many more dead letters and payload bytes fit. Beyond that, the messages of a
+    /// denied topic wait in the spool. With `None`, they never do.
+    fn dead_letter_room(&self) -> Option<(usize, u64)> {
+        None
+    }
+
     /// Returns how many more messages and bytes from full subscriptions the store takes as dead
     /// letters, or `None` if it makes room for any number.
     fn overflow_room(&self) -> Option<(usize, u64)> {

@@ -202,6 +202,10 @@ impl RouteCore {
                 self.finish_in_order(index, outcome, now);
             }
             OutcomeClass::Removed => self.finish(index, outcome, now),
+            OutcomeClass::Rejected(cause @ DropCause::NotAuthorized) => {
+                let reason = reason();
+                self.handle_denial(index, outcome, cause, reason, now);
+            }
             OutcomeClass::Rejected(cause) => {
                 let reason = reason();
                 self.end_backoff(key);

@@ -20,7 +20,6 @@ use super::RouteCore;
 use super::key_state::Wait;
 use super::keys::Key;
 use crate::engine::settings::DeadLetterTarget;
-use crate::message::outcome::Reason;
 
 /// How long the first message of a key fails before later ones are sent as probes.
 pub(super) const PROBE_AFTER: Duration = Duration::from_secs(30);
@@ -42,6 +41,13 @@ const MAX_INTERVAL: Duration = Duration::from_secs(120);
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The most keys that are remembered as being at fault.
 const MAX_FAULTY_KEYS: usize = 16_384;
+
+/// The cause of an uncertain failure, other than the destination.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    Message,
+    Key,
+}
 
 /// The recent successes and uncertain failures of a route.
 #[derive(Debug, Default)]
@@ -122,22 +128,15 @@ impl RouteCore {
         }
     }
 
-    /// Records an uncertain failure. If it shows that the message or its key is at fault, returns the
-    /// reason for the dead letter.
-    pub(super) fn find_fault(
-        &mut self,
-        index: usize,
-        reason: &Reason,
-        now: Instant,
-    ) -> Option<Reason> {
+    /// Records an uncertain failure, and returns what is at fault if that is now known.
+    pub(super) fn find_fault(&mut self, index: usize, now: Instant) -> Option<Fault> {
         let entry = &mut self.entries[index];
         let failed_before = std::mem::replace(&mut entry.has_failed_uncertainly, true);
         let key_id = entry.key;
         let seq = entry.seq;
         let sent_at = entry.sent_at.unwrap_or(now);
         if self.evidence.faulty_keys.contains(&key_id) || self.is_key_at_fault(key_id, now) {
-            let evidence = "the topic has failed for ten minutes while others were accepted";
-            return Some(format!("{reason} ({evidence})").into());
+            return Some(Fault::Key);
         }
         let key = self.key_mut(key_id);
         let is_overtaken = key.overtaken.is_some_and(|later| {
@@ -148,7 +147,7 @@ impl RouteCore {
         }
         key.evidence = None;
         self.evidence.last_fault = Some(now);
-        Some(format!("{reason} (a later message of the topic was accepted)").into())
+        Some(Fault::Message)
     }
 
     /// Counts the time for which a key has failed while other keys succeeded.

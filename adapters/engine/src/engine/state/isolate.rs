@@ -43,6 +43,7 @@ impl RouteCore {
     /// Returns whether the spool may take more messages of a key.
     pub(super) fn may_spool_key(&self, key: &Key) -> bool {
         match key.wait().map(|wait| (wait.cause, self.sink.has_consumers)) {
+            Some((WaitCause::Denied, _)) => true,
             // Such an answer may depend on the message, even if all have the same destination.
             Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
                 let (messages, bytes) = self.spool.at_last_delivery;
@@ -72,7 +73,7 @@ impl RouteCore {
     /// Returns how long a key waits before it counts as blocking others. The more likely it is that
     /// they could be delivered, the shorter is the time. `None` means that they could not.
     fn blocks_after(&self, key: &Key, wait: &Wait) -> Option<Duration> {
-        use WaitCause::{ConnectionLost, NoSubscriber, QueueFull, Unavailable, Uncertain};
+        use WaitCause::{ConnectionLost, Denied, NoSubscriber, QueueFull, Unavailable, Uncertain};
 
         let is_singled_out = self.evidence.singles_out(wait);
         let is_overtaken = key
@@ -80,6 +81,7 @@ impl RouteCore {
             .is_some_and(|seq| seq < self.newest_delivered);
         match (wait.cause, self.sink.has_consumers) {
             (ConnectionLost, _) => None,
+            (Denied, _) => Some(Duration::ZERO),
             // A spooled message cannot be rejected to its source, so let the probes decide first.
             (Uncertain, _) if self.settings.dead_letter == DeadLetterTarget::Source => {
                 if is_singled_out && key.queue.len() >= FEW_MESSAGES {
@@ -141,10 +143,9 @@ impl RouteCore {
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
         for key in self.keys.table.values() {
-            if key
-                .wait()
-                .is_some_and(|wait| wait.has_lasted(SPOOL_AFTER, now))
-            {
+            if key.wait().is_some_and(|wait| {
+                wait.cause == WaitCause::Denied || wait.has_lasted(SPOOL_AFTER, now)
+            }) {
                 let can_unload = |index: &usize| {
                     let entry = &self.entries[*index];
                     entry.row == Row::Written
@@ -199,8 +200,8 @@ impl RouteCore {
         let mut shed = Vec::new();
         for key in self.keys.table.values() {
             if let Some(wait) = key.wait()
-                && wait.cause == WaitCause::Uncertain
-                && self.evidence.singles_out(wait)
+                && (wait.cause == WaitCause::Denied
+                    || (wait.cause == WaitCause::Uncertain && self.evidence.singles_out(wait)))
             {
                 let may_drop = |index: &usize| {
                     let envelope = &self.entries[*index].envelope;

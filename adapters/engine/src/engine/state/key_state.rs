@@ -78,6 +78,8 @@ pub(super) enum WaitCause {
     ConnectionLost,
     /// See [`evidence`](super::evidence).
     Uncertain,
+    /// See [`denied`](super::denied).
+    Denied,
 }
 
 impl WaitCause {

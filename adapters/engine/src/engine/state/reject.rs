@@ -145,6 +145,9 @@ impl RouteCore {
                 return;
             }
         };
+        if entry.row == Row::Written {
+            self.spool.room_was_made();
+        }
         self.dead_letters.remove(seq);
         self.note_progress();
         self.finish(index, outcome, now);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::evidence::Fault;
 use super::key_state::{KeyState, Wait, WaitCause};
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
@@ -155,14 +156,24 @@ impl RouteCore {
     /// Retries a message, unless the [`evidence`](super::evidence) is against it or its key.
     fn handle_uncertain(&mut self, index: usize, reason: Reason, now: Instant) {
         let Entry { key, seq, .. } = self.entries[index];
-        if let Some(reason) = self.find_fault(index, &reason, now) {
-            self.end_backoff(key);
-            let refusal = Refusal::Rejected;
-            let cause = refusal.cause();
-            return self.reject(index, Outcome::Refused(refusal), cause, reason, now);
+        let outcome = Outcome::Refused(Refusal::Rejected);
+        let cause = DropCause::RefusedByDestination;
+        match self.find_fault(index, now) {
+            Some(Fault::Message) => {
+                let reason = format!("{reason} (a later message of the topic was accepted)");
+                self.end_backoff(key);
+                self.reject(index, outcome, cause, reason.into(), now);
+            }
+            Some(Fault::Key) => {
+                let evidence = "the topic has failed for ten minutes while others were accepted";
+                let reason = format!("{reason} ({evidence})");
+                self.handle_denial(index, outcome, cause, reason.into(), now);
+            }
+            None => {
+                self.retry(index, Some((WaitCause::Uncertain, reason)), now);
+                self.choose_probe(key, seq, now);
+            }
         }
-        self.retry(index, Some((WaitCause::Uncertain, reason)), now);
-        self.choose_probe(key, seq, now);
     }
 
     /// Requeues a message in front of the later ones of its key. The caller refreshes the key.
@@ -207,7 +218,7 @@ impl RouteCore {
     ) {
         let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
         let mut until = now + backoff_delay(self.settings.backoff, failures, key);
-        if cause == WaitCause::Uncertain {
+        if matches!(cause, WaitCause::Uncertain | WaitCause::Denied) {
             until = until.max(self.evidence.schedule_retry(now));
         }
         let may_be_full =

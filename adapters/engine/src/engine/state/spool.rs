@@ -167,6 +167,13 @@ impl Spool {
         self.finished.is_empty() && self.removing.is_none() && self.appending.is_none()
     }
 
+    /// Repeats a refused write at once, because a row has been removed.
+    pub(super) const fn room_was_made(&mut self) {
+        if !self.io_failed {
+            self.retry_at = None;
+        }
+    }
+
     fn fail(&mut self, now: Instant) {
         self.retry_at = Some(now + STORE_RETRY);
     }
@@ -396,6 +403,7 @@ impl RouteCore {
             self.record_event(index, SpanEvent::Spooled);
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
             self.entries[index].row = Row::Written;
+            self.dead_letters.set_spooled(seq);
             let entry = &self.entries[index];
             if entry.state != State::Spilling {
                 continue;

@@ -100,3 +100,101 @@ async fn spool_does_not_make_a_publication_wait_for_a_subscriber() {
     assert_eq!(route.engine.counters().filtered, 3);
     assert_eq!(route.accept_all().await, [0]);
 }
+
+impl Route {
+    /// Creates a route with room for three dead letters.
+    async fn with_few_dead_letters() -> Self {
+        let store = Arc::<MemoryRouteStore>::default();
+        store.set_max_dead_letters(3);
+        let mut route = default_route(store);
+        route.acks().await;
+        route
+    }
+
+    /// Fails the topic `bad` for some seconds, and returns the other messages, which are accepted.
+    async fn refuse_for(&mut self, seconds: u32, refusal: Outcome) -> Vec<u8> {
+        let end = Instant::now() + SECOND * seconds;
+        let mut arrived = Vec::new();
+        while Instant::now() < end {
+            for delivery in self.take_within(SECOND / 10).await {
+                if delivery.envelope.topic.as_str().starts_with("bad") {
+                    self.sink.fail(delivery.id, refusal.clone(), "no access");
+                } else {
+                    arrived.push(delivery.envelope.payload[0]);
+                    self.sink.complete([(delivery.id, Outcome::Accepted)]);
+                }
+            }
+        }
+        arrived
+    }
+
+    fn dead_numbers(&self) -> Vec<u8> {
+        self.dead_letters()
+            .into_iter()
+            .map(|(number, _)| number)
+            .collect()
+    }
+}
+
+const DENIED: Outcome = Outcome::Dropped(DropCause::NotAuthorized);
+
+#[tokio::test(start_paused = true)]
+async fn denied_topic_waits_in_the_spool_while_others_continue() {
+    for refusal in [DENIED, Outcome::Uncertain] {
+        let mut route = Route::with_few_dead_letters().await;
+        for number in 0..40 {
+            route.send("bad", [number]);
+            route.send("good", [100 + number]);
+            assert_eq!(route.refuse_for(30, refusal.clone()).await, [100 + number]);
+            assert_eq!(route.acks().await.len(), 2);
+        }
+        assert!(route.engine.denial().unwrap().contains("no access"));
+        let dead = route.dead_numbers();
+        assert_eq!(dead.len(), 3);
+        let rest = Vec::from_iter((0..40).filter(|number| !dead.contains(number)));
+        assert_eq!(route.accept_all().await, rest);
+        assert_eq!(route.engine.denial(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_backlog_is_kept_until_the_spool_is_full() {
+    let mut route = Route::with_few_dead_letters().await;
+    route.store.set_max_rows(200);
+    route.send("bad", 0..200);
+    route.refuse_for(600, DENIED).await;
+    assert_eq!(route.dead_numbers(), [0, 1, 2]);
+
+    route.send("bad", 200..210);
+    route.refuse_for(60, DENIED).await;
+    assert_eq!(route.acks().await.len(), 210);
+    let mut all = route.dead_numbers();
+    assert!((10..50).contains(&all.len()), "{all:?}");
+    all.extend(route.accept_all().await);
+    assert_eq!(all, Vec::from_iter(0..210));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_denied_messages_or_topics_do_not_stop_the_others() {
+    for topics in [1, 200] {
+        let mut route = Route::with_few_dead_letters().await;
+        let mut arrived = Vec::new();
+        for number in 0..200 {
+            route.send(&format!("bad{}", number % topics), [number]);
+            route.send("good", [number]);
+            arrived.extend(route.refuse_for(1, DENIED).await);
+        }
+        arrived.extend(route.refuse_for(10, DENIED).await);
+        assert_eq!(arrived, Vec::from_iter(0..200), "{topics} topics");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_is_at_fault_does_not_wait_for_room() {
+    let mut route = Route::with_few_dead_letters().await;
+    route.send("bad", 0..10);
+    route
+        .refuse_for(1, Outcome::Refused(Refusal::TooLarge))
+        .await;
+    assert_eq!(route.dead_numbers(), Vec::from_iter(0..10));
+}
