@@ -333,6 +333,7 @@ impl Partitions {
                  memory; only Kafka has its payload; raise the memory limit to read such records",
                 record.offset, record.partition
             );
+            handle.report_gap(Some(1), reason.clone());
             return handle.reject(Some(tag), envelope, DropCause::TooLarge, reason);
         }
         match converted {
