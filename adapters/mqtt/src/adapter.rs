@@ -33,6 +33,7 @@ fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
     let mut caps = SourceCaps::new(&MQTT);
     caps.filters = filters;
     caps.acks_in_order = true;
+    caps.needs_prompt_acks = true;
     if qos == 0 {
         caps.acks = Support::No(QOS_0_REASON);
     }

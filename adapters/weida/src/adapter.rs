@@ -438,7 +438,9 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
 /// Warns about a `max_delay` for which the source would have to wait.
 fn check_delays(spec: &Spec, out: &mut Diagnostics) {
     for sink in &spec.sinks {
-        if !sink.config.max_delay().is_zero() && sink.spec.settings.overflow != Overflow::Spill {
+        let settings = &sink.spec.settings;
+        let spools = settings.overflow == Overflow::Spill || settings.spools_when_late;
+        if !sink.config.max_delay().is_zero() && !spools {
             report!(out, warning "W015" at sink.section.key("max_delay"),
                 "the source waits this long for its acknowledgements, and may fall behind";
                 help: "add `overflow = \"spill\"` to the route");

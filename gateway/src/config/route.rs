@@ -149,6 +149,8 @@ pub struct DeadLetterBounds {
     pub max_bytes: u64,
     /// The policy when either limit is reached.
     pub on_full: DeadLetterOverflow,
+    /// Replaces `on_full` for a message from the spool, which can no longer be refused.
+    pub on_full_if_spooled: Option<DeadLetterOverflow>,
     /// Whether the dead letters of full durable subscriptions are evicted at their own limits.
     pub evicts_overflow: bool,
 }
@@ -158,6 +160,7 @@ impl DeadLetterBounds {
         Self {
             max_messages: options.max_messages.get(),
             max_bytes: options.max_bytes.as_u64(),
+            on_full_if_spooled: None,
             evicts_overflow: options.on_full != Some(DeadLetterFullPolicy::Block),
             on_full: match options.on_full {
                 Some(DeadLetterFullPolicy::Block) => DeadLetterOverflow::Block,

@@ -236,6 +236,25 @@ async fn full_tenant_quota_blocks_only_that_tenant() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn denied_backlog_evicts_no_dead_letters() {
+    for limit in ["max_messages = 3", "max_bytes = '3KiB'"] {
+        let keys = format!("{SPILL}\ndead_letter.{limit}");
+        let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", &keys);
+        route.send("t", 1..=9).await;
+        let denials = route.complete_all(Outcome::Dropped(DropCause::NotAuthorized));
+        assert!(
+            timeout(SECOND * 60, denials).await.is_err(),
+            "no more retries"
+        );
+        assert_eq!(route.dead_letters().await, [1, 2, 3]);
+        assert_eq!(
+            route.complete_all(Outcome::Receipt).await,
+            [4, 5, 6, 7, 8, 9]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn replayed_dead_letter_is_removed_or_replaced_once() {
     let disk = FaultyStore::new();
     let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);

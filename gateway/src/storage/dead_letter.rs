@@ -344,7 +344,11 @@ impl DeadLetterQueue {
         // Dead letters may use the reserved disk space, because the route is blocked until they are
         // written.
         let batch = Batch::new().with_reserve();
-        self.insert(batch, &row, spool_row, bounds).await?;
+        let mut bounds = *bounds;
+        if spool_row.is_some() {
+            bounds.on_full = bounds.on_full_if_spooled.unwrap_or(bounds.on_full);
+        }
+        self.insert(batch, &row, spool_row, &bounds).await?;
         warn!(
             code = "RTE006",
             route = %self.store.route,
@@ -568,6 +572,7 @@ mod tests {
                     max_messages,
                     max_bytes,
                     on_full,
+                    on_full_if_spooled: None,
                     evicts_overflow,
                 };
                 let usage = DeadLetterUsage {

@@ -162,6 +162,9 @@ pub struct SourceCaps {
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
     /// message that later ones have passed, so that the source keeps sending.
     pub acks_in_order: bool,
+    /// Whether the sender soon discards messages, or stops sending on all its topics, if it gets no
+    /// acknowledgements. A route from such a source spools by default.
+    pub needs_prompt_acks: bool,
     /// Whether an unacknowledged message is redelivered after a reconnect.
     pub redelivers: Support,
     /// Whether the source can pause receiving while the route is full, without losing messages.
@@ -243,6 +246,7 @@ impl SourceCaps {
             signature_header: None,
             acks: Support::Yes,
             acks_in_order: false,
+            needs_prompt_acks: false,
             redelivers: Support::Yes,
             backpressure: true,
             is_queue: false,

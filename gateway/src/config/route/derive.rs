@@ -329,7 +329,7 @@ impl<'a> RouteLoader<'a> {
             losses: draft.losses(),
         };
         let spec = RouteSpec {
-            settings: draft.settings(&route),
+            settings: draft.settings(&route, settings.store_is_durable),
             route,
             loss: match options.delivery {
                 Some(DeliveryClass::AtMostOnce) => LossPolicy::Accept,

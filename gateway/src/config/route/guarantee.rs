@@ -156,6 +156,19 @@ impl RouteDraft {
         }
     }
 
+    /// Returns whether the route spools late messages although the file has no `overflow`.
+    pub(super) fn spools_by_default(&self) -> bool {
+        // A NATS server confirms receipt, so an outage need not lose messages for its subjects either.
+        let is_confirmed = self.source.acks.is_yes() && self.sink.confirms >= Level::Receipt;
+        self.source.needs_prompt_acks
+            && is_confirmed
+            && self.options.overflow.is_none()
+            && self.spool_obstacle().is_none()
+            && !self.accepts_loss()
+            // Only the consumer can reach this level.
+            && self.ack_on() != AckOn::Processed
+    }
+
     pub(super) fn on_unroutable(&self) -> Unroutable {
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,

@@ -14,11 +14,17 @@ use super::{DeadLetterBounds, DeadLetterTo};
 
 impl RouteDraft {
     pub(super) fn dead_letter_bounds(&self) -> DeadLetterBounds {
-        DeadLetterBounds::new(&self.options.dead_letter, self.source.dead_letter_overflow)
+        let mut bounds =
+            DeadLetterBounds::new(&self.options.dead_letter, self.source.dead_letter_overflow);
+        // The client has its acknowledgement, and waiting would cost the messages of all clients.
+        if self.source.needs_prompt_acks && bounds.on_full == DeadLetterOverflow::Refuse {
+            bounds.on_full_if_spooled = Some(DeadLetterOverflow::EvictLargestTopic);
+        }
+        bounds
     }
 
-    /// Returns the engine's settings, except those that depend on the store and on other routes.
-    pub(super) fn settings(&self, route: &Route) -> RouteSettings {
+    /// Returns the engine's settings, except those that depend on the open store and on other routes.
+    pub(super) fn settings(&self, route: &Route, store_is_durable: bool) -> RouteSettings {
         let options = &self.options;
         let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
         let idempotent = options.idempotent && !at_most_once;
@@ -63,6 +69,7 @@ impl RouteDraft {
                 options.max_in_flight.get()
             },
             overflow: self.overflow(),
+            spools_when_late: store_is_durable && self.spools_by_default(),
             store_first: self.is_acked_by_store(route.ack_on),
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
             acks_in_order: self.source.acks_in_order,

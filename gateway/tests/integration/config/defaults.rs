@@ -65,6 +65,40 @@ fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
 }
 
 #[test]
+fn only_routes_from_mqtt_spool_by_default() {
+    let spools = |from, to, keys| route(from, to, keys).settings.spools_when_late;
+    for from in [MQTT, CLIENTS] {
+        for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
+            assert!(spools(from, to, ""), "{from} to {to}");
+            assert!(!route(from, to, "").settings.keeps_received);
+        }
+        for keys in [
+            "overflow = 'block'",
+            "delivery = 'at-most-once'",
+            "ack_on = 'processed'",
+            "[store]\nengine = 'memory'",
+        ] {
+            assert!(!spools(from, TO_PEER, keys), "{keys}");
+        }
+    }
+    for from in [QUEUE, STREAM, SUBJECT, LINK] {
+        assert!(!spools(from, TO_PEER, ""), "{from}");
+    }
+}
+
+#[test]
+fn spooled_message_of_an_mqtt_client_evicts_like_one_of_a_broker() {
+    let on_full = |from, keys| {
+        route(from, TO_PEER, keys)
+            .dead_letter_bounds
+            .on_full_if_spooled
+    };
+    assert_eq!(on_full(CLIENTS, ""), Some(OnFull::EvictLargestTopic));
+    assert_eq!(on_full(CLIENTS, "dead_letter.on_full = 'block'"), None);
+    assert_eq!(on_full(LINK, "overflow = 'spill'"), None);
+}
+
+#[test]
 fn queue_is_not_drained_by_an_implicit_at_most_once_route() {
     let route = route(QUEUE, "broker = 'nats'", "");
     assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
