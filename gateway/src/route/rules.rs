@@ -5,6 +5,7 @@
 
 mod loops;
 mod place;
+mod second_pass;
 
 use std::sync::Arc;
 

@@ -131,8 +131,8 @@ impl Mosquitto {
 }
 
 async fn suppressed(gateway: &Gateway, route: &str) -> f64 {
-    let series = format!(r#"weida_gateway_loop_suppressed_total{{route="{route}",how="via"}}"#);
-    gateway.metric(&series).await.unwrap_or(0.0)
+    let series = format!(r#"weida_gateway_loop_suppressed_total{{route="{route}","#);
+    gateway.sum_matching(&series).await
 }
 
 /// Publishes until a message has completed the ring, because a pub/sub route drops messages until
@@ -176,7 +176,7 @@ async fn message_passes_a_ring_of_three_gateways_once() {
         let before = suppressed(&origin, "down").await;
         let payload = format!("round-{round}");
         one.publish(&payload).await;
-        let series = r#"weida_gateway_loop_suppressed_total{route="down",how="via"}"#;
+        let series = r#"weida_gateway_loop_suppressed_total{route="down",how="echo"}"#;
         origin.wait_for_metric(series, before + 1.0).await;
         let has_arrived = || one.copies(&payload) > 0 && other.copies(&payload) > 0;
         assert!(eventually(has_arrived, TIMEOUT).await);

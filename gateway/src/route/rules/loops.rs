@@ -19,9 +19,8 @@
 //! another one. If the configuration does not prove that the destination has a message, the route
 //! delivers it.
 //!
-//! A message that is read at another [place](super::place) than it was written to is derived. Its
-//! marks lose their origins, so that no later route of any gateway takes it for one of these cases.
-//! They still count as hops, and still show a loop.
+//! A message that is read at another [place](super::place) than it was written to has been published
+//! again. Its marks get the origin [`HOP_ONLY`], so that they match no route of any gateway.
 //!
 //! A [`Resent`] value is the exception to the echo rule: its origin may have lost it.
 
@@ -34,13 +33,18 @@ use weida_engine::{
     RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
-use super::place::{BrokerEnd, PlaceMark, name_hash};
+use super::place::{EndPlaces, PlaceMark, name_hash};
+use super::second_pass::SecondPassLog;
 use crate::config::RouteConfig;
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
-/// The origin in the marks of a derived message. No topic has this hash.
-const DERIVED: u64 = ORIGIN_MASK;
+/// The origin in a mark that counts only as a hop. No topic has this hash.
+const HOP_ONLY: u64 = ORIGIN_MASK;
+
+const fn is_hop_only(mark: GatewayId) -> bool {
+    u64::from_be_bytes(mark.0) & ORIGIN_MASK == HOP_ONLY
+}
 
 /// The part of a mark that identifies a route of a gateway.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +62,12 @@ impl RouteMark {
     }
 
     const fn matches_mark(self, mark: GatewayId) -> bool {
-        u64::from_be_bytes(mark.0) & !ORIGIN_MASK == self.0
+        u64::from_be_bytes(mark.0) & !ORIGIN_MASK == self.0 && !is_hop_only(mark)
+    }
+
+    fn is_last(self, via: &Via) -> bool {
+        let last = via.as_slice().last();
+        last.is_some_and(|mark| self.matches_mark(*mark))
     }
 
     /// Returns the origin hash that this route recorded, if the message has passed it.
@@ -70,12 +79,14 @@ impl RouteMark {
         Some(u64::from_be_bytes(mark.0) & ORIGIN_MASK)
     }
 
+    /// Prepares a new attempt. This also removes the hops of earlier passes, with which a dead letter
+    /// would exceed the hop limit again.
     fn remove(self, via: &mut Via) {
         // The place at which the route would have written the message.
         if self.origin(via).is_some() {
             PlaceMark::take(via);
         }
-        via.retain(|mark| !self.matches_mark(mark));
+        via.retain(|mark| !self.matches_mark(mark) && !is_hop_only(mark));
     }
 }
 
@@ -86,7 +97,7 @@ pub(super) fn remove_mark(gateway: GatewayId, route: &RouteId, via: &mut Via) {
 
 /// Hashes the exchange and topic to which a message was published.
 fn origin_hash(exchange: &str, topic: &str) -> u64 {
-    name_hash(exchange, topic).min(DERIVED - 1)
+    name_hash(exchange, topic).min(HOP_ONLY - 1)
 }
 
 /// The loop detection of one route.
@@ -98,12 +109,15 @@ pub(super) struct LoopGuard {
     is_hop: bool,
     /// Whether marks include the origin hash. False if no other route could use it.
     records_origin: bool,
+    /// Whether another route runs in the opposite direction.
+    is_two_way: bool,
     /// The header that names the exchange to which a message was published.
     exchange_header: Option<&'static str>,
     /// The exchange that this route publishes to; empty for other destinations.
     exchange: Box<str>,
-    source: Option<BrokerEnd>,
-    sink: Option<BrokerEnd>,
+    source: Option<EndPlaces>,
+    /// `None` if no route could use a place mark.
+    sink: Option<EndPlaces>,
     /// The routes whose source may receive the messages that this route writes.
     readers: Vec<DownstreamRoute>,
     /// The routes that deliver to this route's source while another route delivers the same
@@ -111,6 +125,7 @@ pub(super) struct LoopGuard {
     mesh_feeders: Vec<MeshFeeder>,
     /// The route whose dead letters this one forwards.
     dead_letters_of: Option<RouteMark>,
+    second_passes: SecondPassLog,
     stats: Arc<RouteStats>,
 }
 
@@ -127,23 +142,34 @@ impl LoopGuard {
             Some(route) => other.route.id == *route,
             None => other.route.id != config.route.id,
         });
+        let records_origin = all.iter().any(|other| {
+            other.sink.node.is_same_node(&config.source.node)
+                || other.source.node.is_same_node(&config.sink.node)
+        });
+        let source = EndPlaces::source(config);
+        // A listener removes the marks from its clients' messages, so none returns to its route.
+        let may_return = source.is_some() || config.is_from_peer() || dead_letters_of.is_some();
+        let sink = if may_return || records_origin {
+            EndPlaces::sink(config)
+        } else {
+            None
+        };
         Self {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.max_hops,
             is_hop: config.sink.peer_reports,
-            records_origin: all.iter().any(|other| {
-                other.sink.node.is_same_node(&config.source.node)
-                    || other.source.node.is_same_node(&config.sink.node)
-            }),
+            records_origin,
+            is_two_way: config.is_two_way,
             exchange_header: config.source.namespace_header,
             exchange: config.sink.namespace.clone().unwrap_or_default(),
-            source: BrokerEnd::source(config),
-            sink: BrokerEnd::sink(config),
+            source,
+            sink,
             readers: readers
                 .filter_map(|reader| DownstreamRoute::new(reader, config, &prefixes, gateway_id))
                 .collect(),
             mesh_feeders: mesh_feeders(config, all, gateway_id),
             dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
+            second_passes: SecondPassLog::new(config),
             stats,
         }
     }
@@ -164,10 +190,15 @@ impl LoopGuard {
             self.restart_path(envelope);
         }
         let hops = envelope.via.len();
+        if self.mark.origin(&envelope.via).is_some() {
+            self.record_second_pass(route, envelope);
+            let reason = "the message has already passed this route";
+            return Err((Outcome::Filtered, reason.into()));
+        }
         if hops > 0
             && let Some(reason) = self.suppression_reason(route, envelope)
         {
-            self.stats.record_loop(LoopKind::Via);
+            self.stats.record_loop(LoopKind::Echo);
             return Err((Outcome::Filtered, reason.into()));
         }
         let mark = self.mark.with_origin(self.origin(envelope));
@@ -180,28 +211,42 @@ impl LoopGuard {
         Ok(())
     }
 
-    /// Removes the place mark, and the origins of a message that was read at another place.
+    /// Counts a message that has this route's mark, and logs it unless bridges explain its return.
+    fn record_second_pass(&self, route: &Route, envelope: &Envelope) {
+        let is_from_mesh = self.is_two_way && !self.mark.is_last(&envelope.via);
+        if is_from_mesh
+            || Resent::of(envelope).is_some()
+            || self.suppression_reason(route, envelope).is_some()
+        {
+            self.stats.record_loop(LoopKind::Echo);
+        } else {
+            self.stats.record_loop(LoopKind::Via);
+            self.second_passes.record(&route.name, envelope.received_at);
+        }
+    }
+
+    /// Removes the place mark. If the message was read elsewhere, turns its other marks into hops.
     fn check_place(&self, envelope: &mut Envelope) {
         if let Some(written) = PlaceMark::take(&mut envelope.via)
             && let Some(source) = &self.source
-            && let Some(read) = source.read_at(self.source_exchange(envelope), envelope)
-            && read.differs_from(written)
+            && source.has_read_elsewhere(written, self.source_exchange(envelope), envelope)
         {
-            let derived = |mark: &GatewayId| (u64::from_be_bytes(mark.0) | DERIVED).to_be_bytes();
-            let marks = envelope.via.as_slice().iter().map(derived);
+            let to_hop = |mark: &GatewayId| (u64::from_be_bytes(mark.0) | HOP_ONLY).to_be_bytes();
+            let marks = envelope.via.as_slice().iter().map(to_hop);
             envelope.via = Via::from_received(marks.map(GatewayId));
         }
     }
 
-    /// Adds the place mark to a message in its final form, if a route could take it for an echo.
+    /// Adds the place mark to a message in its final form.
     pub(super) fn mark_place(&self, route: &Route, envelope: &mut Envelope) {
-        let has_origin =
-            |mark: &GatewayId| !matches!(u64::from_be_bytes(mark.0) & ORIGIN_MASK, 0 | DERIVED);
+        // The hop limit cannot stop a route that reads its own dead letters, so there the route's
+        // mark must hold at any place.
+        let is_read_back = |failed_route: RouteMark| failed_route.is_last(&envelope.via);
         if let Some(sink) = &self.sink
-            && self.dead_letters_of.is_none()
-            && envelope.via.as_slice().iter().any(has_origin)
-            && let Some(place) = sink.written_at(self.sink_exchange(envelope), route, envelope)
+            && !envelope.via.is_empty()
+            && !self.dead_letters_of.is_some_and(is_read_back)
         {
+            let place = sink.written_at(self.sink_exchange(envelope), route, envelope);
             place.append_to(&mut envelope.via);
         }
     }
@@ -259,11 +304,8 @@ impl LoopGuard {
         })
     }
 
-    /// Returns the reason to suppress the message, if it is a loop or a duplicate.
+    /// Returns the reason to suppress the message, if the destination already has it.
     fn suppression_reason(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
-        if self.mark.origin(&envelope.via).is_some() {
-            return Some("the message has already passed this route");
-        }
         let resent = Resent::of(envelope);
         if resent.is_some() && self.returns_to_origin(route, envelope) {
             return None;
@@ -284,9 +326,8 @@ impl LoopGuard {
         let exchange = self.sink_exchange(envelope);
         let is_echo = self.readers.iter().any(|reader| {
             reader.mark.origin(&envelope.via).is_some_and(|origin| {
-                origin != DERIVED
-                    && destination_name(route, envelope)
-                        .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
+                destination_name(route, envelope)
+                    .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
             })
         });
         is_echo.then_some("the message came from this destination")
@@ -299,6 +340,7 @@ impl LoopGuard {
     /// mark instead, to prevent a loop.
     fn mark_dead_letter(&self, failed_route: RouteMark, route: &Route, envelope: &mut Envelope) {
         let origin = failed_route.origin(&envelope.via);
+        PlaceMark::take(&mut envelope.via);
         failed_route.remove(&mut envelope.via);
         let is_read_back = self.readers.first().is_some_and(|reader| {
             destination_name(route, envelope).is_some_and(|name| {
@@ -423,10 +465,9 @@ impl DownstreamRoute {
     /// reader's fixed prefixes.
     fn may_have_written(&self, envelope: &Envelope) -> bool {
         let topic = &envelope.topic;
-        let last = envelope.via.as_slice().last();
         let separator = self.route.topic.syntax().separator();
         let name = format!("{}{separator}", topic.as_str());
-        !last.is_some_and(|mark| self.mark.matches_mark(*mark))
+        !self.mark.is_last(&envelope.via)
             || topic.syntax().separator() != separator
             || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
     }

@@ -1,24 +1,29 @@
-//! Tells a message that a route wrote from one that an application derived from it.
+//! Tells a message that a route wrote from one that an application has published again.
 //!
-//! Applications copy headers, and the loop marks with them. So a route that writes to a broker ends
-//! the `via` list with the [`Place`] that it writes to:
+//! Applications copy headers, and the loop marks with them. So a route ends the `via` list with the
+//! [`Place`] that it writes to:
 //!
 //! ```text
-//! | ff ff ff ff | protocol and kind of place: 1 byte | 3 bytes of a hash of its name |
+//! | ff ff ff ff | protocol: 5 bits | kind of name: 3 bits | hash of the name: 3 bytes |
 //! ```
 //!
 //! The next route removes that mark, which is not a hop, and compares it with where it has read the
 //! message.
+//!
+//! The broker is not part of a place. Two gateways may know one broker by different addresses, and
+//! brokers pass messages to each other.
 
 use std::sync::OnceLock;
 
 use weida_engine::adapter::{GraphNode, Place};
-use weida_engine::{Envelope, GatewayId, ReservedNames, Route, Via};
+use weida_engine::{Envelope, GatewayId, ReservedNames, Route, Topic, Via};
 
 use crate::config::RouteConfig;
 
 /// The first bytes of a place mark.
 const TAG: [u8; 4] = [0xff; 4];
+/// The bits of a place mark's fifth byte that hold the [`NameKind`].
+const KIND_MASK: u8 = 0b111;
 
 /// Hashes an exchange and a name to 3 bytes. Uses FNV-1a because marks outlive the process, so the
 /// hash must be stable.
@@ -29,10 +34,49 @@ pub(super) fn name_hash(exchange: &str, name: &str) -> u64 {
     (hash ^ (hash >> 24) ^ (hash >> 48)) & 0x00ff_ffff
 }
 
+/// What the name in a place mark stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NameKind {
+    /// Only the protocol is known.
+    Unknown = 0,
+    Topic = 1,
+    /// A queue or a bucket.
+    Node = 2,
+    /// An exchange and a routing key.
+    Exchange = 3,
+    /// A routing key at the default exchange, which is also the name of a queue.
+    DefaultExchange = 4,
+}
+
+impl NameKind {
+    const fn from_bits(bits: u8) -> Self {
+        match bits {
+            1 => Self::Topic,
+            2 => Self::Node,
+            3 => Self::Exchange,
+            4 => Self::DefaultExchange,
+            _ => Self::Unknown,
+        }
+    }
+
+    /// Returns whether a message that has not moved has the same name in both kinds.
+    const fn is_comparable(self, other: Self) -> bool {
+        match self {
+            Self::Unknown => false,
+            Self::Topic => matches!(other, Self::Topic),
+            // Only the broker knows which queues are bound to an exchange.
+            Self::Node => matches!(other, Self::Node | Self::DefaultExchange),
+            Self::Exchange => matches!(other, Self::Exchange | Self::DefaultExchange),
+            Self::DefaultExchange => !matches!(other, Self::Unknown | Self::Topic),
+        }
+    }
+}
+
 /// The place at which a message was written or read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlaceMark {
-    kind: u8,
+    protocol: u8,
+    kind: NameKind,
     name: [u8; 3],
 }
 
@@ -40,11 +84,14 @@ impl PlaceMark {
     /// Returns the mark at the end of `via`.
     pub(super) fn of(via: &Via) -> Option<Self> {
         let (tag, place) = via.as_slice().last()?.0.split_first_chunk()?;
-        let &[kind, first, second, third] = place else {
+        let &[bits, first, second, third] = place else {
             return None;
         };
-        let name = [first, second, third];
-        (*tag == TAG).then_some(Self { kind, name })
+        (*tag == TAG).then_some(Self {
+            protocol: bits & !KIND_MASK,
+            kind: NameKind::from_bits(bits & KIND_MASK),
+            name: [first, second, third],
+        })
     }
 
     /// Removes and returns the mark at the end of `via`.
@@ -57,54 +104,90 @@ impl PlaceMark {
     pub(super) fn append_to(self, via: &mut Via) {
         let mut mark = [0; 8];
         mark[..4].copy_from_slice(&TAG);
-        mark[4] = self.kind;
+        mark[4] = self.protocol | self.kind as u8;
         mark[5..].copy_from_slice(&self.name);
-        // The hops take precedence in a full list.
-        let _: Result<(), _> = via.push(GatewayId(mark));
+        if via.push(mark).is_err() {
+            // Receivers keep one entry beyond the limit. Without its place, a message at the
+            // highest `max_hops` would be filtered instead of dead-lettered.
+            let hops = via.as_slice().iter().copied();
+            *via = Via::from_received(hops.chain([GatewayId(mark)]));
+        }
     }
 
     /// Returns whether the two are known to be different places.
-    pub(super) fn differs_from(self, other: Self) -> bool {
-        self.kind == other.kind && self.name != other.name
+    fn differs_from(self, other: Self) -> bool {
+        self.protocol != other.protocol
+            || self.kind.is_comparable(other.kind) && self.name != other.name
     }
 }
 
-/// A route's source or sink at a broker.
+/// Encodes a protocol's initial. The versions of AMQP share it, because brokers pass the marks
+/// between them.
+fn protocol_bits(protocol: &str) -> u8 {
+    protocol.bytes().next().unwrap_or_default() << KIND_MASK.count_ones()
+}
+
+/// Returns whether `route` is certain to write `topic` as it is, which saves building the name.
+fn keeps_topic(route: &Route, topic: &Topic) -> bool {
+    let needs_no_escape = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+    route.keeps_names()
+        && topic.syntax() == route.topic.syntax()
+        && topic.as_str().bytes().all(needs_no_escape)
+}
+
+/// Names the places of a route's source or sink.
 #[derive(Debug)]
-pub(super) struct BrokerEnd {
-    protocol: &'static str,
+pub(super) struct EndPlaces {
+    protocol: u8,
     place: Place,
+    has_exchanges: bool,
     /// The name that a sink writes to, if every message gets the same.
     static_name: OnceLock<String>,
 }
 
-impl BrokerEnd {
+impl EndPlaces {
+    /// Returns `None` unless the source is at a broker. No other source reads marks from headers.
     pub(super) fn source(config: &RouteConfig) -> Option<Self> {
         let protocol = config.from.as_ref()?.adapter.protocol;
-        Self::new(protocol, &config.source.node, &config.source.place)
-    }
-
-    pub(super) fn sink(config: &RouteConfig) -> Option<Self> {
-        let protocol = config.to.adapter.protocol;
-        Self::new(protocol, &config.sink.node, &config.sink.place)
-    }
-
-    fn new(protocol: &'static str, node: &GraphNode, place: &Place) -> Option<Self> {
-        matches!(node, GraphNode::Broker(_)).then(|| Self {
-            protocol,
-            place: place.clone(),
+        matches!(config.source.node, GraphNode::Broker(_)).then(|| Self {
+            protocol: protocol_bits(protocol),
+            place: config.source.place.clone(),
+            has_exchanges: config.source.namespace_header.is_some(),
             static_name: OnceLock::new(),
         })
     }
 
-    /// Returns where this source has read a message that was published to `exchange`.
-    pub(super) fn read_at(&self, exchange: &str, envelope: &Envelope) -> Option<PlaceMark> {
-        match &self.place {
-            Place::Unknown => None,
-            Place::Topic => self.topic(exchange, envelope.topic.as_str()),
-            Place::TopicHeader(name) => self.topic(exchange, envelope.headers.get(name)?),
-            Place::Node(name) => Some(self.mark("node", "", name)),
-        }
+    /// Returns `None` for a weida peer, which does not receive the marks as a header.
+    pub(super) fn sink(config: &RouteConfig) -> Option<Self> {
+        (!config.is_to_peer()).then(|| Self {
+            protocol: protocol_bits(config.to.adapter.protocol),
+            place: match config.sink.node {
+                GraphNode::Broker(_) | GraphNode::Local(_) => config.sink.place.clone(),
+                GraphNode::Unknown => Place::Unknown,
+            },
+            has_exchanges: config.sink.namespace.is_some(),
+            static_name: OnceLock::new(),
+        })
+    }
+
+    /// Returns whether this source is known to have read a message, which was published to
+    /// `exchange`, at another place than `written`.
+    pub(super) fn has_read_elsewhere(
+        &self,
+        written: PlaceMark,
+        exchange: &str,
+        envelope: &Envelope,
+    ) -> bool {
+        let read = match &self.place {
+            Place::Unknown => self.unknown(),
+            Place::Node(name) if written.kind != NameKind::Topic => self.node(name),
+            // A message keeps its topic in whichever queue it reaches.
+            Place::Topic | Place::Node(_) => self.topic(exchange, envelope.topic.as_str()),
+            Place::TopicHeader(name) => {
+                self.topic(exchange, envelope.headers.get(name).unwrap_or_default())
+            }
+        };
+        read.differs_from(written)
     }
 
     /// Returns where this sink writes a message that it publishes to `exchange`.
@@ -113,36 +196,57 @@ impl BrokerEnd {
         exchange: &str,
         route: &Route,
         envelope: &Envelope,
-    ) -> Option<PlaceMark> {
+    ) -> PlaceMark {
         match &self.place {
-            Place::Unknown => None,
+            Place::Unknown => self.unknown(),
             Place::Topic | Place::TopicHeader(_) => {
                 if let Some(name) = self.static_name.get() {
                     return self.topic(exchange, name);
                 }
-                let name = route.destination_name(envelope, &ReservedNames::NONE);
-                let name = name.ok()?;
+                if keeps_topic(route, &envelope.topic) {
+                    return self.topic(exchange, envelope.topic.as_str());
+                }
+                let Ok(name) = route.destination_name(envelope, &ReservedNames::NONE) else {
+                    return self.unknown();
+                };
                 let mark = self.topic(exchange, &name);
                 if route.topic.is_static() {
                     self.static_name.get_or_init(|| name);
                 }
                 mark
             }
-            Place::Node(name) => Some(self.mark("node", "", name)),
+            Place::Node(name) => self.node(name),
         }
     }
 
-    fn topic(&self, exchange: &str, name: &str) -> Option<PlaceMark> {
-        // A source gives a message without a topic one of its own.
-        let is_named = !exchange.is_empty() || !name.is_empty();
-        is_named.then(|| self.mark("topic", exchange, name))
+    fn unknown(&self) -> PlaceMark {
+        self.mark(NameKind::Unknown, "", "")
     }
 
-    /// The kind includes the protocol, because a broker names one place differently in each.
-    fn mark(&self, kind: &str, exchange: &str, name: &str) -> PlaceMark {
-        let [.., kind] = name_hash(self.protocol, kind).to_be_bytes();
+    fn node(&self, name: &str) -> PlaceMark {
+        self.mark(NameKind::Node, "", name)
+    }
+
+    fn topic(&self, exchange: &str, name: &str) -> PlaceMark {
+        let kind = if !exchange.is_empty() {
+            NameKind::Exchange
+        } else if name.is_empty() {
+            // A source gives a message without a topic one of its own.
+            NameKind::Unknown
+        } else if self.has_exchanges {
+            NameKind::DefaultExchange
+        } else {
+            NameKind::Topic
+        };
+        self.mark(kind, exchange, name)
+    }
+
+    fn mark(&self, kind: NameKind, exchange: &str, name: &str) -> PlaceMark {
         let [.., first, second, third] = name_hash(exchange, name).to_be_bytes();
-        let name = [first, second, third];
-        PlaceMark { kind, name }
+        PlaceMark {
+            protocol: self.protocol,
+            kind,
+            name: [first, second, third],
+        }
     }
 }

@@ -184,7 +184,8 @@ async fn spooled_message_is_dead_lettered_as_it_arrived() {
         (name.unwrap().as_str(), &*replayed.payload),
         ("x.7", &b"8"[..])
     );
-    assert_eq!(replayed.via.len(), 1);
+    // One hop, and the place that the route writes to.
+    assert_eq!(replayed.via.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,6 +14,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::Instant;
+use weida_engine::adapter::{LoopKind, RouteStats};
 use weida_engine::{
     DropCause, Envelope, GatewayId, Outcome, Refusal, ReservedNames, Route, Topic, Via,
 };
@@ -35,8 +36,8 @@ const BROKERS: [(&str, &str); 10] = [
     ("kafka", "kafka"),
 ];
 
-/// The rules of a gateway's routes.
-struct RouteSet(Vec<(Route, RouteRules)>);
+/// The rules of a gateway's routes, and the counters that they share.
+struct RouteSet(Vec<(Route, RouteRules)>, Arc<RouteStats>);
 
 impl RouteSet {
     /// Loads routes, each given as its name, `from`, `to` and further keys.
@@ -61,14 +62,36 @@ impl RouteSet {
         }
         let loaded = load_with(&text, &[]);
         let (config, _) = loaded.unwrap_or_else(|report| panic!("{}", report.to_text(false)));
-        let rules =
-            |route| RouteRules::new(route, &config.routes, GatewayId([id; 8]), Arc::default());
+        let stats = Arc::<RouteStats>::default();
+        let rules = |route| {
+            RouteRules::new(
+                route,
+                &config.routes,
+                GatewayId([id; 8]),
+                Arc::clone(&stats),
+            )
+        };
         let routes = config.routes.iter();
         Self(
             routes
                 .map(|config| (config.route.clone(), rules(config)))
                 .collect(),
+            stats,
         )
+    }
+
+    /// Returns the numbers of second passes and of echoes.
+    fn filtered(&self) -> [u64; 2] {
+        [LoopKind::Via, LoopKind::Echo].map(|kind| self.1.loops(kind))
+    }
+
+    /// Like [`pass`](Self::pass), with the headers that the route's source adds.
+    fn pass_at(&self, route: &str, (_, topic, headers): ReadAt, via: &Via) -> Result<Via, Outcome> {
+        let mut envelope = self.receive(route, topic, via);
+        for (name, value) in headers {
+            envelope.headers.push(name, value).unwrap();
+        }
+        self.apply(route, &mut envelope).map(|()| envelope.via)
     }
 
     fn route(&self, name: &str) -> &(Route, RouteRules) {
@@ -135,11 +158,12 @@ fn two_routes_of_one_gateway_are_a_pipeline() {
 }
 
 #[test]
-fn entering_a_route_twice_is_filtered_under_any_topic() {
+fn entering_a_route_twice_is_filtered_under_the_topic_that_was_written() {
     let gateway = RouteSet::new(&[A_TO_B]);
     let via = gateway.publish("ab", "plant/7");
     assert!(gateway.is_filtered("ab", "plant/7", &via));
-    assert!(gateway.is_filtered("ab", "copy/plant/7", &via));
+    assert!(!gateway.is_filtered("ab", "copy/plant/7", &via));
+    assert_eq!(gateway.filtered(), [1, 0]);
     assert!(!RouteSet::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
 }
 
@@ -159,6 +183,7 @@ fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
     assert!(gateway.is_filtered("ba", "jobs/1", &via));
     let reply = gateway.pass("ba", "results/1", &via).unwrap();
     assert!(gateway.is_filtered("ab", "results/1", &reply));
+    assert_eq!(gateway.filtered(), [0, 2]);
 }
 
 #[test]
@@ -483,7 +508,6 @@ fn message_with_copied_headers_is_an_echo_only_where_it_was_written() {
                 assert_eq!(result, Err(Outcome::Filtered), "{from}");
             } else {
                 assert_eq!(result, Ok(()), "{from}");
-                assert!(gateway.is_filtered("up", "plant/7/temp", &envelope.via));
             }
         }
     }
@@ -502,6 +526,120 @@ fn derived_message_is_no_echo_at_another_gateway_and_its_hops_count() {
     assert!(!site.is_filtered("ca", "derived", &via));
     let rejected = site.pass("short", "derived", &via);
     assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)));
+}
+
+/// For each protocol and form of address: a `to` for jobs, and where failed jobs are read.
+const JOB_QUEUES: [(&str, ReadAt); 8] = [
+    (
+        "broker = 'a', topic = 'work'",
+        ("broker = 'a', topic = 'errors'", "errors", &[]),
+    ),
+    (
+        "broker = 'nats', subject = 'work'",
+        ("broker = 'nats', subject = 'errors'", "errors", &[]),
+    ),
+    (
+        "broker = 'kafka', topic = 'work'",
+        (
+            "broker = 'kafka', topic = 'errors'",
+            "errors",
+            &[("kafka.topic", "errors")],
+        ),
+    ),
+    (
+        "broker = 'rabbit', queue = 'work'",
+        ("broker = 'rabbit', queue = 'errors'", "errors", &[]),
+    ),
+    (
+        "broker = 'bus', queue = 'work'",
+        ("broker = 'bus', queue = 'errors'", "job", &[]),
+    ),
+    (
+        "broker = 'bus', address = 'work'",
+        ("broker = 'bus', address = 'errors'", "job", &[]),
+    ),
+    (
+        "broker = 'bus', address = '/amq/queue/work'",
+        ("broker = 'bus', address = '/amq/queue/errors'", "job", &[]),
+    ),
+    (
+        "broker = 'bus', address = 'queue://work'",
+        ("broker = 'bus', address = 'queue://errors'", "job", &[]),
+    ),
+];
+
+#[test]
+fn job_that_keeps_failing_passes_its_route_until_the_hop_limit() {
+    for (work, _) in JOB_QUEUES {
+        for (_, errors) in JOB_QUEUES {
+            let gateway = RouteSet::new(&[["retry", errors.0, work, "max_hops = 16"]]);
+            let mut via = Via::new();
+            for _ in 0..16 {
+                let passed = gateway.pass_at("retry", errors, &via).expect(work);
+                via = Via::parse(&passed.to_string()).unwrap();
+            }
+            let rejected = gateway.pass_at("retry", errors, &via);
+            assert_eq!(rejected, Err(Outcome::Dropped(DropCause::Loop)), "{work}");
+        }
+    }
+}
+
+#[test]
+fn message_that_is_published_again_passes_every_gateway_again() {
+    let site = RouteSet::new(&[A_TO_B]);
+    let hub = RouteSet::with_id(2, &[B_TO_C]);
+    let first = hub.pass("bc", "work", &site.publish("ab", "work")).unwrap();
+    let second = site.pass("ab", "retry", &first).unwrap();
+    let second = hub.pass("bc", "retry", &second).unwrap();
+    // The marks of the second pass still show a loop.
+    assert!(site.is_filtered("ab", "retry", &second));
+}
+
+#[test]
+fn place_is_the_same_under_another_broker_entry_or_amqp_version() {
+    let over_amqp10: ReadAt = ("broker = 'bus2', queue = 'a b'", "job", &[]);
+    let over_amqp091: ReadAt = ("broker = 'rabbit2', queue = 'a b'", "a b", &[]);
+    for (to, read) in [
+        ("broker = 'rabbit', queue = 'a b'", over_amqp10),
+        ("broker = 'rabbit', exchange = 'events'", over_amqp10),
+        ("broker = 'bus', address = '/exchanges/events'", over_amqp10),
+        ("broker = 'bus', queue = 'a b'", over_amqp091),
+        ("broker = 'b'", ("broker = 'c', topic = '#'", "job", &[])),
+    ] {
+        let one = RouteSet::new(&[["out", A_TO_B[1], to, ""]]);
+        let other = RouteSet::with_id(2, &[["back", read.0, "broker = 'a', topic = 'job'", ""]]);
+        let via = other.pass_at("back", read, &one.publish("out", "job"));
+        assert!(one.is_filtered("out", "job", &via.unwrap()), "{to}");
+    }
+}
+
+#[test]
+fn return_through_a_mesh_of_gateways_counts_as_an_echo() {
+    let one = RouteSet::new(&[A_TO_B, B_TO_A]);
+    let other = RouteSet::with_id(2, &[A_TO_B, B_TO_A]);
+    let via = other.pass("ba", "x", &one.publish("ab", "x")).unwrap();
+    assert!(one.is_filtered("ab", "x", &via));
+    assert_eq!(one.filtered(), [0, 1]);
+}
+
+#[test]
+fn dead_letter_of_the_hop_limit_can_be_moved_back() {
+    let keys = "max_hops = 1\ndead_letter = { to = { broker = 'c', topic = 'dead' } }";
+    let gateway = RouteSet::new(&[with_keys(A_TO_B, keys)]);
+    let via = gateway.pass("ab", "second", &gateway.publish("ab", "first"));
+    let mut envelope = gateway.receive("ab", "third", &via.unwrap());
+    assert!(gateway.apply("ab", &mut envelope).is_err());
+    gateway.apply("ab.dead", &mut envelope).unwrap();
+    assert!(gateway.pass("ab", "third", &envelope.via).is_ok());
+}
+
+#[test]
+fn dead_letter_can_be_moved_back_to_an_earlier_route() {
+    let keys = "dead_letter = { to = { broker = 'c', topic = 'dead' } }";
+    let gateway = RouteSet::new(&[A_TO_B, with_keys(B_TO_C, keys)]);
+    let via = gateway.pass("bc", "x", &gateway.publish("ab", "x"));
+    let dead_letter = gateway.pass("bc.dead", "x", &via.unwrap());
+    assert!(!gateway.is_filtered("ab", "x", &dead_letter.unwrap()));
 }
 
 #[test]

@@ -264,13 +264,15 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
 
 /// Returns the place of the messages at `address`.
 fn place(address: &str) -> Place {
-    let name = address.strip_prefix("/queues/").unwrap_or(address);
-    if name.contains(SUBJECT) || Wildcard::of(address).is_some() {
+    let is_queue = ["/queues/", "/queue/", "/amq/queue/", "queue://"]
+        .iter()
+        .any(|prefix| address.starts_with(prefix));
+    if address.contains(SUBJECT) || Wildcard::of(address).is_some() {
         Place::Unknown
-    } else if name.contains(['/', ':']) {
+    } else if is_queue || !address.contains(['/', ':']) {
+        Place::Node(crate::amqp10::routes::client::node_name(address, "").into())
+    } else {
         // An exchange or a topic is written and read under different addresses.
         Place::Topic
-    } else {
-        Place::Node(name.into())
     }
 }
