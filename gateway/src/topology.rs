@@ -170,7 +170,10 @@ impl Topology {
         if let Some(persistence) = self.routes.persistence() {
             persistence.store().set_max_bytes(config.store.max_bytes);
         }
-        self.routes.carry_pauses(&config, &routes).await;
+        if self.active.config.is_none() {
+            self.restore_pauses().await;
+        }
+        self.routes.carry_pauses(&routes).await;
         if self.active.config.is_none() {
             self.routes.resume_moves(&routes).await;
         }
@@ -212,6 +215,16 @@ impl Topology {
             components,
             sockets,
             config: Some(config),
+        });
+    }
+
+    /// Reads the pauses of the last run, and keeps their row up to date from now on.
+    async fn restore_pauses(&mut self) {
+        let routes = Arc::clone(&self.routes);
+        routes.pauses().load().await;
+        self.spawn_until_drain(|stop| async move {
+            let saving = routes.pauses().save_changes();
+            stop.run_until_cancelled(saving).await;
         });
     }
 

@@ -30,7 +30,7 @@ enum Command {
         name: String,
     },
     /// Stop reading from a route's source. Queued messages return to their queue or stream, or else
-    /// are still delivered. The pause lasts until `resume`, or outside a cluster until a restart.
+    /// are still delivered. The pause lasts until `resume`, also across restarts.
     Pause {
         /// Route name.
         name: String,

@@ -88,6 +88,7 @@ impl Alarms {
         now: Instant,
     ) {
         let mut current = topology_alarms(state, stuck, now);
+        current.extend(pause_alarms(state, now));
         current.extend(state.sample_fill_levels(now));
         let components = state.components();
         let incidents = components
@@ -291,6 +292,25 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
         current.push(alarm("spool_orphaned", &name, message));
     }
     current
+}
+
+/// Returns an alarm for each route whose pause may have been forgotten.
+fn pause_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
+    let Some(registry) = state.started_registry() else {
+        return Vec::new();
+    };
+    let mut alarms = Vec::new();
+    for route in state.routes().iter() {
+        if registry.pauses().needs_reminder(route.id(), now) {
+            let name = route.name().as_str();
+            let message = format!(
+                "an operator paused the route more than an hour ago; to deliver its messages, run \
+                 `weida-gateway routes resume {name}`"
+            );
+            alarms.push(alarm("route_paused", name, message));
+        }
+    }
+    alarms
 }
 
 /// Returns an alarm for each site that is gone, or one for all of them if they are many.

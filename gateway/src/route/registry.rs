@@ -59,7 +59,7 @@ pub(crate) struct RouteRegistry {
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
-    pauses: tokio::sync::Mutex<pauses::Pauses>,
+    pauses: pauses::Pauses,
     /// Closes all routes, including the removed ones.
     pub(crate) close: CancellationToken,
 }
@@ -139,6 +139,7 @@ impl RouteRegistry {
             Some((Arc::clone(&tenant.name), Arc::new(limiter)))
         });
         Arc::new(Self {
+            pauses: pauses::Pauses::new(Arc::clone(&process)),
             process,
             rejections,
             persistence,
@@ -147,7 +148,6 @@ impl RouteRegistry {
             known: Mutex::default(),
             active: ArcSwap::default(),
             removed: Mutex::default(),
-            pauses: tokio::sync::Mutex::default(),
             close: CancellationToken::new(),
         })
     }

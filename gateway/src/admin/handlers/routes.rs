@@ -319,7 +319,7 @@ pub(in crate::admin) async fn apply_action(
 }
 
 /// Stops reading from the route's source. Queued messages return to their queue or stream, or else
-/// are still delivered. The pause survives a reload, and in a cluster also a restart.
+/// are still delivered. The pause survives reloads and restarts.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404), (status = 507)))]
@@ -349,7 +349,11 @@ async fn set_paused(
     route: &RouteHandle,
     paused: bool,
 ) -> Result<Json<RouteView>, Problem> {
-    let changed = route.engine().set_paused(paused);
+    let registry = state.started_registry();
+    let changed = match &registry {
+        Some(registry) => registry.pauses().set(route.engine(), paused),
+        None => route.engine().set_paused(paused),
+    };
     let event = if paused {
         "route-pause"
     } else {
@@ -366,23 +370,16 @@ async fn set_paused(
         event,
         serde_json::json!({ "route": route.name().as_str(), "changed": changed }),
     );
-    save_pause(state, route, paused).await?;
+    if let Some(registry) = registry
+        && let Err(error) = registry.pauses().save().await
+    {
+        let detail = format!(
+            "the change is active, but a restart undoes it until the store can write again: {error}"
+        );
+        let problem = Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved");
+        return Err(problem.with_detail(detail));
+    }
     Ok(Json(RouteView::new(state, route, Instant::now())))
-}
-
-async fn save_pause(
-    state: &GatewayState,
-    route: &RouteHandle,
-    paused: bool,
-) -> Result<(), Problem> {
-    let Some(registry) = state.started_registry() else {
-        return Ok(());
-    };
-    let saved = registry.save_pause(route.config(), paused).await;
-    saved.map_err(|error| {
-        let detail = format!("the change is active, but only until a failover: {error}");
-        Problem::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved").with_detail(detail)
-    })
 }
 
 /// Shows how the route would handle a message, without sending it.

@@ -76,6 +76,38 @@ fn pause_belongs_to_the_id() {
 }
 
 #[test]
+fn pause_holds_the_spool_across_restarts_until_the_route_is_resumed_or_removed() {
+    let mut gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[route]]\nname = 'a'\nfrom = {{ listener = 'mqtt', topic = 't' }}
+        {TO_CLIENTS}\noverflow = 'spill'"
+    ));
+    let restart = |gateway: &mut BlockingGateway, from: &str, to: &str| {
+        gateway.stop();
+        gateway.edit(from, to);
+        gateway.start();
+    };
+    gateway.request("POST", "routes/a:pause");
+    gateway.client("c").send(0x30, b"\0\x01t\0x");
+    wait_until(|| gateway.get("routes/a")["queued"] == 1);
+    restart(&mut gateway, "name = 'a'", "name = 'b'\nid = 'a'");
+    let mut subscriber = gateway.client("s");
+    subscriber.send(0x82, b"\0\x01\0\0\x04copy\0");
+    subscriber.receive(0x90);
+    subscriber.ping();
+    assert_eq!(gateway.get("routes/b")["state"], "paused");
+    gateway.request("POST", "routes/b:resume");
+    assert!(subscriber.receive(0x30).ends_with(b"x"));
+    drop(subscriber);
+    restart(&mut gateway, "name = 'b'", "name = 'c'");
+    assert_ne!(gateway.get("routes/c")["state"], "paused");
+
+    gateway.request("POST", "routes/c:pause");
+    restart(&mut gateway, "id = 'a'", "id = 'other'");
+    restart(&mut gateway, "id = 'other'", "id = 'a'");
+    assert_ne!(gateway.get("routes/c")["state"], "paused");
+}
+
+#[test]
 fn route_that_takes_a_name_gets_the_retained_messages() {
     let down = free_address();
     let socket = TcpListener::bind(free_address()).unwrap();
