@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smart_default::SmartDefault;
+use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::config::ListenerConfig;
 pub use weida_engine::config::{AuthMethod, Bind, Limits};
 
@@ -32,8 +33,6 @@ pub use crate::codec::TopicFilter;
 
 /// The largest payload that leaves space for a topic and properties in an MQTT packet.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
-/// The default of a listener's `max_sessions`.
-pub(crate) const DEFAULT_MAX_SESSIONS: usize = 10_000;
 /// The default of a listener's `max_message_bytes`. Device lists and camera images exceed 1 MiB.
 pub(crate) const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 << 20;
 

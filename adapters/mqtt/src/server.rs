@@ -76,7 +76,9 @@ impl MqttServer {
         let contexts: Vec<_> = states.iter().map(|state| state.current()).collect();
         let mut listeners = Vec::new();
         for (state, context) in states.into_iter().zip(&contexts) {
-            context.admission.set_limits(&config.limits);
+            context
+                .admission
+                .set_limits(&config.limits, context.config.max_sessions());
             let inherited = cx.sockets.inherited(&context.name);
             let socket = BoundSocket::new(&context.config, inherited, cx)?;
             let (handle, listener_task) = ListenerHandle::new(state, socket);

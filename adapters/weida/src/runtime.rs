@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
+use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings};
 use weida_engine::config::files::read_small;
 use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
@@ -13,9 +14,6 @@ use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.
 const CAPABILITY: u64 = 0x7767_0002;
-
-/// The most connections at a listener: thousands of sites, and room for them to reconnect.
-pub(crate) const MAX_CONNECTIONS: usize = 4096;
 
 /// The runtime and the state that all configurations of the component share.
 pub(crate) struct RuntimeContext {
@@ -62,7 +60,7 @@ impl RuntimeContext {
                 prompt_receipts: true,
                 private_capability: Some(CAPABILITY),
                 capability_idle_timeout: Some(link_timeout(Duration::MAX)),
-                max_connections: MAX_CONNECTIONS,
+                max_connections: DEFAULT_MAX_SESSIONS,
                 ..RuntimeConfig::default()
             })?,
             key: identity.fingerprint()?,

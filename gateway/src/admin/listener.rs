@@ -106,14 +106,17 @@ impl AdminListener {
         Self {
             socket,
             certificates: None,
-            admission: Admission::new(&Limits {
-                max_handshakes: Count::new(MAX_PENDING),
-                // Each request may use a new connection, and a flood must not lock out an operator
-                // at the same address.
-                max_connections_per_ip: Count::new(1_000_000),
-                new_connections_per_second_per_ip: Count::new(1_000_000),
-                ..Limits::default()
-            }),
+            admission: Admission::new(
+                &Limits {
+                    max_handshakes: Count::new(MAX_PENDING),
+                    // Each request may use a new connection, and a flood must not lock out an operator
+                    // at the same address.
+                    max_connections_per_ip: Some(Count::new(1_000_000)),
+                    new_connections_per_second_per_ip: Some(Count::new(1_000_000)),
+                    ..Limits::default()
+                },
+                max_connections,
+            ),
             slots: Arc::new(Semaphore::new(max_connections)),
         }
     }

@@ -370,6 +370,11 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         let problems = registry.process().shared::<Credentials>().key_problems();
         let problems = problems.into_iter();
         current.extend(problems.map(|(issuer, problem)| alarm("token_keys", &issuer, problem)));
+        for (listener, limits) in registry.process().security.reached_limits() {
+            let causes = Vec::from_iter(limits.iter().map(ToString::to_string));
+            let message = format!("clients are refused: {}", causes.join("; "));
+            current.push(alarm("limit_reached", &listener, message));
+        }
     }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";

@@ -11,6 +11,7 @@
 
 mod admission;
 mod identity;
+mod limit;
 mod login;
 mod principal;
 pub mod scram;
@@ -24,6 +25,7 @@ mod throttle;
 
 pub use self::admission::{Admission, AdmitError, Permit};
 pub use self::identity::Identity;
+pub use self::limit::{DEFAULT_MAX_SESSIONS, LimitReached, default_share};
 pub use self::login::{Authenticator, ClientInfo, Login, LoginError, address_group};
 pub use self::principal::{InvalidPrincipal, PrincipalKind, PrincipalPattern};
 pub use self::security::{Registration, Revocation, Security};

@@ -102,7 +102,8 @@ pub struct ListenerConfig {
     /// Accepts passwords from other machines without TLS.
     #[serde(default)]
     pub allow_plaintext_password: bool,
-    /// The most sessions. The default depends on the protocol, the memory and the open-file limit.
+    /// The most sessions. The default is 10,000, or `limits.max_sessions` if that is lower. For
+    /// AMQP and ZeroMQ it is at most as many as fit into an eighth of the memory with full buffers.
     pub max_sessions: Option<Count<1, 1_000_000>>,
     /// The largest payload. The default is the largest of `limits.max_message_bytes` and the limits
     /// of the listener's routes. For MQTT it is at least 16 MiB unless `[limits]` sets the key.
@@ -191,9 +192,9 @@ pub struct Limits {
     /// The most sessions of all listeners. The default is lower if the open-file limit requires it.
     #[default(Count::new(20_000))]
     pub max_sessions: Count<1, 1_000_000>,
-    /// The most connections from one address, except loopback.
-    #[default(Count::new(256))]
-    pub max_connections_per_ip: Count<1, 1_000_000>,
+    /// The most connections from one address at one listener, except from loopback. The default is
+    /// three quarters of the listener's sessions.
+    pub max_connections_per_ip: Option<Count<1, 1_000_000>>,
     /// The most clients that log in per second at one listener. Further connections wait.
     #[default(Count::new(1000))]
     pub new_connections_per_second: Count<1, 1_000_000>,
@@ -215,16 +216,17 @@ pub struct Limits {
     /// MQTT: the total size of the user properties of one PUBLISH.
     #[default(Size::new(256 * KIB))]
     pub max_meta_bytes: Size<0, { 256 * KIB }>,
-    /// The most connections accepted per second from one address, except loopback.
-    #[default(Count::new(200))]
-    pub new_connections_per_second_per_ip: Count<1, 1_000_000>,
+    /// The most connections accepted per second from one address, except loopback. By default, an
+    /// address may open `max_connections_per_ip` at once, and then three quarters of
+    /// `new_connections_per_second`, of which 200 may fail to log in or get no permission.
+    pub new_connections_per_second_per_ip: Option<Count<1, 1_000_000>>,
     /// The most connections of one listener that have not logged in yet. A further one evicts the
     /// oldest of the address that has the most.
     #[default(Count::new(1024))]
     pub max_handshakes: Count<1, 65_536>,
-    /// MQTT: the most sessions of one principal, except `anonymous`.
-    #[default(Count::new(1000))]
-    pub max_sessions_per_principal: Count<1, 1_000_000>,
+    /// The most sessions of one principal, except `anonymous` and weida peers, at one listener or
+    /// at all MQTT listeners together. The default is three quarters of the listener's sessions.
+    pub max_sessions_per_principal: Option<Count<1, 1_000_000>>,
     /// The number of different wrong passwords per minute after which one user name is locked out
     /// at one address.
     #[default(Count::new(5))]

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
-use weida_engine::access::auth::PrincipalKind;
+use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
@@ -15,7 +15,7 @@ use weida_engine::report;
 
 use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::listener::accept;
-use crate::listener::server::{self, DEFAULT_MAX_SESSIONS, ListenerState, Settings};
+use crate::listener::server::{self, ListenerState, Settings};
 use crate::routes::topic::{Filter, TOPICS};
 
 const FILTER_HELP: &str = "write the path without its first `/`, with `+` for one whole level and \

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use weida_engine::access::acl::ParsedAclRule;
-use weida_engine::access::auth::Admission;
+use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS};
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
 use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
 use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedOp};
@@ -19,7 +19,6 @@ use crate::routes::source::RouteSource;
 use crate::routes::source::signature::SignatureVerifier;
 use crate::routes::topic::Filter;
 
-pub(crate) const DEFAULT_MAX_SESSIONS: usize = 4096;
 /// The largest request head, which is also the size of a connection's read buffer.
 pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
 /// The part of each body that does not count toward the [`BodyMemory`], so that large
@@ -151,7 +150,11 @@ impl ListenerState {
             process: Arc::clone(&cx.process),
             body_memory: BodyMemory::new(body_memory(&settings.config), settings.max_body_bytes()),
             responses: ["2xx", "4xx", "5xx"].map(responses),
-            admission: Admission::new(&settings.limits),
+            admission: cx.security().admission(
+                name,
+                &settings.limits,
+                max_sessions(&settings.config),
+            ),
             settings: RwLock::new(Arc::new(settings)),
             sessions: SessionCounter::default(),
             session_gauge: scope.gauge(&metrics::LISTENER_SESSIONS),
@@ -164,7 +167,8 @@ impl ListenerState {
     }
 
     pub(crate) fn reconfigure(&self, settings: Settings) {
-        self.admission.set_limits(&settings.limits);
+        self.admission
+            .set_limits(&settings.limits, max_sessions(&settings.config));
         *self.settings.write() = Arc::new(settings);
     }
 
@@ -176,9 +180,13 @@ impl ListenerState {
         let settings = self.settings();
         let limits = SessionLimits {
             total: max_sessions(&settings.config),
-            per_principal: settings.limits.max_sessions_per_principal.get(),
+            per_principal: self.admission.max_per_principal(),
         };
-        let permit = self.sessions.acquire(principal, limits)?;
+        let permit = self
+            .sessions
+            .acquire(principal, limits)
+            .inspect_err(|limit| self.admission.record_refusal(*limit))
+            .ok()?;
         self.session_gauge.inc();
         Some(SessionSlot {
             gauge: self.session_gauge.clone(),

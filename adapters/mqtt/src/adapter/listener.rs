@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use tracing::{error, warn};
 use weida_engine::access::acl::StoredPublish;
-use weida_engine::access::auth::PrincipalKind;
+use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
     Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
@@ -16,9 +16,9 @@ use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
 use crate::config::{
-    AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_MAX_SESSIONS,
-    EgressRoute, FixedLimits, IngressRoute, Listener, ListenerOptions, ListenerSourceConfig,
-    ParsedAclRule, SinkConfig, filter,
+    AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, EgressRoute, FixedLimits,
+    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SinkConfig,
+    filter,
 };
 use crate::{MqttServer, PreparedConfig, metrics};
 

@@ -51,7 +51,7 @@ pub(crate) use key::TableKey;
 pub(crate) use queue::{
     BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
 };
-pub(crate) use slots::{SessionSlot, SessionSlots};
+pub(crate) use slots::{PrincipalLimits, SessionSlot, SessionSlots};
 pub(crate) use subscriptions::{Subscription, Subscriptions};
 pub(crate) use table::SessionTable;
 pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSettings};

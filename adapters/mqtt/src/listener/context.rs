@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use tokio::sync::Semaphore;
-use weida_engine::access::auth::{Admission, ClientInfo, Identity};
+use weida_engine::access::auth::{Admission, ClientInfo, Identity, default_share};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{ComponentContext, Principal, SessionKey, SessionRef};
 use weida_net::ServerTls;
@@ -18,8 +18,8 @@ use crate::broker::acl::{AccessDenied, Permissions, RecentRules, ResponseTopics}
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
 use crate::broker::router::Router;
 use crate::broker::session::{
-    ConnectionHandle, ConnectionInfo, NEVER_EXPIRES, SessionSettings, SessionTable, TableKey,
-    WillPublisher,
+    ConnectionHandle, ConnectionInfo, NEVER_EXPIRES, PrincipalLimits, SessionSettings,
+    SessionTable, TableKey, WillPublisher,
 };
 use crate::broker::store::OwnerlessQueues;
 use crate::codec::{Connect, QoS, Version};
@@ -187,12 +187,22 @@ impl ServerContext {
         self.durable && self.mqtt().durable_sessions != DurableSessions::Process
     }
 
+    fn principal_limits(&self) -> PrincipalLimits {
+        let configured = self.limits.max_sessions_per_principal;
+        let default = default_share(self.limits.max_sessions.get());
+        PrincipalLimits {
+            at_listener: self.admission.max_per_principal(),
+            in_total: configured.map_or(default, |max| max.get()),
+        }
+    }
+
     /// Returns the settings for a new session of `principal`.
     pub(crate) fn session_settings(&self, principal: &Principal) -> SessionSettings {
         SessionSettings {
             queue: self.queue_for(principal),
             budget: Arc::clone(self.tenant.budget(principal.is_anonymous())),
             slots: Arc::clone(&self.tenant.slots),
+            principal_limits: self.principal_limits(),
             store_quota: self.tenant.stored.clone(),
             metrics: Arc::clone(&self.metrics),
             router: Arc::<Router>::downgrade(&self.router),

@@ -86,7 +86,6 @@ impl PreparedConfig {
         let Ok(permit) = server.changes.reserve().await else {
             return;
         };
-        server.sessions.set_limits(&self.config.limits);
         server.tenants.set_limits(&self.config);
         self.certificates.into_iter().for_each(PreparedTls::commit);
         let mut change = ReloadTasks {
@@ -97,7 +96,9 @@ impl PreparedConfig {
         let mut previous = std::mem::take(&mut *listeners);
         let mut acl_changed = false;
         for (context, socket) in self.contexts.into_iter().zip(self.sockets) {
-            context.admission.set_limits(&context.limits);
+            context
+                .admission
+                .set_limits(&context.limits, context.config.max_sessions());
             let index = previous
                 .iter()
                 .position(|handle| handle.state.current().name == context.name);

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use weida_engine::access::auth::Admission;
 use weida_engine::adapter::ComponentError;
 use weida_engine::metrics::label;
 use weida_engine::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
@@ -225,7 +224,13 @@ impl ServerState {
                 ownerless: Arc::clone(&self.ownerless),
                 tenant,
                 admission: previous.map_or_else(
-                    || Admission::new(&config.limits),
+                    || {
+                        cx.security().admission(
+                            &listener.name,
+                            &config.limits,
+                            listener.max_sessions(),
+                        )
+                    },
                     |previous| Arc::clone(&previous.admission),
                 ),
                 acl: Arc::clone(&rules),

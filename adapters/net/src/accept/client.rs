@@ -131,7 +131,7 @@ mod tests {
             .unwrap();
         let (mut socket, peer) = listener.accept().await.unwrap();
         let proxies = serde_json::from_value(serde_json::json!([listed])).unwrap();
-        let admission = Admission::new(&Limits::default());
+        let admission = Admission::new(&Limits::default(), 1);
         let deadline = Instant::now() + Duration::from_secs(30);
         let send = async move {
             sender.write_all(&INPUT.as_bytes()[..split]).await.unwrap();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weida_engine::Principal;
+use weida_engine::access::auth::LimitReached;
 
 /// The limits for a new session.
 #[derive(Debug, Clone, Copy)]
@@ -43,29 +44,38 @@ struct Counts<T> {
 }
 
 impl<T: Default> SessionCounter<T> {
-    /// Counts a session. Returns `None` at a limit.
-    #[must_use]
+    /// Counts a session.
+    ///
+    /// # Errors
+    ///
+    /// Returns the limit that the session would exceed.
     pub fn acquire(
         &self,
         principal: &Principal,
         limits: SessionLimits,
-    ) -> Option<SessionPermit<T>> {
+    ) -> Result<SessionPermit<T>, LimitReached> {
         let mut counts = self.0.counts.lock();
         if counts.total >= limits.total {
-            return None;
+            return Err(LimitReached::Sessions);
         }
         if !principal.is_anonymous() {
             let (own, _) = counts.by_principal.entry(principal.clone()).or_default();
             if *own >= limits.per_principal.max(1) {
-                return None;
+                return Err(LimitReached::Principal);
             }
             *own += 1;
         }
         counts.total += 1;
-        Some(SessionPermit {
+        Ok(SessionPermit {
             shared: Arc::clone(&self.0),
             principal: principal.clone(),
         })
+    }
+
+    /// Returns whether fewer than `total` sessions are open.
+    #[must_use]
+    pub fn has_room(&self, total: usize) -> bool {
+        self.0.counts.lock().total < total
     }
 
     /// Waits until fewer than `total` sessions are open.
@@ -76,7 +86,7 @@ impl<T: Default> SessionCounter<T> {
     pub async fn wait_for_room(&self, total: usize) {
         loop {
             let released = self.0.released.notified();
-            if self.0.counts.lock().total < total {
+            if self.has_room(total) {
                 return;
             }
             released.await;

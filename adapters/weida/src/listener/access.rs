@@ -18,7 +18,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
-use weida_engine::access::auth::{Admission, ClientInfo, Identity, Permit, Revocation, Security};
+use weida_engine::access::auth::{
+    Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, Permit, Revocation, Security,
+};
 use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
 use weida_engine::config::Limits;
@@ -47,9 +49,13 @@ pub(crate) struct ListenerAccess {
 impl ListenerAccess {
     pub(crate) fn new(acl: ListenerAcl, query_path: Option<String>, cx: &ComponentContext) -> Self {
         Self {
+            admission: cx.security().admission(
+                acl.listener(),
+                &Limits::default(),
+                DEFAULT_MAX_SESSIONS,
+            ),
             acl,
             query_path,
-            admission: Admission::new(&Limits::default()),
             security: Arc::clone(cx.security()),
             clients: cx.client_registry(),
             acl_changed: watch::Sender::default(),
@@ -60,7 +66,7 @@ impl ListenerAccess {
 
     /// Applies `limits` to new connections, and the current ACL to the open ones.
     pub(crate) fn reload(&self, limits: &Limits) {
-        self.admission.set_limits(limits);
+        self.admission.set_limits(limits, DEFAULT_MAX_SESSIONS);
         self.acl_changed.send_replace(());
     }
 

@@ -11,10 +11,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Binding;
+use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_net::accept::{AcceptLimits, AcceptLoop};
 
 use super::access::ListenerAccess;
-use crate::runtime::MAX_CONNECTIONS;
 
 /// How long a new stream may take to complete its QUIC handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,7 +43,7 @@ impl TcpFallback {
                 closing: &self.stop,
                 drain: 2 * LINGER,
             };
-            let limits = || AcceptLimits::new(self.access.admission(), MAX_CONNECTIONS);
+            let limits = || AcceptLimits::new(self.access.admission(), DEFAULT_MAX_SESSIONS);
             if let Err(error) = accept
                 .run(socket, limits, |(stream, address)| {
                     self.serve(stream, address)

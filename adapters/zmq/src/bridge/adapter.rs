@@ -10,6 +10,7 @@ use std::time::Duration;
 use tracing::warn;
 use weida_engine::WEIDA;
 use weida_engine::access::acl::StoredPublish;
+use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
@@ -28,9 +29,8 @@ use super::framing::topic::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, RenewSecurity, Security, SocketOptions};
 
-/// The bounds of a listener's default `max_sessions`.
+/// The lower bound of a listener's default `max_sessions`.
 const MIN_PEERS: usize = 16;
-const MAX_PEERS: usize = 4096;
 /// The memory that a peer uses apart from its queues.
 const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
 
@@ -105,7 +105,7 @@ impl SocketRole for ListenerConfig {
         let limit = limit.unwrap_or_else(|| settings.limits.max_message_bytes.get());
         let budget = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
         let peers = usize::try_from(budget / peer_bytes(options, limit)).unwrap_or(usize::MAX);
-        let peers = peers.clamp(MIN_PEERS, MAX_PEERS);
+        let peers = peers.clamp(MIN_PEERS, DEFAULT_MAX_SESSIONS);
         caps.default_max_sessions = Some(peers.min(settings.limits.max_sessions.get()));
         caps
     }
@@ -116,7 +116,9 @@ impl SocketRole for ListenerConfig {
     ) -> Result<Side, ComponentError> {
         let common = &spec.instance().common;
         let options = &spec.instance().options;
-        socket.max_peers = common.max_sessions.map_or(MAX_PEERS, |max| max.get());
+        socket.max_peers = common
+            .max_sessions
+            .map_or(DEFAULT_MAX_SESSIONS, |max| max.get());
         if let Some(timeout) = common.handshake_timeout {
             socket.handshake_ivl = timeout.get();
         }

@@ -171,7 +171,7 @@ fn complete_example_is_valid() {
     let listener = component::<Amqp10Listener>(&config).instance();
     assert_eq!(listener.options.amqp.container_id.as_deref(), Some("gw-7"));
     assert!(listener.options.amqp.reveal_auth_errors);
-    assert!((16..=1024).contains(&listener.common.max_sessions.unwrap().get()));
+    assert!((16..=10_000).contains(&listener.common.max_sessions.unwrap().get()));
     let bus = component::<Amqp10Broker>(&config);
     assert_eq!(end_of_route(&bus.sources, "bus-in").config.credit.get(), 64);
 }

@@ -193,6 +193,63 @@ fn connection_storm_waits_in_the_listen_backlog() {
     }
 }
 
+/// Returns the handshake of an anonymous client.
+fn hello(protocol: &str) -> Vec<u8> {
+    match protocol {
+        "amqp10" => AMQP_OPEN.to_vec(),
+        "http" => b"POST /a HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n".to_vec(),
+        "mqtt" => b"\x10\x0c\0\x04MQTT\x04\x02\0\0\0\0".to_vec(),
+        _ => zmq_hello(),
+    }
+}
+
+fn wait_for_sessions(gateway: &BlockingGateway, count: usize) {
+    wait_until(|| gateway.get("sessions")["items"].as_array().map(Vec::len) == Some(count));
+}
+
+fn wait_for_limit(gateway: &BlockingGateway, key: &str) {
+    wait_until(|| gateway.get("status")["alarms"].to_string().contains(key));
+    assert!(gateway.has_alarm("limit_reached", "in"));
+}
+
+#[test]
+fn one_address_gets_most_sessions_and_the_alarm_names_each_limit() {
+    for protocol in ["amqp10", "http", "mqtt"] {
+        let gateway = BlockingGateway::run(&format!(
+            "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
+             auth = ['anonymous']\nmax_sessions = 4\n{TRUSTED_PROXY}\n\
+             [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['a']"
+        ));
+        let connect = |host| {
+            let mut stream = dial_from(&gateway, [192, 0, 2, host]);
+            stream.0.write_all(&hello(protocol)).unwrap();
+            stream
+        };
+        let _fleet = [1, 1, 1].map(connect);
+        wait_for_sessions(&gateway, 3);
+        let _above_the_share = dial_from(&gateway, [192, 0, 2, 1]);
+        wait_for_limit(&gateway, "`limits.max_connections_per_ip`");
+        let _other = connect(2);
+        wait_for_sessions(&gateway, 4);
+        let _above_the_total = connect(3);
+        wait_for_limit(&gateway, "`limits.max_sessions`");
+    }
+}
+
+#[test]
+fn full_zmq_listener_raises_an_alarm() {
+    let gateway = BlockingGateway::run(&format!(
+        "{ZMQ}\nauth = ['anonymous']\nmax_sessions = 1\n\
+         [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['']"
+    ));
+    let mut first = gateway.dial();
+    first.0.write_all(&hello("zmq")).unwrap();
+    wait_for_sessions(&gateway, 1);
+    let mut second = gateway.dial();
+    second.0.write_all(&hello("zmq")).unwrap();
+    wait_for_limit(&gateway, "`limits.max_sessions`");
+}
+
 #[test]
 fn amqp_client_is_rejected_under_memory_pressure() {
     let gateway = BlockingGateway::run(&format!(

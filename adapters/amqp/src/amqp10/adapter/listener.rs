@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 use tracing::error;
 use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
-use weida_engine::access::auth::PrincipalKind;
+use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Task,
@@ -28,9 +28,8 @@ use crate::amqp10::config::listener::{
 use crate::amqp10::termini::TerminusRegistry;
 use crate::{AMQP, check};
 
-/// The lower and upper bounds for the default `max_sessions`.
+/// The lower bound for the default `max_sessions`.
 const MIN_SESSIONS: u64 = 16;
-const MAX_SESSIONS: u64 = 1024;
 const MAX_ADDRESS: usize = 511;
 
 /// `[[listener]]` with `protocol = "amqp10"`.
@@ -280,7 +279,7 @@ fn sessions_for_memory(
 ) -> Count<1, 1_000_000> {
     let share = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
     let sessions = share / listener_settings(instance, settings).session_bytes();
-    Count::new(sessions.clamp(MIN_SESSIONS, MAX_SESSIONS))
+    Count::new(sessions.clamp(MIN_SESSIONS, DEFAULT_MAX_SESSIONS as u64))
 }
 
 fn check_durable_links(

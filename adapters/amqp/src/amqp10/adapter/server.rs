@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 use weida_engine::ComponentContext;
 use weida_engine::access::acl::AclRule;
-use weida_engine::access::auth::Admission;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::Limits;
 use weida_net::ServerTls;
@@ -42,7 +41,9 @@ impl AccessHandle {
         let Some(shared) = self.0.upgrade() else {
             return;
         };
-        shared.admission.set_limits(limits);
+        shared
+            .admission
+            .set_limits(limits, shared.config.max_sessions());
         if *shared.acl.borrow() != acl {
             shared.acl.send_replace(acl);
             if let Some(termini) = &shared.termini {
@@ -77,7 +78,11 @@ impl Server {
             temporary: Arc::default(),
             attachments: Arc::default(),
             termini,
-            admission: Admission::new(&listener.limits),
+            admission: cx.security().admission(
+                &listener.name,
+                &listener.limits,
+                listener.max_sessions(),
+            ),
             sessions: SessionCounter::default(),
             acl: watch::Sender::new(config.acl),
             cx: cx.clone(),

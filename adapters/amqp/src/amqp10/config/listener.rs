@@ -51,9 +51,9 @@ pub struct AmqpOptions {
     /// How long a client may be silent before its connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
-    /// The maximum number of connections per user or certificate.
-    #[default(Count::new(64))]
-    pub max_connections_per_principal: Count<1, 1_000_000>,
+    /// The maximum number of connections per user or certificate. The default is
+    /// `limits.max_sessions_per_principal`.
+    pub max_connections_per_principal: Option<Count<1, 1_000_000>>,
     /// Accepts links without an address, whose messages each name one in `to`. Otherwise such a
     /// link can only carry replies.
     pub anonymous_relay: bool,

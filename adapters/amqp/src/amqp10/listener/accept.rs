@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, field, info, info_span};
+use weida_engine::access::auth::LimitReached;
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
 use weida_net::accept::{AcceptLimits, AcceptLoop, admit};
@@ -83,6 +84,9 @@ async fn run_connection(
         shared.reject_connection(peer_addr, RefusedCause::Limit, None);
         return;
     };
+    if !shared.sessions.has_room(shared.config.max_sessions()) {
+        shared.admission.record_refusal(LimitReached::Sessions);
+    }
     let room = shared.sessions.wait_for_room(shared.config.max_sessions());
     // At `max_sessions`, the connection waits among those that have not logged in.
     let has_room = tokio::select! {

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weida_engine::access::acl::AclRule;
-use weida_engine::access::auth::{Admission, Identity};
-use weida_engine::config::AuthMethod;
+use weida_engine::access::auth::{Admission, Identity, LimitReached};
+use weida_engine::config::{AuthMethod, Count};
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{ComponentContext, Rejection};
-use weida_net::accept::SessionCounter;
+use weida_engine::{ComponentContext, Principal, Rejection};
+use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
 use super::uploads::UploadSlots;
 use crate::amqp10::Permissions;
@@ -45,6 +45,24 @@ pub(crate) struct ListenerShared {
 }
 
 impl ListenerShared {
+    /// Counts a session, unless the listener or the principal is at its limit.
+    pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit<UploadSlots>> {
+        let own_limit = self.config.options.amqp.max_connections_per_principal;
+        let limits = SessionLimits {
+            total: self.config.max_sessions(),
+            per_principal: own_limit.map_or_else(|| self.admission.max_per_principal(), Count::get),
+        };
+        let limit = match self.sessions.acquire(principal, limits) {
+            Ok(permit) => return Some(permit),
+            Err(LimitReached::Principal) if own_limit.is_some() => {
+                LimitReached::Key("amqp.max_connections_per_principal")
+            }
+            Err(limit) => limit,
+        };
+        self.admission.record_refusal(limit);
+        None
+    }
+
     /// Records a rejected connection in the metrics and the admin API.
     pub(super) fn reject_connection(
         &self,

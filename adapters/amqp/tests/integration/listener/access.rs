@@ -5,7 +5,7 @@ use std::time::Duration;
 use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
 use weida_amqp::amqp10::config::listener::Config;
-use weida_engine::config::{AuthMethod, Count};
+use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
@@ -162,8 +162,7 @@ async fn serves_many_clients_with_many_links() {
     let route_table = MemoryRouteTable::new();
     route_table.add_ingress("in", Outcome::Receipt);
     route_table.add_egress("out", 1);
-    let mut config = config(&[("in", Pattern::Push), ("out", Pattern::Pull)]);
-    config.listener.limits.max_connections_per_ip = Count::new(500);
+    let config = config(&[("in", Pattern::Push), ("out", Pattern::Pull)]);
     let harness = Harness::start(route_table, config).await;
     let mut clients = Vec::new();
     for _ in 0..count {

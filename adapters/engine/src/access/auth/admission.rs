@@ -13,9 +13,12 @@
 //! Pending and unpermitted connections each have a budget. When it is full, the address with the
 //! most such connections loses its oldest. A new connection therefore never waits, and a flood
 //! from some addresses evicts only its own connections.
+//!
+//! An address can be a router with a whole fleet behind it. By default it may therefore use most of
+//! the listener, as long as its connections become permitted.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +29,8 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::address_group;
-use crate::config::Limits;
+use super::limit::{LimitReached, default_share};
+use crate::config::{Count, Limits};
 
 /// The most connections that have logged in but hold no permission.
 const MAX_UNPERMITTED: usize = 256;
@@ -39,6 +43,12 @@ const MAX_IDLE_ADDRESSES: usize = 16_384;
 
 /// The burst of the connection rates, as time at the configured rate.
 const BURST: Duration = Duration::from_secs(2);
+
+/// The default rate of an address's connections that do not get a permission.
+const FAILURES_PER_SECOND: usize = 200;
+
+/// How long a limit counts as reached after it has refused a client.
+const REACHED_FOR: Duration = Duration::from_mins(1);
 
 /// The connection limits of one listener.
 #[derive(Debug)]
@@ -66,6 +76,9 @@ pub struct Permit {
 #[derive(Debug, Default)]
 struct State {
     limits: Limits,
+    max_sessions: usize,
+    /// When each limit last refused a client.
+    reached: BTreeMap<LimitReached, Instant>,
     next: u64,
     connections: FxHashMap<u64, Connection>,
     addresses: HashMap<IpAddr, Address>,
@@ -93,6 +106,8 @@ enum Stage {
 struct Address {
     connections: usize,
     rate: Schedule,
+    /// The rate at which pending connections end, or log in without a permission.
+    failures: Schedule,
 }
 
 /// The time by which all events so far would have happened at the configured rate.
@@ -109,18 +124,40 @@ struct Budget {
 }
 
 impl Admission {
-    /// Creates the limits of a listener.
+    /// Creates limits that raise no alarm. Listeners use
+    /// [`Security::admission`](super::Security::admission).
     #[must_use]
-    pub fn new(limits: &Limits) -> Arc<Self> {
+    pub fn new(limits: &Limits, max_sessions: usize) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             limits: limits.clone(),
+            max_sessions,
             ..State::default()
         })))
     }
 
     /// Replaces the limits for future connections.
-    pub fn set_limits(&self, limits: &Limits) {
-        self.0.lock().limits.clone_from(limits);
+    pub fn set_limits(&self, limits: &Limits, max_sessions: usize) {
+        let mut state = self.0.lock();
+        state.limits.clone_from(limits);
+        state.max_sessions = max_sessions;
+    }
+
+    /// Returns the most sessions that one principal may have at the listener.
+    pub fn max_per_principal(&self) -> usize {
+        let state = self.0.lock();
+        state.share(state.limits.max_sessions_per_principal)
+    }
+
+    /// Records that the listener has refused a client at a limit that it checks itself.
+    pub fn record_refusal(&self, limit: LimitReached) {
+        self.0.lock().record_refusal(limit);
+    }
+
+    /// Returns the limits that have refused a client in the last minute.
+    pub(super) fn reached_limits(&self) -> Vec<LimitReached> {
+        let mut state = self.0.lock();
+        state.reached.retain(|_, at| at.elapsed() < REACHED_FOR);
+        state.reached.keys().copied().collect()
     }
 
     /// Counts a new connection as pending, and evicts another one if that exceeds a budget.
@@ -158,7 +195,7 @@ impl Admission {
     ///
     /// Only connections that got a permission count, so a flood does not delay other clients.
     pub fn accept_delay(&self) -> Option<Duration> {
-        self.0.lock().rate.delay(Instant::now())
+        self.0.lock().rate.delay(BURST, Instant::now())
     }
 }
 
@@ -208,6 +245,14 @@ impl Drop for Permit {
 }
 
 impl State {
+    fn share(&self, configured: Option<Count<1, 1_000_000>>) -> usize {
+        configured.map_or_else(|| default_share(self.max_sessions), Count::get)
+    }
+
+    fn record_refusal(&mut self, limit: LimitReached) {
+        self.reached.insert(limit, Instant::now());
+    }
+
     fn insert(
         &mut self,
         number: u64,
@@ -220,6 +265,7 @@ impl State {
         if self.pending.all.len() >= self.limits.max_handshakes.get()
             && let Some(victim) = self.pending.victim()
         {
+            self.record_refusal(LimitReached::Handshakes);
             self.evict(victim);
         }
         self.pending.set(address, number, true);
@@ -236,14 +282,14 @@ impl State {
         if self.addresses.len() >= self.connections.len() + MAX_IDLE_ADDRESSES {
             self.addresses.retain(|_, entry| entry.connections > 0);
         }
+        let max_connections = self.share(self.limits.max_connections_per_ip);
         let entry = self.addresses.entry(address).or_default();
-        let now = Instant::now();
-        if entry.rate.delay(now).is_some() {
+        if !entry.count_attempt(&self.limits, max_connections) {
+            self.record_refusal(LimitReached::AddressRate);
             return Err(AdmitError::TooFast);
         }
-        let per_second = self.limits.new_connections_per_second_per_ip.as_u32();
-        entry.rate.record(per_second, now);
-        if entry.connections >= self.limits.max_connections_per_ip.get() {
+        if entry.connections >= max_connections {
+            self.record_refusal(LimitReached::Address);
             let victim = self.unpermitted.oldest(address);
             let victim = victim.or_else(|| self.pending.oldest(address));
             self.evict(victim.ok_or(AdmitError::TooMany)?);
@@ -262,6 +308,9 @@ impl State {
             budget.set(address, number, false);
         }
         if stage == Stage::Unpermitted {
+            if previous == Stage::Pending {
+                self.count_failure(address);
+            }
             let victim = if self.unpermitted.count(address) >= MAX_UNPERMITTED_PER_ADDRESS {
                 self.unpermitted.oldest(address)
             } else {
@@ -277,8 +326,14 @@ impl State {
             }
             self.unpermitted.set(address, number, true);
         } else if previous == Stage::Pending {
-            let per_second = self.limits.new_connections_per_second.as_u32();
+            let per_second = self.limits.new_connections_per_second.get();
             self.rate.record(per_second, Instant::now());
+        }
+    }
+
+    fn count_failure(&mut self, address: IpAddr) {
+        if let Some(entry) = self.addresses.get_mut(&address) {
+            entry.failures.record(FAILURES_PER_SECOND, Instant::now());
         }
     }
 
@@ -304,18 +359,49 @@ impl State {
         if let Some(address) = self.addresses.get_mut(&connection.address) {
             address.connections -= 1;
         }
+        if connection.stage == Stage::Pending {
+            self.count_failure(connection.address);
+        }
         Some(connection)
     }
 }
 
+impl Address {
+    /// Counts a new connection toward the address's rate. Returns false if it comes too early.
+    fn count_attempt(&mut self, limits: &Limits, max_connections: usize) -> bool {
+        let now = Instant::now();
+        if let Some(per_second) = limits.new_connections_per_second_per_ip {
+            return self.rate.try_record(per_second.get(), BURST, now);
+        }
+        // A fleet connects all at once after an outage. Beyond that burst, one address must not use
+        // up the listener's rate, at which every other client would wait.
+        let per_second = default_share(limits.new_connections_per_second.get());
+        let burst = BURST + time_for(max_connections, per_second);
+        self.failures.delay(BURST, now).is_none() && self.rate.try_record(per_second, burst, now)
+    }
+}
+
+/// Returns the time that some events take at a rate.
+const fn time_for(events: usize, per_second: usize) -> Duration {
+    Duration::from_nanos((events as u64).saturating_mul(1_000_000_000) / per_second as u64)
+}
+
 impl Schedule {
-    fn record(&mut self, per_second: u32, now: Instant) {
+    fn record(&mut self, per_second: usize, now: Instant) {
         let start = self.0.map_or(now, |due| due.max(now));
-        self.0 = Some(start + Duration::from_secs(1) / per_second);
+        self.0 = Some(start + time_for(1, per_second));
     }
 
-    fn delay(&self, now: Instant) -> Option<Duration> {
-        self.0?.checked_duration_since(now + BURST)
+    fn try_record(&mut self, per_second: usize, burst: Duration, now: Instant) -> bool {
+        let is_due = self.delay(burst, now).is_none();
+        if is_due {
+            self.record(per_second, now);
+        }
+        is_due
+    }
+
+    fn delay(&self, burst: Duration, now: Instant) -> Option<Duration> {
+        self.0?.checked_duration_since(now + burst)
     }
 }
 
@@ -352,88 +438,4 @@ impl Budget {
 }
 
 #[cfg(test)]
-mod tests {
-    use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
-
-    use super::*;
-    use crate::config::Count;
-
-    fn address(last: u8) -> Option<IpAddr> {
-        Some([192, 0, 2, last].into())
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn flood_evicts_only_its_own_connections_and_delays_no_client() {
-        let admission = Admission::new(&Limits::default());
-        let slow_client = admission.admit(address(1)).unwrap();
-        let flood: Vec<_> = (0..5000).map(|_| admission.admit(None).unwrap()).collect();
-        let open = || flood.iter().filter(|permit| !permit.is_evicted()).count();
-        assert_eq!(open(), 1023);
-        flood.iter().for_each(|permit| permit.logged_in(false));
-        assert_eq!(open(), MAX_UNPERMITTED_PER_ADDRESS);
-        assert!(!slow_client.is_evicted());
-        assert_eq!(admission.accept_delay(), None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn address_is_rejected_only_for_its_own_clients_or_rate() {
-        let admission = Admission::new(&Limits {
-            max_connections_per_ip: Count::new(1),
-            new_connections_per_second_per_ip: Count::new(2),
-            ..Limits::default()
-        });
-        let silent = admission.admit(address(1)).unwrap();
-        let client = admission.admit(address(1)).unwrap();
-        assert!(silent.is_evicted());
-        client.logged_in(true);
-        for expected in [
-            AdmitError::TooMany,
-            AdmitError::TooMany,
-            AdmitError::TooFast,
-        ] {
-            assert_eq!(admission.admit(address(1)).unwrap_err(), expected);
-        }
-        assert!(admission.admit(address(2)).is_ok());
-        drop(client);
-        tokio::time::advance(BURST).await;
-        assert!(admission.admit(address(1)).is_ok());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn budgets_hold_and_permitted_connections_stay() {
-        let admission = Admission::new(&Limits {
-            max_handshakes: Count::new(50),
-            max_connections_per_ip: Count::new(60),
-            ..Limits::default()
-        });
-        let mut rng = StdRng::seed_from_u64(1);
-        let mut permits: Vec<(Permit, bool)> = Vec::new();
-        for _ in 0..20_000 {
-            let from = address(rng.random_range(0..20));
-            let index = rng.random_range(0..permits.len().max(1));
-            match (rng.random_range(0..8), permits.get_mut(index)) {
-                (0, Some(_)) => drop(permits.swap_remove(index)),
-                (1, Some((permit, false))) => drop(permit.set_address(from.unwrap())),
-                (2..=4, Some((permit, is_permitted))) => {
-                    *is_permitted = rng.random_bool(0.2);
-                    permit.logged_in(*is_permitted);
-                }
-                _ => permits.extend(admission.admit(from).ok().map(|permit| (permit, false))),
-            }
-            permits.retain(|(permit, is_permitted)| {
-                assert!(!(*is_permitted && permit.is_evicted()));
-                !permit.is_evicted()
-            });
-            let state = admission.0.lock();
-            assert!(state.pending.all.len() <= 50);
-            assert!(state.unpermitted.all.len() <= MAX_UNPERMITTED);
-            assert!(state.addresses.values().all(|a| a.connections <= 60));
-        }
-        drop(permits);
-        let state = admission.0.lock();
-        assert!(state.connections.is_empty() && state.pending.ranking.is_empty());
-        assert!(state.unpermitted.counts.is_empty());
-        assert!(state.addresses.values().all(|a| a.connections == 0));
-    }
-}
+mod tests;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, RwLock};
@@ -13,6 +13,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
+use super::admission::Admission;
+use super::limit::LimitReached;
 use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Identity, Login, LoginError};
@@ -30,6 +32,8 @@ pub struct Security {
     throttle: Mutex<LoginThrottle>,
     bans: RwLock<Arc<[Ban]>>,
     connections: Mutex<Connections>,
+    /// The connection limits of each listener, by its name.
+    admissions: Mutex<Vec<(Arc<str>, Weak<Admission>)>>,
     changed: Notify,
 }
 
@@ -92,6 +96,31 @@ impl Security {
     /// Applies `login_failures_per_user` and `login_ban` to future failures.
     pub fn set_limits(&self, limits: &Limits) {
         self.limits.write().clone_from(limits);
+    }
+
+    /// Creates the connection limits of a listener, and includes them in
+    /// [`reached_limits`](Self::reached_limits) until they are dropped.
+    pub fn admission(
+        &self,
+        listener: &str,
+        limits: &Limits,
+        max_sessions: usize,
+    ) -> Arc<Admission> {
+        let admission = Admission::new(limits, max_sessions);
+        let mut admissions = self.admissions.lock();
+        admissions.retain(|(_, admission)| admission.strong_count() > 0);
+        admissions.push((listener.into(), Arc::downgrade(&admission)));
+        admission
+    }
+
+    /// Returns the listeners that have refused a client in the last minute, with the limits.
+    pub fn reached_limits(&self) -> BTreeMap<Arc<str>, Vec<LimitReached>> {
+        let admissions = self.admissions.lock();
+        let reached = admissions.iter().filter_map(|(listener, admission)| {
+            let limits = admission.upgrade()?.reached_limits();
+            (!limits.is_empty()).then(|| (Arc::clone(listener), limits))
+        });
+        reached.collect()
     }
 
     /// Replaces the bans, and closes the connections that they match.

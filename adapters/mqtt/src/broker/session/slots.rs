@@ -1,8 +1,11 @@
 //! Limits the sessions of one tenant, and of each of its principals.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weida_engine::Principal;
+use weida_engine::access::auth::LimitReached;
 use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
 use crate::broker::quota::Quota;
@@ -12,6 +15,22 @@ use crate::broker::quota::Quota;
 pub(crate) struct SessionSlots {
     quota: Arc<Quota>,
     sessions: SessionCounter,
+    by_listener: Mutex<HashMap<Arc<str>, SessionCounter>>,
+}
+
+/// The most sessions of one principal.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PrincipalLimits {
+    pub(crate) at_listener: usize,
+    /// At all listeners of the tenant, which draw on one quota.
+    pub(crate) in_total: usize,
+}
+
+impl PrincipalLimits {
+    pub(super) const NONE: Self = Self {
+        at_listener: usize::MAX,
+        in_total: usize::MAX,
+    };
 }
 
 /// Counts one session until it is dropped.
@@ -19,6 +38,7 @@ pub(crate) struct SessionSlots {
 pub(crate) struct SessionSlot {
     slots: Arc<SessionSlots>,
     permit: SessionPermit,
+    _listener_permit: SessionPermit,
 }
 
 impl SessionSlots {
@@ -26,6 +46,7 @@ impl SessionSlots {
         Arc::new(Self {
             quota,
             sessions: SessionCounter::default(),
+            by_listener: Mutex::default(),
         })
     }
 
@@ -33,28 +54,32 @@ impl SessionSlots {
         self.quota.used() >= self.quota.limit()
     }
 
-    /// Counts a session of `principal`, unless it already has `max_per_principal`. With `force`,
-    /// the tenant's limit is ignored.
+    /// Counts a session of `principal` at `listener`. With `force`, the tenant's limit is ignored.
     pub(crate) fn acquire(
         self: &Arc<Self>,
+        listener: &Arc<str>,
         principal: &Principal,
-        max_per_principal: usize,
+        max: PrincipalLimits,
         force: bool,
-    ) -> Option<SessionSlot> {
+    ) -> Result<SessionSlot, LimitReached> {
         // The quota limits the total, because it is shared with other tenants.
-        let limits = SessionLimits {
+        let limits = |per_principal| SessionLimits {
             total: usize::MAX,
-            per_principal: max_per_principal,
+            per_principal,
         };
-        let permit = self.sessions.acquire(principal, limits)?;
+        let permit = self.sessions.acquire(principal, limits(max.in_total))?;
+        let mut by_listener = self.by_listener.lock();
+        let counter = by_listener.entry(Arc::clone(listener)).or_default();
+        let listener_permit = counter.acquire(principal, limits(max.at_listener))?;
         if force {
             self.quota.add(1);
         } else if !self.quota.try_add(1) {
-            return None;
+            return Err(LimitReached::Sessions);
         }
-        Some(SessionSlot {
+        Ok(SessionSlot {
             slots: Arc::clone(self),
             permit,
+            _listener_permit: listener_permit,
         })
     }
 }

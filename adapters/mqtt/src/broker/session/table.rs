@@ -10,7 +10,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -24,8 +23,8 @@ use super::key::{BuildIdentityHasher, TableKey};
 use super::shares::return_to_groups;
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
-    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Persister, Session, SessionSlot,
-    SessionSlots, view,
+    ConnectionHandle, DisconnectRequest, Journal, JournalToken, Persister, PrincipalLimits,
+    Session, SessionSlot, SessionSlots, view,
 };
 
 const STRIPES: usize = 16;
@@ -41,7 +40,6 @@ pub(crate) struct SessionTable {
     pub(crate) stores_all_wills: bool,
     /// The connections that were lost with the previous gateway, until their events are published.
     pub(crate) interrupted: Mutex<Vec<Arc<ConnectionHandle>>>,
-    pub(super) max_per_principal: AtomicUsize,
     pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
     pub(super) takeover_timeout: Duration,
@@ -128,17 +126,9 @@ impl SessionTable {
             stores_all_wills: false,
             interrupted: Mutex::default(),
             transient: Persister::new(journal, None),
-            max_per_principal: limits.max_sessions_per_principal.get().into(),
             takeovers_per_minute: limits.takeovers_per_minute.get(),
             takeover_timeout: Duration::from_secs(5),
         }
-    }
-
-    /// Applies new limits. Existing sessions are not affected.
-    pub(crate) fn set_limits(&self, limits: &crate::config::Limits) {
-        let per_principal = limits.max_sessions_per_principal.get();
-        self.max_per_principal
-            .store(per_principal, Ordering::Relaxed);
     }
 
     /// Returns all sessions, online and offline.
@@ -260,8 +250,13 @@ impl SessionTable {
         };
         let next = offline.next_deadline();
         let login = session.login();
-        let mut slot =
-            login.and_then(|login| slots.acquire(login.identity.principal(), usize::MAX, true));
+        let mut slot = login.and_then(|login| {
+            let listener = &login.session_ref.listener;
+            let principal = login.identity.principal();
+            slots
+                .acquire(listener, principal, PrincipalLimits::NONE, true)
+                .ok()
+        });
         let mut stripe = self.stripe(&key);
         if stripe.contains_key(&key) {
             slot = None;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 use weida_engine::SessionKey;
+use weida_engine::access::auth::LimitReached;
 
 use super::connection_handle::ConnectionInfo;
 use super::stored_key::{QueueId, StoredKey};
@@ -17,7 +18,7 @@ use super::table::{EndedSession, OfflineDeadlines, SessionEntry, SessionState};
 use super::will::DisconnectPolicy;
 use super::{
     ConnectionHandle, DisconnectRequest, JournalToken, MemoryBudget, OutboundQueue, Persister,
-    Session, SessionRouter, SessionSlot, SessionSlots, SessionTable, TableKey,
+    PrincipalLimits, Session, SessionRouter, SessionSlot, SessionSlots, SessionTable, TableKey,
 };
 use crate::broker::quota::Quota;
 use crate::config::QueueLimits;
@@ -49,6 +50,7 @@ pub(crate) struct SessionSettings {
     pub(crate) queue: QueueLimits,
     pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) slots: Arc<SessionSlots>,
+    pub(crate) principal_limits: PrincipalLimits,
     /// The tenant's limit on the queues in the store.
     pub(crate) store_quota: Option<Arc<Quota>>,
     pub(crate) metrics: Arc<ListenerMetrics>,
@@ -65,7 +67,7 @@ pub(crate) enum AcquireError {
     /// The existing connection did not release the session in time (0x89).
     Busy,
     /// A session limit is reached (0x97).
-    Limit,
+    Limit(LimitReached),
 }
 
 /// A connection's ownership of a session.
@@ -272,12 +274,15 @@ impl SessionTable {
                 SessionState::Offline(_) => ended = self.remove_session(&mut stripe, key),
             }
         }
-        let Some(slot) = self.admit(request) else {
-            drop(stripe);
-            if let Some(ended) = ended {
-                ended.finish();
+        let slot = match Self::admit(request) {
+            Ok(slot) => slot,
+            Err(limit) => {
+                drop(stripe);
+                if let Some(ended) = ended {
+                    ended.finish();
+                }
+                return Err(AcquireError::Limit(limit));
             }
-            return Err(AcquireError::Limit);
         };
         let first_seq = ended.as_ref().map_or(0, EndedSession::next_seq);
         let session = self.create(request, first_seq);
@@ -298,13 +303,17 @@ impl SessionTable {
     }
 
     /// Counts a new session, unless that exceeds a limit.
-    fn admit(&self, request: &SessionRequest) -> Option<SessionSlot> {
-        let SessionSettings { budget, slots, .. } = &request.settings;
-        if budget.pressure().refuses_sessions() {
-            return None;
+    fn admit(request: &SessionRequest) -> Result<SessionSlot, LimitReached> {
+        let settings = &request.settings;
+        if settings.budget.pressure().refuses_sessions() {
+            return Err(LimitReached::Key("limits.memory_high"));
         }
-        let max = self.max_per_principal.load(Ordering::Relaxed);
-        slots.acquire(request.info.identity.principal(), max, request.has_evicted)
+        settings.slots.acquire(
+            &request.info.session_ref.listener,
+            request.info.identity.principal(),
+            settings.principal_limits,
+            request.has_evicted,
+        )
     }
 
     /// Creates a session whose sequence numbers start at `first_seq`, so that its rows cannot

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tracing::{debug, info};
 use weida_engine::Untrusted;
+use weida_engine::access::auth::LimitReached;
 use weida_engine::metrics::RefusedOp;
 
 use super::super::acks::PendingAck;
@@ -211,6 +212,7 @@ impl ConnectionDriver {
             match store.set_with_publisher(&message, Some(&publisher), self.now) {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {
+                    self.server.admission.record_refusal(LimitReached::Retained);
                     let rejection =
                         PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                             .with_reason("retained message limit reached");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 use weida_engine::Untrusted;
+use weida_engine::access::auth::LimitReached;
 use weida_engine::metrics::RefusedOp;
 
 use super::super::rejection::{ConnectRejection, HexCode};
@@ -139,8 +140,12 @@ impl ConnectionDriver {
         };
         let mut subscriptions = self.session.subscriptions();
         let exists = subscriptions.contains(filter);
+        let at_limit = |key| {
+            self.server.admission.record_refusal(LimitReached::Key(key));
+            (ReasonCode::QuotaExceeded, RejectionCause::Limit)
+        };
         if !exists && subscriptions.len() >= self.server.limits.max_filters_per_session.get() {
-            return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
+            return Err(at_limit("limits.max_filters_per_session"));
         }
         let mut options = subscription.options;
         options.max_qos = options.max_qos.min(self.server.protocol_limits.max_qos);
@@ -164,7 +169,7 @@ impl ConnectionDriver {
             .server
             .router
             .subscribe(filter, entry.clone(), max_total)
-            .map_err(|TooManySubscriptions| (ReasonCode::QuotaExceeded, RejectionCause::Limit))?;
+            .map_err(|TooManySubscriptions| at_limit("limits.max_filters_total"))?;
         subscriptions.insert(filter);
         let token = self.session.persister().save_subscription(filter, &entry);
         *commit = token.max(*commit);

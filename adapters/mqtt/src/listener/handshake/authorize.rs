@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::Untrusted;
-use weida_engine::access::auth::{Identity, Permit, Registration};
+use weida_engine::access::auth::{Identity, LimitReached, Permit, Registration};
 use weida_net::TlsClient;
 
 use super::super::rejection::ConnectRejection;
@@ -96,6 +96,7 @@ impl Handshake<'_> {
         let has_permission = !access.is_empty();
         let is_full = server.is_full() || server.tenant.slots.is_full();
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
+            server.admission.record_refusal(LimitReached::Sessions);
             return Err(Some(ConnectRejection::LIMIT));
         }
         let expiry_secs = if is_new && !has_permission {
@@ -241,7 +242,10 @@ impl Handshake<'_> {
             AcquireError::Busy => {
                 ConnectRejection::new(ReasonCode::ServerBusy, RejectionCause::Internal)
             }
-            AcquireError::Limit => ConnectRejection::LIMIT,
+            AcquireError::Limit(limit) => {
+                server.admission.record_refusal(limit);
+                ConnectRejection::LIMIT
+            }
         })
     }
 }

@@ -194,8 +194,8 @@ async fn sessions_are_bounded() {
 async fn connection_count_and_rate_are_limited_per_address() {
     let mut config = config();
     config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
-    config.limits.max_connections_per_ip = Count::new(2);
-    config.limits.new_connections_per_second_per_ip = Count::new(1000);
+    config.limits.max_connections_per_ip = Some(Count::new(2));
+    config.limits.new_connections_per_second_per_ip = Some(Count::new(1000));
     let server = TestServer::with_config(config).await;
     let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
     let _admitted = (connect("a").await, connect("b").await);
@@ -203,7 +203,7 @@ async fn connection_count_and_rate_are_limited_per_address() {
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     let mut config = crate::listener::common::config();
     config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
-    config.limits.new_connections_per_second_per_ip = Count::new(1);
+    config.limits.new_connections_per_second_per_ip = Some(Count::new(1));
     let server = TestServer::with_config(config).await;
     let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
     let _admitted = (connect("a").await, connect("b").await);
@@ -258,7 +258,7 @@ async fn packets_pipelined_after_connect_are_processed() {
 async fn proxy_header_sets_the_client_address() {
     let mut config = config();
     config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1/32".parse().unwrap()];
-    config.limits.max_connections_per_ip = Count::new(1);
+    config.limits.max_connections_per_ip = Some(Count::new(1));
     let server = TestServer::with_config(config).await;
     let header = |last: u8| {
         format!("0d0a0d0a000d0a515549540a 21 11 000c c00002{last:02x} 7f000001 c350 075b")

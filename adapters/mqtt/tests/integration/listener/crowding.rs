@@ -78,6 +78,7 @@ async fn full_listener_evicts_clients_without_permission_and_then_anonymous_ones
     let mut config = mixed_config();
     config.listeners[0].common.max_sessions = Some(Count::new(2));
     config.limits.max_sessions = Count::new(2);
+    config.limits.max_sessions_per_principal = Some(Count::new(3));
     let server = TestServer::with_config(config).await;
     let success = Some(ReasonCode::Success);
     let full = Some(ReasonCode::QuotaExceeded);
@@ -96,6 +97,32 @@ async fn full_listener_evicts_clients_without_permission_and_then_anonymous_ones
     assert_eq!(guest.wait_closed().await, full);
     assert_eq!(log_in(&server, "x", "ann").await.connack_reason(), full);
     first.ping().await;
+}
+
+#[tokio::test]
+async fn stored_sessions_of_one_login_leave_room_at_each_listener_and_in_total() {
+    let mut config = mixed_config();
+    let mut small = config.listeners[0].clone();
+    small.name = "small".into();
+    small.common.max_sessions = Some(Count::new(4));
+    config.listeners.push(small);
+    config.limits.max_sessions = Count::new(12);
+    let server = TestServer::with_config(config).await;
+    let mut ids = 0..;
+    for (listener, attempts, expected) in [(0, 5, 5), (1, 4, 3), (0, 4, 1)] {
+        let mut accepted = 0;
+        for id in ids.by_ref().take(attempts) {
+            let options = persistent_options(&format!("c{id}")).login("ann", "ann");
+            let mut client = Client::try_connect(server.addrs[listener], options).await;
+            if client.connack_reason() == Some(ReasonCode::Success) {
+                accepted += 1;
+                client.disconnect(ReasonCode::Success).await;
+            }
+        }
+        assert_eq!(accepted, expected, "listener {listener}");
+    }
+    assert!(log_in(&server, "c0", "ann").await.session_present());
+    server.client("guest").await.ping().await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 use tokio::time::timeout;
 use tracing::info;
 use weida_engine::access::auth::{
-    ClientInfo, Identity, Login, LoginError, Permit, Registration, Revocation,
+    ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, Principal, Rejection, Untrusted};
@@ -124,7 +124,8 @@ impl PeerAuthenticator {
             .check(&identity, self.client(client_id.as_deref()))?;
         let principal = identity.principal().clone();
         if gate.has_used_share(&principal) {
-            let reason = "the principal has three quarters of `max_sessions`";
+            gate.admission.record_refusal(LimitReached::Principal);
+            let reason = "the principal has `limits.max_sessions_per_principal` sessions";
             return Err(Denial::new(RefusedCause::Limit, reason));
         }
         self.login
@@ -194,10 +195,12 @@ impl PeerAuthenticator {
         };
         loop {
             let changed = socket.writable.notified();
-            if socket.core.lock().can_accept_peer()
-                || !self.gate.admission.evict_one()
-                || timeout(EVICTION_TIMEOUT, changed).await.is_err()
+            if socket.core.lock().can_accept_peer() {
+                return;
+            }
+            if !self.gate.admission.evict_one() || timeout(EVICTION_TIMEOUT, changed).await.is_err()
             {
+                self.gate.admission.record_refusal(LimitReached::Sessions);
                 return;
             }
         }

@@ -151,7 +151,11 @@ impl SocketGate {
             settings: Arc::clone(settings),
             security: Arc::clone(&process.security),
             pressure: process.pressure.clone(),
-            admission: Admission::new(&settings.limits),
+            admission: process.security.admission(
+                &settings.name,
+                &settings.limits,
+                settings.options.max_peers,
+            ),
             socket: Arc::downgrade(socket),
             allowed_keys: Arc::new(RwLock::new(allowed_keys)),
             cx: Arc::downgrade(cx),
@@ -173,7 +177,8 @@ impl SocketGate {
         allowed_keys: Option<BTreeSet<CurveKey>>,
         limits: &Limits,
     ) {
-        self.admission.set_limits(limits);
+        self.admission
+            .set_limits(limits, self.settings.options.max_peers);
         *self.allowed_keys.write() = allowed_keys;
         let mut state = self.state.lock();
         if state.acl == acl {
@@ -217,12 +222,10 @@ impl SocketGate {
         }
     }
 
-    /// Returns whether a principal has all the peers that it may have. A quarter of them, and so of
-    /// the socket's memory, is for other principals.
+    /// Returns whether a principal has all the peers that it may have.
     pub(crate) fn has_used_share(&self, principal: &Principal) -> bool {
+        let share = self.admission.max_per_principal();
         let state = self.state.lock();
-        let max_peers = self.settings.options.max_peers;
-        let share = max_peers - max_peers / 4;
         let logins = state.peers.values();
         let identities = logins.filter_map(|(login, _)| login.identity.as_ref());
         let own = identities.filter(|identity| identity.principal() == principal);

@@ -228,7 +228,6 @@ subscribe = ["/mqtt"]
 
 [limits]
 max_message_bytes = "1MiB"
-max_connections_per_ip = 256       # does not apply to loopback
 
 # The dashboard, the admin API, /livez, /readyz and /metrics.
 [admin]

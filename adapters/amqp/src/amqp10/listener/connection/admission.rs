@@ -10,7 +10,6 @@ use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{SessionRef, Untrusted};
 use weida_net::CertificateRejected;
-use weida_net::accept::SessionLimits;
 
 use super::Driver;
 use crate::amqp10::ClientIdentity;
@@ -164,12 +163,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if !has_permission {
             self.session = None;
         } else if self.session.is_none() {
-            let config = &self.shared.config;
-            let limits = SessionLimits {
-                total: config.max_sessions(),
-                per_principal: config.options.amqp.max_connections_per_principal.get(),
-            };
-            self.session = self.shared.sessions.acquire(client.principal(), limits);
+            self.session = self.shared.open_session(client.principal());
             if self.session.is_none() {
                 return self.reject_over_limit("too many connections for this user or listener");
             }
