@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use rustix::process::{Resource, getrlimit};
 use weida_engine::engine::Overflow;
 use weida_engine::{AckOn, DeliveryClass, Pattern};
 use weida_gateway::config::settings::{REDACTED, Settings};
@@ -443,14 +442,7 @@ fn files_of_the_container_image_are_valid() {
         std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
     for (name, routes) in [("gateway.toml", 8), ("demo.toml", 4)] {
-        let mut text = std::fs::read_to_string(repository_path("docker").join(name)).unwrap();
-        // A container has a higher limit on open files than this process may have.
-        if getrlimit(Resource::Nofile)
-            .maximum
-            .is_some_and(|limit| limit < 2048)
-        {
-            text = text.replace("max_sessions = 1000\n", "max_sessions = 100\n");
-        }
+        let text = std::fs::read_to_string(repository_path("docker").join(name)).unwrap();
         let result = load_text(
             &input(folder.path().join(name)),
             text.replace("/run/secrets/", ""),
