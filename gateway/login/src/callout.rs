@@ -27,8 +27,9 @@ const MAX_REQUESTS: usize = 64;
 /// logins. Their timeout and the listeners' `max_handshakes` bound the older ones.
 const SLOW_REQUEST: Duration = Duration::from_millis(250);
 
-/// The most logins that wait for one of those requests to finish.
-const MAX_WAITING: usize = 512;
+/// The most logins that wait for one of those requests to finish: all that a listener admits by
+/// default.
+const MAX_WAITING: usize = 1024;
 
 /// The most logins in the cache.
 const MAX_CACHED: usize = 32_768;

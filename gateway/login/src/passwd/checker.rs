@@ -16,8 +16,8 @@ use crate::fair_semaphore::FairSemaphore;
 /// The most concurrent checks. Each can take tens of milliseconds and 19 MiB.
 const MAX_CHECKS: usize = 8;
 
-/// The most logins that wait for a check.
-const MAX_WAITING: usize = 512;
+/// The most logins that wait for a check: all that a listener admits by default.
+const MAX_WAITING: usize = 1024;
 
 /// The most correct passwords that are remembered.
 const MAX_CACHED: usize = 200_000;
