@@ -97,7 +97,7 @@ pub(crate) struct SinkConfig {
     pub(crate) max_messages: Option<Count<1, 10_000_000>>,
     /// The size at which a queue, or one durable subscription, is full. The default is 256 MiB.
     pub(crate) max_bytes: Option<Size<KIB, { 1024 * GIB }>>,
-    /// Maximum number of durable subscriptions. The default is 1000.
+    /// Maximum number of durable subscriptions. The default is 10,000.
     pub(crate) max_subscriptions: Option<Count<1, 100_000>>,
     /// How long a durable subscription may have no consumer before it is deleted with its messages.
     /// Time in which the gateway is stopped does not count. The default is 7 days.

@@ -54,8 +54,8 @@ pub struct QueueLimits {
     /// The size at which a queue, or one subscription, is full. Defaults to 256 MiB.
     #[default(256 << 20)]
     pub max_bytes: u64,
-    /// Maximum number of durable subscriptions. Defaults to 1000.
-    #[default(1000)]
+    /// Maximum number of durable subscriptions. Defaults to 10,000.
+    #[default(10_000)]
     pub max_subscriptions: usize,
     /// How long a subscription may have no consumer before it is deleted. Defaults to 7 days.
     #[default(Duration::from_secs(7 * 24 * 3600))]

@@ -201,8 +201,9 @@ pub struct Limits {
     /// The most subscriptions of one session.
     #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
-    /// The most subscriptions of all sessions.
-    #[default(Count::new(100_000))]
+    /// The most subscriptions of all sessions. The default is at most one for each 16 KiB of
+    /// `memory_high`, but at least 100,000.
+    #[default(Count::new(1_000_000))]
     pub max_filters_total: Count<1, 10_000_000>,
     /// MQTT: the most topics with a retained message.
     #[default(Count::new(100_000))]

@@ -161,6 +161,15 @@ fn memory_thresholds_are_ordered_sizes_or_percentages() {
 }
 
 #[test]
+fn default_number_of_subscriptions_grows_with_the_memory() {
+    for (memory, expected) in [("96MiB", 100_000), ("4GiB", 262_144), ("64GiB", 1_000_000)] {
+        let text = format!("{BASE}[limits]\nmemory_high = '{memory}'\nmemory_max = '64GiB'\n");
+        let (config, _) = load_with(&text, &[]).unwrap();
+        assert_eq!(config.settings.limits.max_filters_total.get(), expected);
+    }
+}
+
+#[test]
 fn defaults_for_mqtt_clients_follow_the_memory_limit() {
     for (memory, keys, expected) in [
         ("768MiB", "", [256 << 20, 64 << 20, 100_000]),
