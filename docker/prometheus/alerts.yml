@@ -72,9 +72,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-      # A store rejects a large message before it is completely full.
+      # A store rejects a large message before it is completely full, and spools stop at 92%.
       - alert: WeidaGatewayStoreFull
-        expr: weida_gateway_store_fill_ratio >= 0.98 or increase(weida_gateway_store_errors_total{kind="full"}[5m]) > 0
+        expr: >-
+          weida_gateway_store_fill_ratio >= 0.98
+          or weida_gateway_store_fill_ratio{kind="store"} >= 0.91
+          or increase(weida_gateway_store_errors_total{kind="full"}[5m]) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ or $labels.name \"store\" }} on {{ $labels.instance }} is full; see weida-gateway status"

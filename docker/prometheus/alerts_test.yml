@@ -64,7 +64,7 @@ tests:
   # "a" fills slowly, "b" quickly, and "c" rejects a large message.
   - interval: 1m
     input_series:
-      - { series: 'weida_gateway_store_fill_ratio{instance="a", kind="store", name="store"}', values: 0.7x2 0.9x2 1x2 }
+      - { series: 'weida_gateway_store_fill_ratio{instance="a", kind="store", name="store"}', values: 0.7x2 0.9x2 0.919x2 }
       - { series: 'weida_gateway_store_fill_ratio{instance="b", kind="queue", name="/jobs"}', values: 0.6x2 0x5 }
       - { series: 'weida_gateway_store_full_in_seconds{instance="b", kind="queue", name="/jobs"}', values: 600x2 }
       - { series: 'weida_gateway_store_errors_total{instance="c", kind="full"}', values: 0x5 3x2 }

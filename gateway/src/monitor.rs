@@ -18,6 +18,7 @@ mod retirement;
 mod route_metrics;
 mod samples;
 mod sessions;
+mod store_full;
 mod unmatched;
 
 use std::fmt;

@@ -14,6 +14,7 @@ mod quota;
 mod route_storage;
 mod route_store;
 mod row;
+pub(crate) mod shares;
 mod spool;
 mod startup;
 
@@ -24,6 +25,7 @@ pub(crate) use self::dead_letter::DeadLetterUsage;
 pub(crate) use self::moves::MoveTarget;
 pub(crate) use self::queue::QueueStore;
 pub(crate) use self::route_storage::{RouteStorage, StorageSettings};
+pub(crate) use self::route_store::StoreLimit;
 pub(crate) use self::row::MessageRow;
 pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::startup::{Storage, load, open};

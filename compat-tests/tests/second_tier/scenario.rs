@@ -15,6 +15,7 @@ mod durable_links;
 mod endurance;
 mod examples;
 mod fidelity;
+mod first_steps;
 mod identity;
 mod killed;
 mod large_messages;

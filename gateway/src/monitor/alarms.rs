@@ -17,7 +17,6 @@ use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
 use super::GatewayState;
-use crate::storage::RouteStorage;
 use crate::telemetry::process_metrics::near_file_limit;
 
 /// How long a route may be stuck, or a broker disconnected, without an alarm.
@@ -90,6 +89,7 @@ impl Alarms {
         let mut current = topology_alarms(state, stuck, now);
         current.extend(pause_alarms(state, now));
         current.extend(state.sample_fill_levels(now));
+        current.extend(state.store_full_alarms());
         let components = state.components();
         let incidents = components
             .iter()
@@ -265,10 +265,6 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
     }
     for route in state.routes().iter() {
         let name = route.name().as_str();
-        if route.storage().is_some_and(RouteStorage::is_full) {
-            let message = "the store is full; new messages wait at the source";
-            current.push(alarm("store_full", name, message.to_owned()));
-        }
         if let Some(gaps) = route.engine().gaps()
             && now < gaps.found_at + INCIDENT_ALARM_DURATION
         {

@@ -13,7 +13,8 @@ use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
 use super::alarms::{Alarm, alarm};
-use crate::storage::RouteStorage;
+use crate::storage::shares::HEADROOM_PERCENT;
+use crate::storage::{RouteStorage, StoreLimit};
 
 /// The fill ratio that raises an alarm.
 const RAISE_AT: f64 = 0.8;
@@ -87,6 +88,15 @@ impl FillLevel {
             level.with_limit("max_messages", info.messages, info.max_messages)
         });
         levels.max_by(|a, b| a.fill_ratio.total_cmp(&b.fill_ratio))
+    }
+
+    /// Returns the fill ratio at which a backlog stops growing.
+    fn full_at(&self) -> f64 {
+        if self.kind == "store" {
+            ratio(100 - HEADROOM_PERCENT, 100)
+        } else {
+            1.0
+        }
     }
 
     fn key(&self) -> (String, String) {
@@ -166,7 +176,7 @@ impl FillTrend {
             self.starts = [self.starts[1], (now, fill)];
         }
         let (since, start) = self.starts[0];
-        let seconds = (1.0 - fill) * (now - since).as_secs_f64() / (fill - start);
+        let seconds = (level.full_at() - fill) * (now - since).as_secs_f64() / (fill - start);
         if fill > self.last_ratio {
             self.increases = [self.increases[1], Some(now)];
         }
@@ -174,7 +184,7 @@ impl FillTrend {
         let is_rising = matches!(self.increases, [Some(previous), Some(last)]
             if last - previous <= GROWTH_PERIOD * 2
                 && now - last <= MIN_GROWTH_PAUSE.max((last - previous) * 2));
-        let has_room = fill < 1.0 && !level.refuses_writes;
+        let has_room = fill < level.full_at() && !level.refuses_writes;
         let is_growing = is_rising && has_room && fill > start && fill >= self.last_ratio;
         self.full_in_seconds =
             (is_growing && seconds <= MAX_FORECAST.as_secs_f64()).then(|| seconds.round().max(1.0));
@@ -197,14 +207,15 @@ impl GatewayState {
             levels.push(level);
         }
         for route in self.routes().iter() {
-            if route.storage().is_some_and(RouteStorage::is_full) {
-                // The quota of the route's tenant, or else the store, which comes first.
+            if let Some(limit) = route.storage().and_then(RouteStorage::reached_limit) {
                 let tenant = route.config().route.tenant.as_deref();
-                let is_limit = |level: &&mut FillLevel| {
-                    level.kind == "store"
-                        || level.kind == "tenant_store" && Some(&*level.name) == tenant
+                let is_limit = |level: &&mut FillLevel| match limit {
+                    StoreLimit::Size | StoreLimit::Disk => level.kind == "store",
+                    StoreLimit::Tenant => {
+                        level.kind == "tenant_store" && Some(&*level.name) == tenant
+                    }
                 };
-                if let Some(level) = levels.iter_mut().rfind(is_limit) {
+                if let Some(level) = levels.iter_mut().find(is_limit) {
                     level.refuses_writes = true;
                 }
             }
@@ -274,13 +285,13 @@ mod tests {
     #[test]
     fn time_until_full_follows_the_recent_growth() {
         let quiet = |bytes, seconds| std::iter::repeat_n(bytes, seconds);
-        assert_eq!(trend_after(1..=400).full_in_seconds, Some(600.0));
+        assert_eq!(trend_after(1..=400).full_in_seconds, Some(520.0));
         let after_a_quiet_hour = trend_after(quiet(0, 3600).chain([10, 20]));
-        assert_eq!(after_a_quiet_hour.full_in_seconds, Some(98.0));
+        assert_eq!(after_a_quiet_hour.full_in_seconds, Some(90.0));
         let stopped = trend_after((1..=400).chain(quiet(400, 31)));
         assert_eq!(stopped.full_in_seconds, None);
         assert_eq!(trend_after([100, 500, 400]).full_in_seconds, None);
-        assert_eq!(trend_after([500, 1100]).full_in_seconds, None);
+        assert_eq!(trend_after([500, 930]).full_in_seconds, None);
     }
 
     #[test]

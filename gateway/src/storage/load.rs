@@ -18,7 +18,7 @@ use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
 use super::quota::TenantQuota;
 use super::route_storage::RouteStorage;
-use super::route_store::ScopedStore;
+use super::route_store::{ScopedStore, StoreLimit};
 use super::row::{DeadLetterRow, MessageRow, decode_row};
 use super::spool::Spool;
 
@@ -136,6 +136,15 @@ impl Persistence {
     pub(crate) fn quota_usage(&self) -> BTreeMap<&str, (u64, u64)> {
         let quotas = self.quotas.iter();
         BTreeMap::from_iter(quotas.map(|(name, quota)| (&**name, quota.usage())))
+    }
+
+    /// Returns the queues that cannot store more, by the names of their spools.
+    pub(crate) fn full_queues(&self) -> BTreeMap<RouteId, StoreLimit> {
+        let routes = self.routes.lock();
+        (routes.stores.values())
+            .filter(|store| store.route.as_str().starts_with('/'))
+            .filter_map(|store| Some((store.route.clone(), store.reached_limit()?)))
+            .collect()
     }
 
     pub(crate) const fn clock(&self) -> &StoreClock {

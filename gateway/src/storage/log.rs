@@ -12,8 +12,7 @@
 //! | `writer` | Group commit, size limits and the schedule of maintenance |
 //! | `marker` | Notices at startup that the store is gone |
 //! | `tools` | The operations of the `store` command |
-//!
-//! The engine `memory` is [`weida_engine::MemoryStore`].
+//! | `memory` | The engine `memory` |
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -21,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{MemoryStore, Store, StoreError};
+use weida_engine::{Store, StoreError};
 use weida_store::Directory;
 
 pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
@@ -30,6 +29,7 @@ pub use metrics::StoreMetrics;
 
 mod disk;
 mod marker;
+mod memory;
 mod metrics;
 #[cfg(test)]
 mod tests;
@@ -70,6 +70,22 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 fn free_bytes(path: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(path)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Returns how large a spool can get if it is alone, with the disk as it is now.
+pub(crate) fn spool_capacity(settings: &Settings) -> u64 {
+    let mut folders = settings.path.ancestors().chain([Path::new(".")]);
+    let on_disk = match folders.find_map(|folder| free_bytes(folder).ok()) {
+        Some(free) if settings.engine == StoreEngine::Log => {
+            let files = settings.path.read_dir().into_iter().flatten().flatten();
+            let sizes = files.filter_map(|file| Some(file.metadata().ok()?.len()));
+            free.saturating_add(sizes.sum())
+                .saturating_sub(settings.min_free_disk)
+        }
+        _ => u64::MAX,
+    };
+    let capacity = on_disk.min(settings.max_bytes);
+    capacity - super::shares::headroom(capacity)
 }
 
 /// The size of the largest queue entry that only refers to its message. A message that is this small
@@ -161,7 +177,7 @@ pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store
         disk::DiskStore::open(Arc::new(folder.exclusive()?), config)
     };
     Ok(match settings.engine {
-        StoreEngine::Memory => Arc::new(MemoryStore::new(u64::MAX, settings.max_bytes)),
+        StoreEngine::Memory => Arc::new(memory::DividedMemoryStore::new(settings.max_bytes)),
         StoreEngine::Log => Arc::new(open_log().map_err(|error| open_error(settings, error))?),
     })
 }

@@ -14,7 +14,7 @@ use weida_engine::{DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::moves::PendingMoves;
-use super::route_store::ScopedStore;
+use super::route_store::{ScopedStore, StoreLimit};
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
 use crate::config::DeadLetterBounds;
@@ -60,9 +60,9 @@ impl RouteStorage {
         self.is_durable
     }
 
-    /// Returns whether the store refused the route's last write for lack of space.
-    pub(crate) fn is_full(&self) -> bool {
-        self.store.is_full()
+    /// Returns the limit because of which the route cannot store more, if there is one.
+    pub(crate) fn reached_limit(&self) -> Option<StoreLimit> {
+        self.store.reached_limit()
     }
 
     /// Reads a dead letter's message.

@@ -1,12 +1,12 @@
 //! A route's handle to the store, which adds tenant quotas, retries and failure tracking.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
@@ -14,9 +14,35 @@ use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
 use super::quota::TenantQuota;
+use super::shares::open_room;
 
 /// Initial and maximum delay between retries of a store operation.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// How long a route counts as full after a refused write. A full spool that drains slowly
+/// alternates between accepted and refused writes.
+pub(super) const MIN_FULL_DURATION: Duration = Duration::from_secs(5);
+
+/// A limit at which writes are refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreLimit {
+    /// The route's share of `store.max_bytes`.
+    Size,
+    /// The route's share of the disk.
+    Disk,
+    /// The `store_bytes` of the route's tenant.
+    Tenant,
+}
+
+/// A write that was refused for lack of space.
+#[derive(Clone, Copy, Debug)]
+struct RefusedWrite {
+    limit: StoreLimit,
+    bytes: u64,
+    at: Instant,
+    /// Whether no write has succeeded since.
+    is_latest: bool,
+}
 
 /// The store, scoped to one route.
 #[derive(Debug)]
@@ -25,8 +51,7 @@ pub(crate) struct ScopedStore {
     pub(crate) clock: StoreClock,
     pub(crate) route: RouteId,
     pub(crate) hash: RouteHash,
-    /// Whether the last write was rejected for lack of space.
-    is_full: AtomicBool,
+    refused: Mutex<Option<RefusedWrite>>,
     /// The quota of the route's tenant.
     quota: ArcSwapOption<TenantQuota>,
     /// Cancelled when the store closes, which shuts the process down.
@@ -60,15 +85,38 @@ impl ScopedStore {
             store,
             clock,
             route,
-            is_full: AtomicBool::new(false),
+            refused: Mutex::new(None),
             quota: ArcSwapOption::empty(),
             failed,
         })
     }
 
-    /// Returns whether the last write was rejected for lack of space.
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
+    /// Returns the limit because of which the route cannot store more, if there is one.
+    pub(crate) fn reached_limit(&self) -> Option<StoreLimit> {
+        let mut slot = self.refused.lock();
+        let refused = (*slot)?;
+        // A route that keeps the refused messages in memory does not write again.
+        let room = match refused.limit {
+            StoreLimit::Size | StoreLimit::Disk => self.store.space().map_or(0, open_room),
+            StoreLimit::Tenant => self.quota.load().as_ref().map_or(u64::MAX, |quota| {
+                let (used, max_bytes) = quota.usage();
+                max_bytes.saturating_sub(used)
+            }),
+        };
+        let has_room = !refused.is_latest || room >= refused.bytes;
+        if has_room && refused.at.elapsed() >= MIN_FULL_DURATION {
+            *slot = None;
+        }
+        slot.map(|refused| refused.limit)
+    }
+
+    fn record_refusal(&self, limit: StoreLimit, bytes: u64) {
+        *self.refused.lock() = Some(RefusedWrite {
+            limit,
+            bytes,
+            at: Instant::now(),
+            is_latest: true,
+        });
     }
 
     /// Writes a batch atomically, and returns once it is committed.
@@ -86,15 +134,22 @@ impl ScopedStore {
         batch: Batch,
         is_move: bool,
     ) -> Result<(), StoreError> {
-        let write = async {
-            if !is_move {
-                self.admit(&batch)?;
+        let bytes = batch.bytes() as u64;
+        if !is_move && let Err(error) = self.admit(&batch) {
+            self.record_refusal(StoreLimit::Tenant, bytes);
+            return Err(error);
+        }
+        let written = async { self.store.batch(batch).await?.await }.await;
+        match &written {
+            Err(StoreError::Full { .. }) => self.record_refusal(StoreLimit::Size, bytes),
+            Err(StoreError::DiskFull { .. }) => self.record_refusal(StoreLimit::Disk, bytes),
+            Err(_) => {}
+            Ok(()) => {
+                if let Some(refused) = &mut *self.refused.lock() {
+                    refused.is_latest = false;
+                }
             }
-            self.store.batch(batch).await?.await
-        };
-        let written = write.await;
-        let is_full = written.as_ref().is_err_and(|error| error.kind() == "full");
-        self.is_full.store(is_full, Ordering::Relaxed);
+        }
         if matches!(written, Err(StoreError::Closed)) && !self.failed.is_cancelled() {
             error!(
                 code = "RTE012",

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use crate::groups::GroupSizes;
 use crate::record::{Change, HEADER_BYTES, Record, SegmentName};
 
 /// Maximum size of a span with several rows. Reading one row reads its whole span.
@@ -51,6 +52,7 @@ pub(crate) struct Index {
     pub(crate) segments: BTreeMap<u64, Segment>,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
+    pub(crate) groups: GroupSizes,
     /// The segment of the latest record, and the offset of the first record applied from it.
     tail: (u64, u64),
     /// The fingerprints of the keys that have an outdated value in that segment.
@@ -203,6 +205,7 @@ impl Index {
 
     fn put(&mut self, key: &[u8], row: Run) {
         self.count(&row);
+        self.groups.add(key, row.bytes);
         let mut runs = self.runs.range_mut::<[u8], _>((Unbounded, Included(key)));
         let mut previous = runs.next_back();
         // Unless the key directly follows a run, it may exist or lie within one.
@@ -264,6 +267,7 @@ impl Index {
             }
             self.rows -= removed.rows;
             self.bytes -= removed.bytes;
+            self.groups.subtract(&first, removed.bytes);
             if let Some(segment) = self.segments.get_mut(&run.segment) {
                 segment.rows -= removed.rows;
                 segment.live_bytes -= removed.bytes + removed.rows * HEADER_BYTES;

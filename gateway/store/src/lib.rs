@@ -25,6 +25,7 @@ use std::sync::Arc;
 mod checkpoint;
 mod correction;
 mod fs;
+mod groups;
 mod import;
 mod index;
 mod maintenance;
@@ -40,6 +41,7 @@ mod tests;
 mod writer;
 
 pub use fs::{Directory, File, FileSystem};
+pub use groups::{GroupOf, GroupSizes};
 pub use import::{Import, is_store_file};
 pub use reader::{Reader, Row, Summary, Usage};
 pub use writer::{Write, Writer};

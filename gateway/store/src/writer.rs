@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::checkpoint::{COPIES, HEAD, encode_head};
+use crate::groups::{GroupOf, GroupSizes};
 use crate::index::{Segment, distance};
 use crate::prefix::{Key, PrefixVote};
 use crate::record::{Change, Record, SegmentName};
@@ -161,6 +162,21 @@ impl Writer {
     #[must_use]
     pub const fn reader(&self) -> &Reader {
         &self.reader
+    }
+
+    /// Counts the size of each group of rows, and keeps it current from now on. Sizes are estimated
+    /// like [`Usage::bytes`](crate::Usage::bytes).
+    pub fn count_groups(&mut self, group_of: GroupOf) {
+        let index = &mut self.reader.0.state.write().index;
+        index.groups = GroupSizes::new(group_of);
+        for (first, run) in &index.runs {
+            index.groups.add(first, run.bytes);
+        }
+    }
+
+    /// Passes the [sizes of the groups](Self::count_groups) to `read`, which must not call the store.
+    pub fn with_groups<T>(&self, read: impl FnOnce(&GroupSizes) -> T) -> T {
+        read(&self.reader.0.state.read().index.groups)
     }
 
     /// Appends batches with one write. They are visible at once, and durable after the next

@@ -41,7 +41,7 @@ function storeCard(level) {
     level.limit === "store.max_bytes"
       ? `${bytes(level.bytes)} of ${bytes(level.max_bytes)}`
       : `${bytes(level.bytes)}, limited by the disk`;
-  const meter = { value: ratio, low: 0.8, high: 0.95, optimum: 0, "aria-label": "Store usage" };
+  const meter = { value: ratio, low: 0.8, high: 0.91, optimum: 0, "aria-label": "Store usage" };
   const forecast = seconds != null && `· full in ${time(seconds)}`;
   return card("Store", percent(ratio), forecast, size, h("meter", meter));
 }

@@ -20,6 +20,7 @@ use crate::storage::tests::FaultyStore;
 mod faults;
 mod missing_files;
 mod routes;
+mod shares;
 
 fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {
     Settings {

@@ -1,7 +1,6 @@
 //! The writer thread. It commits each group of queued requests with one sync, and maintains the log
 //! between commits.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,10 +15,11 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_engine::StoreError;
 use weida_engine::metrics::MetricsScope;
-use weida_engine::store::{Batch, Write};
+use weida_engine::store::{Batch, StoreSpace, Write};
 use weida_store::Writer;
 
 use super::{Settings, StoreMetrics, SyncMode, free_bytes};
+use crate::storage::shares::{Growth, excess, headroom, open_room, party_of, row_sizes};
 
 /// Maximum number of operations in one commit.
 const GROUP_OPERATIONS: usize = 1024;
@@ -113,7 +113,8 @@ pub(super) struct WriterThread {
 }
 
 impl WriterThread {
-    pub(super) fn new(log: Writer, config: WriterConfig) -> Self {
+    pub(super) fn new(mut log: Writer, config: WriterConfig) -> Self {
+        log.count_groups(party_of);
         let mut this = Self {
             log,
             config,
@@ -215,11 +216,21 @@ impl WriterThread {
 
     /// Does one step of maintenance, and returns whether there is more to do.
     fn maintain(&mut self) -> bool {
-        let is_short_of_space = self.free_bytes < self.config.min_free_disk
+        // Removed rows must not use up the headroom.
+        let space = self.space();
+        let is_short_of_space = space.available_disk_bytes <= headroom(space.bytes)
             || (self.disk_full_at).is_some_and(|at| at.elapsed() < SHORTAGE_DURATION);
         let maintained = self.log.maintain(is_short_of_space);
         self.measure();
         self.observe(maintained).unwrap_or(false)
+    }
+
+    fn space(&self) -> StoreSpace {
+        StoreSpace {
+            bytes: self.log.reader().usage().bytes,
+            max_bytes: self.max_bytes,
+            available_disk_bytes: self.free_bytes.saturating_sub(self.config.min_free_disk),
+        }
     }
 
     fn measure(&mut self) {
@@ -280,10 +291,11 @@ impl WriterThread {
         if has_changed || stored < self.reserve_base {
             self.reserve_base = stored;
         }
-        let mut upper_bound = stored;
+        let room = open_room(self.space());
+        let mut upper_bound = 0;
         let fitting = requests.iter().take_while(|Request { batch, .. }| {
-            upper_bound = upper_bound.saturating_add(batch.bytes() as u64);
-            upper_bound <= self.size_limit(batch) && self.free_bytes >= self.min_free_bytes(batch)
+            upper_bound += batch.bytes() as u64;
+            upper_bound <= room
         });
         let fitting = &requests[..fitting.count()];
         // After a failure, each batch is tried alone, because removals succeed on a full disk.
@@ -294,7 +306,10 @@ impl WriterThread {
             results.push(self.write(request));
         }
         if fitting.is_empty() {
-            let admitted = self.admit(stored, &requests[0].batch);
+            let admitted = self.admit(&requests[0].batch);
+            if matches!(admitted, Err(StoreError::DiskFull { .. })) {
+                self.disk_full_at = Some(Instant::now());
+            }
             let admitted = admitted.inspect_err(|error| self.report(error));
             results.push(admitted.and_then(|()| self.write(&requests[..1])));
         }
@@ -307,7 +322,11 @@ impl WriterThread {
                 Write::Delete(key) => weida_store::Write::Delete(key),
             })
         }));
-        self.observe(appended)
+        self.observe(appended)?;
+        // The disk is measured only after the whole group.
+        let bytes: usize = requests.iter().map(|request| request.batch.bytes()).sum();
+        self.free_bytes = self.free_bytes.saturating_sub(bytes as u64);
+        Ok(())
     }
 
     fn size_limit(&self, batch: &Batch) -> u64 {
@@ -328,31 +347,35 @@ impl WriterThread {
 
     /// Checks a batch near a limit by its net change in size, because a full store still accepts
     /// batches that do not grow it.
-    fn admit(&self, stored: u64, batch: &Batch) -> Result<(), StoreError> {
-        if !has_put(batch) {
+    fn admit(&self, batch: &Batch) -> Result<(), StoreError> {
+        let mut growth = Growth::at_most(batch);
+        // Most batches fit without a read of the rows that they replace.
+        if self.check_limits(batch, &growth).is_ok() {
             return Ok(());
         }
-        let mut last = BTreeMap::new();
-        for write in batch.writes() {
-            match write {
-                Write::Put(key, value) => last.insert(key, key.len() + value.len()),
-                Write::Delete(key) => last.insert(key, 0),
-            };
-        }
-        let mut added = 0;
-        let mut removed = 0;
-        for (key, size) in last {
+        for key in row_sizes(batch).into_keys() {
             let row = self.log.reader().get(key);
-            let row = row.map_err(|error| StoreError::Io(io::Error::other(error)))?;
-            added += size as u64;
-            removed += row.map_or(0, |row| key.len() + row.value.map_or(0, |v| v.len())) as u64;
+            if let Some(row) = row.map_err(|error| StoreError::Io(io::Error::other(error)))? {
+                let bytes = key.len() + row.value.map_or(0, |value| value.len());
+                growth.subtract(key, bytes as u64);
+            }
         }
-        let needed = (stored + added).saturating_sub(removed);
-        let bound = self.size_limit(batch);
+        self.check_limits(batch, &growth)
+    }
+
+    fn check_limits(&self, batch: &Batch, growth: &Growth<'_>) -> Result<(), StoreError> {
+        let space = self.space();
+        let excess = self.log.with_groups(|held| {
+            let checked = growth.check_shares(held, space, self.config.min_free_disk);
+            checked.map(|()| excess(held, space.max_bytes))
+        })?;
+        let Some(added) = growth.total() else {
+            return Ok(());
+        };
+        let needed = space.bytes + added;
+        let bound = self.size_limit(batch).max(space.max_bytes + excess);
         let min_free_bytes = self.min_free_bytes(batch);
-        if added <= removed + batch.allowed_growth() {
-            Ok(())
-        } else if needed > bound {
+        if needed > bound {
             Err(StoreError::Full {
                 needed,
                 bound,

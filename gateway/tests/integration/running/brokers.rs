@@ -171,6 +171,11 @@ fn full_store_raises_an_alarm_for_the_spilling_route() {
         from = {{ listener = 'mqtt', topic = 't' }}
         to = {{ broker = 'b', qos = 1 }}
         overflow = 'spill'
+        [[route]]
+        name = 'other'
+        from = {{ listener = 'mqtt', topic = 'u' }}
+        to = {{ broker = 'b', qos = 1 }}
+        overflow = 'spill'
         [[broker]]
         name = 'b'
         protocol = 'mqtt'
@@ -186,6 +191,20 @@ fn full_store_raises_an_alarm_for_the_spilling_route() {
     assert!(!gateway.has_alarm("store_full", "out"));
     client.send(0x32, &large);
     wait_until(|| gateway.has_alarm("store_full", "out"));
+    let alarms = gateway.get("status")["alarms"].to_string();
+    for part in [
+        "`out`",
+        "session: `other`.",
+        "may be discarding",
+        "`store.max_bytes`",
+    ] {
+        assert!(alarms.contains(part), "{part}: {alarms}");
+    }
+
+    let mut other = gateway.client("b");
+    other.send(0x32, b"\0\x01u\0\x01\0x");
+    other.receive(0x40);
+    assert!(!gateway.has_alarm("store_full", "other"));
 }
 
 /// ZeroMQ peers do not resend, so closing either socket would lose messages.
