@@ -101,8 +101,9 @@ pub struct ListenerMqtt {
     pub max_client_id_bytes: Count<23, 65_535>,
     /// The handling of a keep-alive interval of 0.
     pub keep_alive_zero: KeepAliveZero,
-    /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing.
-    #[default(Time::new(HOUR))]
+    /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing. TCP
+    /// keepalive detects a dead one sooner.
+    #[default(Time::new(YEAR))]
     pub idle_max: Time<SECOND, YEAR>,
     /// How long a client may read nothing while data waits for it.
     #[default(Time::new(30 * SECOND))]

@@ -29,7 +29,7 @@ pub struct ServerLimits {
     pub keep_alive_max_secs: u16,
     /// Handling of a Keep Alive of 0. Default `Replace`.
     pub keep_alive_zero: ZeroKeepAlive,
-    /// Idle timeout for a 3.1.1 client without Keep Alive. Default 1 h.
+    /// Idle timeout for a 3.1.1 client without Keep Alive. Default 365 days.
     pub idle_max: Duration,
     /// Topic length in bytes. Default 1024.
     pub max_topic_bytes: usize,
@@ -56,7 +56,7 @@ impl Default for ServerLimits {
             retain_available: true,
             keep_alive_max_secs: 1200,
             keep_alive_zero: ZeroKeepAlive::Replace,
-            idle_max: Duration::from_secs(3600),
+            idle_max: Duration::from_hours(365 * 24),
             max_topic_bytes: 1024,
             max_topic_levels: 32,
             max_user_property_bytes: 256 << 10,

@@ -108,7 +108,13 @@ fn server_keep_alive_overrides_zero_and_excessive_values() {
         (short, Version::V5, 60, None, Some(90)),
         (short, Version::V311, 120, None, Some(180)),
         // 3.1.1 has no Server Keep Alive, so the one-hour idle limit applies.
-        (ServerLimits::default(), Version::V311, 0, None, Some(3600)),
+        (
+            ServerLimits::default(),
+            Version::V311,
+            0,
+            None,
+            Some(365 * 86_400),
+        ),
     ] {
         let mut connection = Connection::new(limits, now);
         let packet = Packet::Connect(Box::new(connect_with_keep_alive(version, requested)));
