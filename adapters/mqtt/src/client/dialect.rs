@@ -1,5 +1,5 @@
-//! Chooses the protocol version of a connection, and whether it uses the extensions of a Mosquitto
-//! bridge.
+//! Chooses the protocol version of a connection, its session expiry, and whether it uses the
+//! extensions of a Mosquitto bridge.
 //!
 //! | Extension | Effect |
 //! | --- | --- |
@@ -8,6 +8,10 @@
 //!
 //! MQTT cannot negotiate any of these. The client tries the candidates in order of preference, and
 //! remembers the one that worked.
+//!
+//! Some brokers refuse a CONNECT by closing the connection, but so does a proxy during an outage.
+//! A fallback that is accepted after such an ambiguous failure only shows that the broker is up
+//! now. The client disconnects and starts over, and uses the fallback if it gets the same result.
 
 use std::time::Duration;
 
@@ -22,10 +26,18 @@ use crate::config::{BrokerMqtt, VersionChoice};
 
 /// How long a fallback is tried first.
 const FALLBACK_TTL: Duration = Duration::from_secs(600);
-/// Some brokers close the connection over a CONNECT that they do not understand, but so does a
-/// proxy during an outage. A dialect is given up after this many closes.
+/// The next dialect is tried after this many closes without a CONNACK.
 const CLOSES_IF_UNTRIED: u32 = 2;
 const CLOSES_IF_PROVEN: u32 = 16;
+/// How often the best dialect is retried while a fallback is being confirmed. A load balancer may
+/// send some of the attempts to a server that is still down.
+const CONFIRMATION_RETRIES: u8 = 2;
+/// The delay before each attempt of a confirmation.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
+const HOUR_SECS: u32 = 3600;
+/// The session expiries to offer a broker that refuses a longer one instead of lowering it. Zero is
+/// not among them, because it would delete the backlog of an existing session.
+const SHORTER_EXPIRIES_SECS: [u32; 4] = [7 * 24 * HOUR_SECS, 24 * HOUR_SECS, HOUR_SECS, 60];
 /// A connection that the broker ends this soon may have been ended by its notification.
 const SHORT_CONNECTION: Duration = Duration::from_secs(2);
 /// The most that is added to that for the data in front of the broker's close.
@@ -40,6 +52,8 @@ pub(super) struct Dialect {
     version: VersionChoice,
     pub(super) is_bridge: bool,
     notifies: bool,
+    /// The Session Expiry Interval. It is zero before MQTT 5, and for a clean session.
+    pub(super) expiry_secs: u32,
 }
 
 /// A retained message that tells whether the gateway is connected.
@@ -52,12 +66,18 @@ pub(super) struct StateMessage {
 
 impl Dialect {
     /// Returns the dialects that the configuration allows, best first. There is at least one.
-    pub(super) fn candidates(broker: &Broker) -> Vec<Self> {
+    pub(super) fn candidates(broker: &Broker, expiry_secs: u32) -> Vec<Self> {
         let mqtt = broker.mqtt();
-        let versions = [VersionChoice::V5, VersionChoice::V311, VersionChoice::V31];
-        let is_allowed = |version: &_| [VersionChoice::Auto, *version].contains(&mqtt.version);
+        let shorter = SHORTER_EXPIRIES_SECS
+            .into_iter()
+            .filter(|secs| *secs < expiry_secs);
+        let versions = std::iter::once(expiry_secs)
+            .chain(shorter)
+            .map(|secs| (VersionChoice::V5, secs))
+            .chain([(VersionChoice::V311, 0), (VersionChoice::V31, 0)])
+            .filter(|(version, _)| [VersionChoice::Auto, *version].contains(&mqtt.version));
         let mut candidates = Vec::new();
-        for version in versions.into_iter().filter(is_allowed) {
+        for (version, expiry_secs) in versions {
             let may_bridge = version != VersionChoice::V5 && mqtt.bridge == Some(true);
             for (is_bridge, notifies) in
                 [(true, true), (true, false), (false, true), (false, false)]
@@ -71,6 +91,7 @@ impl Dialect {
                         version,
                         is_bridge,
                         notifies,
+                        expiry_secs,
                     });
                 }
             }
@@ -135,11 +156,39 @@ impl Dialect {
     }
 }
 
+/// One CONNECT, with the results of those that directly preceded it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DialectAttempt {
+    pub(super) dialect: Dialect,
+    /// Whether a better dialect failed in a way that an outage would explain too.
+    is_ambiguous: bool,
+    /// The fallback that the broker has just accepted, and that is being confirmed.
+    confirms: Option<Dialect>,
+    /// How often an ambiguous failure is retried with the same dialect.
+    retries: u8,
+}
+
+impl DialectAttempt {
+    const fn new(dialect: Dialect) -> Self {
+        Self {
+            dialect,
+            is_ambiguous: false,
+            confirms: None,
+            retries: 0,
+        }
+    }
+
+    /// Returns how long to wait before dialling.
+    pub(super) fn delay(self) -> Option<Duration> {
+        self.confirms.is_some().then_some(CONFIRMATION_DELAY)
+    }
+}
+
 /// The search for a dialect that the broker accepts.
 #[derive(Debug, Default)]
 pub(super) struct Negotiation {
-    /// The dialect of the next attempt, because the broker did not accept the last one.
-    fallback: Option<Dialect>,
+    /// The attempt that continues the search.
+    pending: Option<DialectAttempt>,
     /// The dialect of the last connection, and until when it is tried first.
     proven: Option<(Dialect, Instant)>,
     /// Attempts that were closed without a CONNACK since the last connection.
@@ -148,15 +197,18 @@ pub(super) struct Negotiation {
 }
 
 impl Negotiation {
-    /// Returns the dialect for the next attempt.
-    pub(super) fn next(&mut self, candidates: &[Dialect], now: Instant) -> Dialect {
+    /// Returns the next attempt. The search starts over unless its result is recorded.
+    pub(super) fn next(&mut self, candidates: &[Dialect], now: Instant) -> DialectAttempt {
         let proven = self.proven.filter(|(_, until)| now < *until);
-        let preferred = self
-            .fallback
-            .take()
-            .or_else(|| proven.map(|(dialect, _)| dialect));
-        let preferred = preferred.filter(|dialect| candidates.contains(dialect));
-        preferred.unwrap_or(candidates[0])
+        let proven = proven.map(|(dialect, _)| DialectAttempt::new(dialect));
+        let preferred = self.pending.take().or(proven);
+        let preferred = preferred.filter(|attempt| candidates.contains(&attempt.dialect));
+        preferred.unwrap_or_else(|| DialectAttempt::new(candidates[0]))
+    }
+
+    /// Forgets a fallback, because the next attempt goes to another server.
+    pub(super) fn forget_fallback(&mut self, candidates: &[Dialect]) {
+        self.proven.take_if(|(proven, _)| *proven != candidates[0]);
     }
 
     /// Makes the next attempt start with the best candidate, because the candidates have changed.
@@ -164,42 +216,87 @@ impl Negotiation {
         *self = Self::default();
     }
 
-    /// Records a failed handshake. Returns whether another dialect should be tried at once.
+    fn is_proven(&self, dialect: Dialect) -> bool {
+        self.proven.is_some_and(|(proven, _)| proven == dialect)
+    }
+
+    /// Records a failed handshake. Returns whether the next attempt should follow at once.
     pub(super) fn failed(
         &mut self,
         candidates: &[Dialect],
-        dialect: Dialect,
+        attempt: DialectAttempt,
         reason: &CloseReason,
     ) -> bool {
-        let is_proven = self.proven.is_some_and(|(proven, _)| proven == dialect);
-        let is_rejected = if reason.kind == DisconnectKind::Handshake {
+        let dialect = attempt.dialect;
+        let is_proven = self.is_proven(dialect);
+        let mut rest = candidates
+            .iter()
+            .skip_while(|other| **other != dialect)
+            .skip(1);
+        let is_shorter = |other: &Dialect| (1..dialect.expiry_secs).contains(&other.expiry_secs);
+        // Brokers have no common code for the extensions. An ACL may deny the will.
+        let may_be_extension = is_objection(reason)
+            && (dialect.notifies || (dialect.is_bridge && !reason.is_login_rejected()));
+        let (fallback, is_ambiguous) = if reason.kind == DisconnectKind::Handshake {
             self.closes = self.closes.saturating_add(1);
             let needed = if is_proven {
                 CLOSES_IF_PROVEN
             } else {
                 CLOSES_IF_UNTRIED
             };
-            self.closes >= needed
+            if self.closes < needed {
+                return false;
+            }
+            // A broker that returns only briefly must not be left with a session about to expire.
+            let is_safe = |other: &&Dialect| !is_shorter(other) || other.expiry_secs >= HOUR_SECS;
+            (rest.find(is_safe), true)
         } else if reason.code == Some(ReasonCode::UnsupportedProtocolVersion) {
-            true
-        } else if is_proven || !is_objection(reason) {
-            false
+            (rest.find(|other| !is_shorter(other)), false)
+        } else if may_be_extension && !is_proven {
+            (rest.next(), false)
+        } else if dialect.expiry_secs > 0 && may_concern_expiry(reason) {
+            (rest.find(|other| is_shorter(other)), true)
         } else {
-            // Brokers have no common code for the extensions. An ACL may deny the will.
-            dialect.notifies || (dialect.is_bridge && !reason.is_login_rejected())
+            return false;
         };
-        if is_rejected {
-            let mut rest = candidates.iter().skip_while(|other| **other != dialect);
-            self.fallback = rest.nth(1).copied();
-            // The broker may have been replaced with one that needs a better dialect.
-            self.proven.take_if(|_| is_proven);
-        }
-        self.fallback.is_some()
+        // The broker may have been replaced with one that needs a better dialect.
+        self.proven.take_if(|_| is_proven);
+        self.pending = if is_ambiguous && attempt.retries > 0 {
+            Some(DialectAttempt {
+                retries: attempt.retries - 1,
+                ..attempt
+            })
+        } else {
+            fallback.map(|fallback| DialectAttempt {
+                dialect: *fallback,
+                is_ambiguous: is_ambiguous || attempt.is_ambiguous,
+                ..attempt
+            })
+        };
+        self.pending.is_some()
     }
 
-    /// Records an accepted connection.
+    /// Records a successful handshake. Returns whether the connection may be used. Otherwise it
+    /// must be closed, and the next attempt should follow at once.
+    pub(super) fn accepted(&mut self, candidates: &[Dialect], attempt: DialectAttempt) -> bool {
+        let dialect = attempt.dialect;
+        if !attempt.is_ambiguous || attempt.confirms == Some(dialect) || self.is_proven(dialect) {
+            return true;
+        }
+        self.pending = Some(DialectAttempt {
+            confirms: Some(dialect),
+            retries: CONFIRMATION_RETRIES,
+            ..DialectAttempt::new(candidates[0])
+        });
+        false
+    }
+
+    /// Records a connection that is used.
     pub(super) fn connected(&mut self, dialect: Dialect, now: Instant) {
-        self.proven = Some((dialect, now + FALLBACK_TTL));
+        // Frequent reconnects must not prolong a fallback.
+        self.proven
+            .take_if(|(proven, until)| *proven != dialect || *until <= now);
+        self.proven.get_or_insert((dialect, now + FALLBACK_TTL));
         self.closes = 0;
     }
 
@@ -238,6 +335,25 @@ fn is_objection(reason: &CloseReason) -> bool {
     reason.may_be_caused_by_message() || reason.kind == DisconnectKind::ProtocolError
 }
 
+/// Returns whether the broker may have refused the session expiry, for which MQTT has no code.
+fn may_concern_expiry(reason: &CloseReason) -> bool {
+    if reason.is_login_rejected() {
+        // Repeating a wrong password can lock the account.
+        let detail = reason.detail.as_deref().unwrap_or_default();
+        return detail.to_ascii_lowercase().contains("expiry");
+    }
+    matches!(
+        reason.code,
+        Some(
+            ReasonCode::UnspecifiedError
+                | ReasonCode::MalformedPacket
+                | ReasonCode::ProtocolError
+                | ReasonCode::ImplementationSpecificError
+                | ReasonCode::QuotaExceeded
+        )
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,6 +364,7 @@ mod tests {
             version: VersionChoice::V311,
             is_bridge: true,
             notifies: true,
+            expiry_secs: 0,
         };
         for (seconds, received_bytes, keeps_notifying) in [
             (1, 10, false),

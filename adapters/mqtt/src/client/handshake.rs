@@ -4,12 +4,13 @@ use std::future::poll_fn;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use futures_util::FutureExt;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
 use super::close_reason::{CloseReason, describe};
 use super::dialect::Dialect;
-use crate::broker::io::ReadBuffer;
+use crate::broker::io::{ReadBuffer, WriteBuffer, close};
 use crate::codec::{
     ClientId, Connack, Connect, ConnectProperties, Packet, Password, QoS, ReasonCode, UserName,
     Version, Violation, Will, WillProperties,
@@ -51,7 +52,6 @@ pub(super) fn connect_packet(
 ) -> Connect {
     let version = dialect.version();
     let state = dialect.state_message(broker.mqtt(), client_id);
-    let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     let user_name = broker.common.username.as_deref();
     let password = broker.common.password.as_ref();
     Connect {
@@ -72,7 +72,7 @@ pub(super) fn connect_packet(
         properties: match version {
             Version::V311 => ConnectProperties::default(),
             Version::V5 => ConnectProperties {
-                session_expiry_secs: persistent.then(|| secs(broker.mqtt().session_expiry.get())),
+                session_expiry_secs: persistent.then_some(dialect.expiry_secs),
                 receive_maximum: NonZeroU16::new(broker.mqtt().receive_maximum.as_u16()),
                 ..ConnectProperties::default()
             },
@@ -89,7 +89,7 @@ pub(super) async fn handshake<S>(
     max_read_bytes: usize,
 ) -> Result<AcceptedConnection<S>, CloseReason>
 where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+    S: AsyncRead + AsyncWrite + Unpin,
 {
     let limits = ClientLimits {
         max_packet_bytes: max_packet(max_read_bytes),
@@ -208,4 +208,22 @@ pub(super) struct AcceptedConnection<S> {
     pub(super) connection: ClientConnection,
     pub(super) granted: NegotiatedParams,
     pub(super) dialect: Dialect,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AcceptedConnection<S> {
+    /// Returns whether the connection is known to have ended. Does not wait.
+    pub(super) fn is_closed(&mut self) -> bool {
+        let read = poll_fn(|cx| self.read.poll_fill(&mut self.stream, cx));
+        matches!(read.now_or_never(), Some(Ok(0) | Err(_)))
+    }
+
+    /// Disconnects normally, without acknowledging any message.
+    pub(super) async fn disconnect(mut self) {
+        let mut write = WriteBuffer::default();
+        if let Some(disconnect) = self.connection.close(ReasonCode::Success) {
+            // The connection ends even if the broker never reads this.
+            let _: Result<usize, _> = self.connection.write(&disconnect, write.control());
+        }
+        close(self.stream, write).await;
+    }
 }

@@ -7,7 +7,6 @@ use super::close_reason::CloseReason;
 use super::dial::{Dial, Tcp};
 use super::dialect::Dialect;
 use super::handshake::{connect_packet, handshake};
-use crate::broker::io::{WriteBuffer, close};
 use crate::codec::{ClientId, Connect, ReasonCode};
 use crate::config::client::Broker;
 
@@ -16,7 +15,7 @@ use crate::config::client::Broker;
 /// The connection has a random client ID, no session and no will, so it cannot disturb a gateway
 /// that is running.
 pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentError> {
-    let mut dialects = Dialect::candidates(broker);
+    let mut dialects = Dialect::candidates(broker, 0);
     dialects.retain(|dialect| dialect.is_plain());
     let client_id = ClientId::parse(&format!("weida-check-{:08x}", rand::random::<u32>()))?;
     let mut failure = ComponentError::new("the broker has no address");
@@ -53,12 +52,7 @@ async fn log_in(
         detail: error.detail,
         ..CloseReason::new(error.kind, error.reason)
     })?;
-    let mut accepted = handshake(stream, broker, request, 0).await?;
-    let mut write = WriteBuffer::default();
-    if let Some(disconnect) = accepted.connection.close(ReasonCode::Success) {
-        // The login has succeeded even if the broker never reads this.
-        let _: Result<usize, _> = accepted.connection.write(&disconnect, write.control());
-    }
-    close(accepted.stream, write).await;
+    let accepted = handshake(stream, broker, request, 0).await?;
+    accepted.disconnect().await;
     Ok(())
 }

@@ -29,7 +29,7 @@ use super::session::ClientSession;
 use super::trial::{FirstSession, Trial, TrialResult, TrialState};
 use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
-use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
+use crate::codec::{ClientId, ReasonCode, TopicFilter, Utf8Bytes};
 use crate::config::client::URLS;
 
 /// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
@@ -41,6 +41,10 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
 /// The reconnect delay after repeated takeovers, which stops the two processes from continually
 /// disconnecting each other.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
+
+const DEFAULT_SESSION_EXPIRY: Duration = Duration::from_hours(7 * 24);
+/// A broker may keep assigning messages to an absent member of a shared subscription.
+const SHARED_SESSION_EXPIRY: Duration = Duration::from_hours(1);
 
 const RELOAD_REASON: &str = "the configuration has changed";
 
@@ -72,6 +76,13 @@ pub(super) struct ConnectionHistory {
     negotiation: Negotiation,
     /// Whether the broker had our session at the last disconnect.
     has_session: Option<bool>,
+    /// Whether a connection that was not served found no session. It created one, which hides the
+    /// loss from the next connection.
+    found_no_session: bool,
+    /// The server of the last connection.
+    server: Option<BrokerUrl>,
+    /// The session expiry of the last connection.
+    expiry_secs: u32,
     takeovers: VecDeque<Instant>,
     trial: TrialState,
 }
@@ -187,6 +198,17 @@ impl<D: Dial> BrokerConnection<D> {
         self.has_persistent_routes && !self.session.broker.mqtt().clean_start
     }
 
+    /// Returns how long the broker should keep a persistent session.
+    fn expiry_secs(&self) -> u32 {
+        let mut filters = self.session.subscriptions.filters();
+        let expiry = match self.session.broker.mqtt().session_expiry {
+            Some(time) => time.get(),
+            None if filters.any(TopicFilter::is_shared) => SHARED_SESSION_EXPIRY,
+            None => DEFAULT_SESSION_EXPIRY,
+        };
+        u32::try_from(expiry.as_secs()).unwrap_or(u32::MAX)
+    }
+
     /// Returns whether this is a new added session whose client ID the broker may derive from the
     /// login.
     fn needs_trial(&self) -> bool {
@@ -203,7 +225,11 @@ impl<D: Dial> BrokerConnection<D> {
     }
 
     /// Fails unless the connection of the trial can be used.
-    async fn conclude(&mut self, trial: Trial) -> Result<(), Disconnect> {
+    async fn conclude(
+        &mut self,
+        trial: Trial,
+        accepted: &mut AcceptedConnection<D::Stream>,
+    ) -> Result<(), Disconnect> {
         match trial.finish().await {
             TrialResult::Coexists => {
                 self.history.trial = TrialState::Passed(Instant::now());
@@ -212,6 +238,8 @@ impl<D: Dial> BrokerConnection<D> {
                 }
             }
             TrialResult::Unknown => {}
+            // A takeover ends one connection, and an outage both.
+            TrialResult::TookOver if accepted.is_closed() => {}
             TrialResult::TookOver if self.history.trial != TrialState::Suspected => {
                 self.history.trial = TrialState::Suspected;
             }
@@ -293,6 +321,7 @@ impl<D: Dial> BrokerConnection<D> {
     fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
         let granted = &accepted.granted;
         let is_persistent = self.is_persistent();
+        let wanted_secs = self.expiry_secs();
         let history = &mut self.history;
         history
             .negotiation
@@ -310,10 +339,17 @@ impl<D: Dial> BrokerConnection<D> {
             self.session.endpoints.sources.report_lost_session();
         }
         history.has_session = Some(is_persistent);
-        if is_persistent && granted.session_expiry_secs == 0 {
+        let granted_secs = granted.session_expiry_secs;
+        let previous_secs = std::mem::replace(&mut history.expiry_secs, granted_secs);
+        if is_persistent && granted_secs == 0 {
             warn!(
                 "broker does not persist the session, messages published while disconnected will \
                  be lost"
+            );
+        } else if is_persistent && granted_secs < wanted_secs && granted_secs != previous_secs {
+            warn!(
+                granted_secs,
+                wanted_secs, "broker limits the session expiry, a longer outage will lose messages"
             );
         }
     }
@@ -326,16 +362,22 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         if self.is_new && self.session.handover.is_spare {
             return Err(Disconnect::SHUTDOWN);
         }
-        let candidates = Dialect::candidates(&self.session.broker);
-        let dialect = self.history.negotiation.next(&candidates, Instant::now());
         let broker = &*self.session.broker;
         let dial = &self.dial;
         let first = (self.needs_trial()).then(|| self.sessions.lock().first.subscribe());
         // A clean start in a trial could delete the first session.
         let is_persistent = self.is_persistent() || first.is_some();
+        let expiry_secs = if is_persistent { self.expiry_secs() } else { 0 };
+        let candidates = Dialect::candidates(broker, expiry_secs);
+        if self.history.server.as_ref() != Some(url) {
+            self.history.negotiation.forget_fallback(&candidates);
+        }
+        let attempt = self.history.negotiation.next(&candidates, Instant::now());
+        let dialect = attempt.dialect;
         let request = connect_packet(broker, &self.client_id, dialect, is_persistent);
         let max_read_bytes = self.session.endpoints.sources.max_read_bytes();
-        let attempt = async move {
+        let connecting = async move {
+            OptionFuture::from(attempt.delay().map(sleep)).await;
             let trial = OptionFuture::from(first.map(Trial::start)).await;
             let stream = dial.dial(broker, url).await?;
             let accepted = handshake(stream, broker, (request, dialect), max_read_bytes).await;
@@ -346,23 +388,41 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             () = self.updates.available() => {
                 Err(Disconnect::new(DisconnectKind::Requested, RELOAD_REASON))
             }
-            result = attempt => result,
+            result = connecting => result,
         };
         let (accepted, trial) = result?;
-        let accepted = accepted.map_err(|close_reason| {
+        let mut accepted = accepted.map_err(|close_reason| {
             let negotiation = &mut self.history.negotiation;
-            if negotiation.failed(&candidates, dialect, &close_reason) {
+            if negotiation.failed(&candidates, attempt, &close_reason) {
                 Disconnect::new(close_reason.kind, close_reason.description).with_retry(Retry::Now)
             } else {
                 self.disconnect(&close_reason, url, false)
             }
         })?;
+        if !self.history.negotiation.accepted(&candidates, attempt) {
+            if !accepted.granted.session_present && !dialect.is_legacy() {
+                self.history.found_no_session = true;
+            }
+            accepted.disconnect().await;
+            // This connection may have taken the first session over, like any other.
+            if let Some(trial) = trial
+                && trial.finish().await == TrialResult::TookOver
+            {
+                self.history.trial = TrialState::Suspected;
+            }
+            let reason = "the broker is reachable, trying the preferred settings again";
+            return Err(Disconnect::new(DisconnectKind::Requested, reason).with_retry(Retry::Now));
+        }
         if !dialect.version().is_v5() {
             self.lose_loop_markers()?;
         }
         if let Some(trial) = trial {
-            self.conclude(trial).await?;
+            self.conclude(trial, &mut accepted).await?;
         }
+        if std::mem::take(&mut self.history.found_no_session) {
+            accepted.granted.session_present = false;
+        }
+        self.history.server = Some(url.clone());
         Ok(accepted)
     }
 
@@ -452,7 +512,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             let broker = update.broker;
             let previous = &self.session.broker;
             self.pool.clear_redirect();
-            if Dialect::candidates(&broker) != Dialect::candidates(previous) {
+            if Dialect::candidates(&broker, 0) != Dialect::candidates(previous, 0) {
                 self.history.negotiation.restart();
             }
             // With the same addresses, the pool stays with the server that works.

@@ -8,6 +8,7 @@ mod isolation;
 mod limits;
 mod loops;
 mod malformed;
+mod negotiation;
 mod outages;
 mod peer;
 mod reload;

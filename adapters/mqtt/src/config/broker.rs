@@ -34,9 +34,9 @@ pub struct BrokerMqtt {
     pub client_id: Option<String>,
     /// The protocol version.
     pub version: VersionChoice,
-    /// How long the broker keeps messages while the gateway is disconnected. MQTT 5 only.
-    #[default(Time::new(HOUR))]
-    pub session_expiry: Time<SECOND, YEAR>,
+    /// How long the broker keeps messages while the gateway is disconnected. The default is 7 days,
+    /// or 1 hour for a session with a `shared` subscription. The broker may allow less. MQTT 5 only.
+    pub session_expiry: Option<Time<SECOND, YEAR>>,
     /// Discards the session at every connect, which makes routes from the broker at-most-once.
     pub clean_start: bool,
     /// The interval of pings. `"0s"` turns them off.

@@ -38,12 +38,17 @@ async fn falls_back_until_the_broker_accepts_and_remembers_the_result() {
     for sends_connack in [true, false] {
         let mut fixture = bridge(VersionChoice::Auto);
         let mut seen = Vec::new();
+        let mut is_confirming = false;
         loop {
             let (_, mut peer) = fixture.next_dial().await;
             seen.push(describe(&peer.expect_connect().await));
             if seen.last().unwrap() == "3.1" {
                 peer.write_raw(&[0x20, 2, 0, 0]).await;
-                break;
+                if sends_connack || is_confirming {
+                    break;
+                }
+                is_confirming = true;
+                seen.clear();
             } else if sends_connack {
                 peer.write_raw(&[0x20, 2, 0, 1]).await;
             }

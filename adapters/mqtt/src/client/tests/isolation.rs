@@ -486,6 +486,10 @@ async fn routes_share_a_session_if_the_broker_allows_one_per_login() {
         drop(first);
         assert_eq!(reader.next_raw().await, None);
         let first = fixture.accept_connection(true).await;
+        // An outage, which ends both connections, is no evidence.
+        drop(fixture.accept_connection(is_taken_over).await);
+        drop(first);
+        let first = fixture.accept_connection(true).await;
         reader = fixture.accept_connection(is_taken_over).await;
         if is_taken_over {
             drop(first);

@@ -8,22 +8,15 @@ use crate::codec::{Packet, QoS, ReasonCode, RetainHandling, Utf8Bytes, Version};
 /// After a fallback, MQTT 3.1.1 is tried first for ten minutes.
 #[tokio::test(start_paused = true)]
 async fn falls_back_to_v311_and_remembers_it() {
-    // A broker can reject MQTT 5 with a 5.0 CONNACK, with a 3.1.1 CONNACK, or by closing.
-    for case in 0..3 {
+    // A broker can reject MQTT 5 with a 5.0 CONNACK or with a 3.1.1 CONNACK.
+    for case in 0..2 {
         let mut fixture = Fixture::start(broker(), MemoryRouteTable::new(), Vec::new(), Vec::new());
         let (_, mut peer) = fixture.next_dial().await;
-        match case {
-            0 => peer.refuse(ReasonCode::UnsupportedProtocolVersion).await,
-            1 => {
-                peer.expect_connect().await;
-                peer.write_raw(&[0x20, 2, 0, 1]).await;
-            }
-            _ => {
-                // A single close could be an outage, so the client tries MQTT 5 again.
-                drop(peer);
-                (_, peer) = fixture.next_dial().await;
-                peer.expect_connect().await;
-            }
+        if case == 0 {
+            peer.refuse(ReasonCode::UnsupportedProtocolVersion).await;
+        } else {
+            peer.expect_connect().await;
+            peer.write_raw(&[0x20, 2, 0, 1]).await;
         }
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V5);
         drop(peer);
@@ -67,7 +60,7 @@ async fn a_fixed_version_is_never_changed() {
 
 #[tokio::test(start_paused = true)]
 async fn session_is_persistent_only_if_a_route_needs_it() {
-    for (qos, clean, expiry) in [(1, false, Some(3600)), (0, true, None)] {
+    for (qos, clean, expiry) in [(1, false, Some(604_800)), (0, true, None)] {
         let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", qos));
         let connect = fixture.accept_connection(false).await.connect.unwrap();
         assert_eq!(connect.client_id.as_str(), "gw");
