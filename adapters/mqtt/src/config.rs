@@ -35,6 +35,8 @@ pub use crate::codec::TopicFilter;
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
 /// The default of a listener's `max_message_bytes`. Device lists and camera images exceed 1 MiB.
 pub(crate) const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// The default of `mqtt.queue_messages` for a queue in memory.
+const DEFAULT_QUEUE_MESSAGES: usize = 1000;
 
 /// The settings of an [`MqttServer`](crate::MqttServer): all MQTT listeners and their routes.
 #[derive(Debug, Clone, SmartDefault)]
@@ -140,6 +142,8 @@ impl Listener {
 pub(crate) struct QueueLimits {
     /// Maximum number of QoS 1 and 2 messages that are queued or in flight.
     pub(crate) messages: usize,
+    /// Whether a session in the store may exceed `messages`, which then only paces its senders.
+    pub(crate) grows_in_store: bool,
     pub(crate) bytes: usize,
     pub(crate) full: QueueFull,
     pub(crate) qos0_offline: bool,
@@ -150,7 +154,10 @@ pub(crate) struct QueueLimits {
 impl QueueLimits {
     pub(crate) fn new(mqtt: &ListenerMqtt, fixed: &FixedLimits) -> Self {
         Self {
-            messages: mqtt.queue_messages.get(),
+            messages: mqtt
+                .queue_messages
+                .map_or(DEFAULT_QUEUE_MESSAGES, |count| count.get()),
+            grows_in_store: mqtt.queue_messages.is_none(),
             bytes: mqtt.queue_bytes.get(),
             full: mqtt.queue_full,
             qos0_offline: mqtt.queue_qos0,

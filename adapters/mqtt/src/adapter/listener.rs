@@ -15,6 +15,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
+use crate::broker::session::max_index_bytes;
 use crate::config::{
     AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, EgressRoute, FixedLimits,
     IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SinkConfig,
@@ -162,6 +163,7 @@ impl Adapter for MqttListener {
         listeners.sort_by_key(|listener| Reverse(listener.tls.is_some()));
         let mut sessions_left = limits.max_sessions.as_u64();
         let mut total = limits.max_held_bytes.as_u64() + limits.max_retained_bytes.as_u64();
+        total += max_index_bytes(limits.max_held_bytes.get()) as u64;
         for listener in listeners {
             let configured = listener.max_sessions.map(|count| count.as_u64());
             let sessions = configured.unwrap_or(sessions_left).min(sessions_left);
@@ -244,7 +246,7 @@ impl Component<MqttListener> for MqttServer {
             code: "subscriber_queue_full",
             subject: listener,
             message: "an MQTT subscriber missed messages because its queue was full; see \
-                      mqtt.queue_messages",
+                      mqtt.queue_bytes and mqtt.queue_messages",
             count: metrics.queue_overflows(),
         });
         incidents.collect()

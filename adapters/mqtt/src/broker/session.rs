@@ -37,7 +37,9 @@ use tokio::time::Instant;
 use weida_engine::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
-pub(crate) use budget::{FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation};
+pub(crate) use budget::{
+    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation, max_index_bytes,
+};
 pub(crate) use connection_handle::{
     ConnectionHandle, ConnectionInfo, DisconnectRequest, WillPublisher,
 };

@@ -41,9 +41,9 @@ pub struct ListenerOptions {
 pub struct ListenerMqtt {
     /// Serves MQTT over WebSocket instead of plain MQTT. Write `{}` for the defaults.
     pub websocket: Option<WebSocket>,
-    /// Maximum number of QoS 1 and 2 messages in one session's queue.
-    #[default(Count::new(1000))]
-    pub queue_messages: Count<1, 1_000_000>,
+    /// Maximum number of QoS 1 and 2 messages in one session's queue. By default, a session in the
+    /// store is limited only in bytes, and any other queue to 1,000 messages.
+    pub queue_messages: Option<Count<1, 1_000_000>>,
     /// Maximum total size of the QoS 1 and 2 messages in one session's queue.
     #[default(Size::new(8 * MIB))]
     pub queue_bytes: Size<KIB, GIB>,

@@ -38,6 +38,12 @@ pub(super) const LARGE_BYTES: usize = 1 << 20;
 /// Per-copy overhead of a larger message.
 pub(super) const COPY_BYTES: usize = 256;
 
+/// Returns the memory that the indexes of long stored queues may use beside a budget of `limit`.
+/// They stay for days, so they must not take the room of connected clients.
+pub(crate) const fn max_index_bytes(limit: usize) -> usize {
+    limit / 2
+}
+
 /// The memory budget that the anonymous or the authenticated sessions of one tenant share.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -49,6 +55,8 @@ pub(crate) struct MemoryBudget {
     admitted: AtomicUsize,
     /// The number of such packets that wait for room.
     waiting: AtomicUsize,
+    /// The usage of [`max_index_bytes`].
+    pub(super) index_bytes: AtomicUsize,
     pressure: Pressure,
 }
 
@@ -65,6 +73,7 @@ impl MemoryBudget {
             unfinished: AtomicUsize::new(0),
             admitted: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
+            index_bytes: AtomicUsize::new(0),
             pressure,
         })
     }

@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_engine::BoxFuture;
+use weida_engine::store::StoreSpace;
 
 use super::MessageCopy;
 use super::copy::CopyKey;
@@ -101,6 +102,11 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     /// Saves or deletes the retained message of a topic.
     fn save_retained(&self, _: &RetainedChange<'_>) -> JournalToken {
         JournalToken::COMMITTED
+    }
+
+    /// Returns the size and the limits of the underlying store, if they are known.
+    fn space(&self) -> Option<StoreSpace> {
+        None
     }
 
     /// Returns the health of the underlying store.

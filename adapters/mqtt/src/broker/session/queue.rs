@@ -9,6 +9,7 @@ mod lazy_deque;
 mod lifecycle;
 mod overflow;
 mod pacing;
+mod room;
 mod routed;
 
 use std::collections::VecDeque;
@@ -334,14 +335,9 @@ impl OutboundQueue {
         }
         loop {
             let within_limits = self.blocked.is_empty() && self.fits(bytes);
-            if within_limits
-                && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
-            {
+            if within_limits && let Some(payload_reservation) = self.reserve_or_spill(&copy) {
                 copy.payload_reservation = payload_reservation;
                 break;
-            }
-            if within_limits && self.spill_one() {
-                continue;
             }
             // Drop expired messages before live ones.
             if self.drop_expired(copy.message.received_at()) {
@@ -396,13 +392,15 @@ impl OutboundQueue {
         let used = self.unacked_bytes + other_bytes;
         let max = self.limits.bytes;
         // A client that keeps up does not miss a large message because small ones are ahead of it.
-        count < self.limits.messages
+        self.may_grow(count)
             && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
         self.add_usage(copy.message.cost());
         let commit = self.assign_seq(&mut copy);
+        // The new copy is not committed, and would keep those ahead of it in memory.
+        self.spill_if_offline();
         self.push_backlog(BacklogEntry::InMemory(copy));
         self.spill();
         commit
@@ -419,6 +417,7 @@ impl OutboundQueue {
 
     fn add_usage(&mut self, bytes: usize) {
         self.unacked += 1;
+        self.update_index_usage();
         self.unacked_bytes += bytes;
         if let Some(quota) = &self.store_quota {
             quota.add(bytes);
@@ -592,6 +591,7 @@ impl OutboundQueue {
 
     fn sub_usage(&mut self, bytes: usize) {
         self.unacked -= 1;
+        self.update_index_usage();
         self.unacked_bytes -= bytes;
         if let Some(quota) = &self.store_quota {
             quota.sub(bytes);

@@ -1,12 +1,16 @@
 //! Charges the messages of one queue to a memory budget.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::budget::{
     COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, PayloadReservation, Reservation,
-    SMALL_BYTES, charge,
+    SMALL_BYTES, charge, max_index_bytes,
 };
 use super::message::Message;
+
+/// The approximate memory of a copy that is only in the store, in the indexes of queue and store.
+const INDEX_ENTRY_BYTES: usize = 128;
 
 /// One queue's part of a [`MemoryBudget`].
 #[derive(Debug)]
@@ -15,6 +19,8 @@ pub(crate) struct QueueReservation {
     overhead: Reservation,
     /// Total size of the messages that the queue references.
     pub(super) referenced: usize,
+    /// This queue's part of the budget's `index_bytes`.
+    index_bytes: usize,
 }
 
 impl QueueReservation {
@@ -38,6 +44,33 @@ impl QueueReservation {
         self.overhead.bytes = new;
         self.referenced = referenced;
         Some(payload_reservation)
+    }
+
+    /// Reserves memory beyond the queue's fair share, while half of the budget stays free.
+    #[must_use = "dropping this releases the reserved bytes"]
+    pub(super) fn try_reserve_spare(&mut self, message: &Message) -> Option<PayloadReservation> {
+        let budget = &self.overhead.budget;
+        let is_spare = budget.quota.used() + message.cost() <= budget.quota.limit() / 2
+            && !budget.is_exhausted();
+        is_spare.then(|| self.force_reserve(message))
+    }
+
+    /// Records the number of index entries, even above the limit.
+    pub(super) fn set_index_entries(&mut self, entries: usize) {
+        let bytes = entries * INDEX_ENTRY_BYTES;
+        if bytes != self.index_bytes {
+            let total = &self.overhead.budget.index_bytes;
+            total.fetch_add(bytes, Relaxed);
+            total.fetch_sub(self.index_bytes, Relaxed);
+            self.index_bytes = bytes;
+        }
+    }
+
+    /// Returns whether the index may grow. It must leave half of its size free for other queues.
+    pub(super) fn has_index_room(&self) -> bool {
+        let budget = &self.overhead.budget;
+        budget.index_bytes.load(Relaxed) + self.index_bytes / 2
+            < max_index_bytes(budget.quota.limit())
     }
 
     /// Reserves memory for a previously accepted copy, ignoring the limit.
@@ -69,6 +102,7 @@ impl QueueReservation {
     /// Releases the per-copy costs of all copies.
     pub(crate) fn clear(&mut self) {
         self.referenced = 0;
+        self.set_index_entries(0);
         self.overhead.set(0);
     }
 }
@@ -87,6 +121,7 @@ impl MemoryBudget {
         QueueReservation {
             overhead: self.reservation(),
             referenced: 0,
+            index_bytes: 0,
         }
     }
 }

@@ -16,7 +16,7 @@ fn blocking_config() -> Config {
     let mut config = persistent_config();
     let listener = &mut config.listeners[0];
     listener.options.mqtt.queue_full = QueueFull::Block;
-    listener.options.mqtt.queue_messages = Count::new(1);
+    listener.options.mqtt.queue_messages = Some(Count::new(1));
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
     config
 }

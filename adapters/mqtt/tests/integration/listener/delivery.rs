@@ -33,7 +33,7 @@ struct RouteFixture {
 impl RouteFixture {
     async fn start(queue_messages: u64) -> Self {
         let limit = |config: &mut Config| {
-            config.listeners[0].options.mqtt.queue_messages = Count::new(queue_messages)
+            config.listeners[0].options.mqtt.queue_messages = Some(Count::new(queue_messages))
         };
         Self::with(settings(), limit).await
     }
@@ -454,7 +454,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
         };
         let limit = |config: &mut Config| {
             let queue = &mut config.listeners[0].options.mqtt;
-            queue.queue_messages = Count::new(messages);
+            queue.queue_messages = Some(Count::new(messages));
             queue.queue_full = full;
         };
         let mut route = RouteFixture::with(small, limit).await;

@@ -25,6 +25,32 @@ async fn crash_and_restart(mut server: TestServer, config: Config, disk: &Disk) 
 }
 
 #[tokio::test]
+async fn stored_session_keeps_a_long_queue_with_little_memory_and_across_a_crash() {
+    let mut config = persistent_config();
+    config.limits.max_held_bytes = weida_engine::config::Size::new(1 << 20);
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(config.clone(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    reader.subscribe("x", QOS1).await;
+    drop(reader);
+    server.wait_offline(1).await;
+    let payload = |number: u32| format!("{number:01000}");
+    for numbers in [0..1100, 1100..1200] {
+        let mut client = server.client("p").await;
+        for number in numbers {
+            client.publish_acked("x", payload(number).as_bytes()).await;
+        }
+        server = crash_and_restart(server, config.clone(), &disk).await;
+    }
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    for number in 0..1200 {
+        let received = reader.next_message().await;
+        assert_eq!(received.payload, payload(number));
+        reader.acknowledge(&received).await;
+    }
+}
+
+#[tokio::test]
 async fn restored_offline_session_receives_new_messages() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;

@@ -10,7 +10,7 @@ use crate::listener::common::{Client, ConnectOptions, TestServer, config};
 #[tokio::test]
 async fn queue_of_a_client_that_never_acknowledges_is_bounded() {
     let mut config = config();
-    config.listeners[0].options.mqtt.queue_messages = Count::new(100);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(100));
     let server = TestServer::with_config(config).await;
     let mut stalled = server.client("lazy").await;
     stalled.subscribe("x", QoS::AtLeastOnce).await;
@@ -35,7 +35,7 @@ async fn queue_of_a_client_that_never_acknowledges_is_bounded() {
 #[tokio::test]
 async fn end_session_policy_disconnects_with_quota_exceeded() {
     let mut config = config();
-    config.listeners[0].options.mqtt.queue_messages = Count::new(10);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(10));
     config.listeners[0].options.mqtt.queue_full = weida_mqtt::config::QueueFull::EndSession;
     let server = TestServer::with_config(config).await;
     let mut stalled = server.client("lazy").await;

@@ -158,7 +158,7 @@ async fn retain_handling_controls_the_replay() {
 async fn large_retained_replay_respects_the_window_and_loses_nothing() {
     let mut config = config();
     // The queue is much smaller than the number of retained messages.
-    config.listeners[0].options.mqtt.queue_messages = Count::new(20);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(20));
     let server = TestServer::with_config(config).await;
     let mut sensor = server.client("sensor").await;
     for index in 0..500 {

@@ -302,7 +302,7 @@ async fn receive_maximum_limits_qos2_messages_in_flight() {
 async fn long_qos2_queue_is_delivered_once_and_in_order() {
     const COUNT: usize = 10_000;
     let mut config = persistent_config();
-    config.listeners[0].options.mqtt.queue_messages = Count::new(COUNT as u64);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(COUNT as u64));
     let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
@@ -352,7 +352,7 @@ async fn long_qos2_queue_is_delivered_once_and_in_order() {
 async fn end_session_policy_ends_an_offline_session() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_full = QueueFull::EndSession;
-    config.listeners[0].options.mqtt.queue_messages = Count::new(3);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(3));
     let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
@@ -372,7 +372,7 @@ async fn block_policy_delays_puback_and_pubrec() {
     let mut config = persistent_config();
     let listener = &mut config.listeners[0];
     listener.options.mqtt.queue_full = QueueFull::Block;
-    listener.options.mqtt.queue_messages = Count::new(2);
+    listener.options.mqtt.queue_messages = Some(Count::new(2));
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
     let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent_options("r").receive_maximum(1)).await;
@@ -398,7 +398,7 @@ async fn block_policy_delays_puback_and_pubrec() {
 #[tokio::test]
 async fn unsuback_bypasses_a_full_queue() {
     let mut config = persistent_config();
-    config.listeners[0].options.mqtt.queue_messages = Count::new(5);
+    config.listeners[0].options.mqtt.queue_messages = Some(Count::new(5));
     let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent_options("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;

@@ -380,7 +380,7 @@ async fn first_step_of_the_clock_makes_room_in_a_full_queue() {
     const SHUTDOWN: u64 = 1_767_225_600_000;
     let config = || {
         let mut config = persistent_config();
-        config.listeners[0].options.mqtt.queue_messages = weida_engine::config::Count::new(2);
+        config.listeners[0].options.mqtt.queue_messages = Some(weida_engine::config::Count::new(2));
         config
     };
     let fill_queue = async |server: &TestServer, topic| {

@@ -1,4 +1,4 @@
-//! The queue of a shared subscription, with the same limits as a session's queue.
+//! The queue of a shared subscription, with the same limits as a session's queue in memory.
 
 use std::collections::VecDeque;
 use std::ops::Range;

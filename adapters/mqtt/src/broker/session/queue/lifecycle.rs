@@ -106,6 +106,7 @@ impl OutboundQueue {
         }
         let shared = self.take_shared();
         self.spill();
+        self.spill_if_offline();
         self.update_gauges();
         shared
     }
@@ -160,6 +161,7 @@ impl OutboundQueue {
         }
         while self.qos0_bytes > self.limits.write_buffer_bytes && self.drop_oldest_qos0() {}
         shared.append(&mut self.take_shared());
+        self.spill_if_offline();
         self.update_gauges();
         shared
     }

@@ -1,12 +1,18 @@
 //! Making space in a queue: expiry, spilling to the store and blocking publishers.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use super::{
     BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, JournalToken,
     MessageCopy, OutboundQueue, Persister, reject,
 };
+use crate::broker::session::FREE_BYTES;
 use crate::config::QueueFull;
+
+/// The time between two searches for expired copies in a queue that has grown in the store.
+const LONG_QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl OutboundQueue {
     /// Drops expired copies. Returns whether there were any.
@@ -28,6 +34,10 @@ impl OutboundQueue {
                 self.push_backlog(entry);
             }
         }
+        if self.unacked > self.limits.messages {
+            let earliest = now + LONG_QUEUE_SCAN_INTERVAL;
+            self.next_expiry = self.next_expiry.map(|at| at.max(earliest));
+        }
         let any = self.unacked < before;
         self.unblock();
         any
@@ -42,6 +52,13 @@ impl OutboundQueue {
         let persister = &self.persister;
         while let Some(copy) = self.unsent.spill(keep, |copy| can_spill(copy, persister)) {
             self.reservation.release(&copy.message);
+        }
+    }
+
+    /// Spills the committed copies of an absent client, down to the free allowance.
+    pub(super) fn spill_if_offline(&mut self) {
+        if self.client == ClientState::Offline {
+            while self.reservation.referenced > FREE_BYTES && self.spill_one() {}
         }
     }
 

@@ -51,14 +51,15 @@ impl OutboundQueue {
                     && (follows_copy || !self.exceeds_store_quota(cost))
                     && (follows_copy || may_exceed_limits || self.fits(cost))
             };
-            if admitted
-                && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
-            {
-                break Some(payload_reservation);
-            }
-            let now = copy.message.received_at();
-            if qos0 || !((admitted && self.spill_one()) || self.drop_expired(now)) {
-                break None;
+            let reserved = if !admitted {
+                None
+            } else if qos0 {
+                self.reservation.try_reserve(&copy.message)
+            } else {
+                self.reserve_or_spill(&copy)
+            };
+            if reserved.is_some() || qos0 || !self.drop_expired(copy.message.received_at()) {
+                break reserved;
             }
         };
         let evicts = match self.limits.full {

@@ -1,9 +1,11 @@
 //! Tests of the outbound queue's limits and overflow policies.
 
+use weida_engine::store::StoreSpace;
+
 use super::*;
 use crate::broker::router::test_message;
-use crate::broker::session::MemoryBudget;
 use crate::broker::session::message::Message;
+use crate::broker::session::{FREE_BYTES, Journal, MemoryBudget};
 
 fn outbound(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
     let metrics = Arc::new(ListenerMetrics::default());
@@ -405,6 +407,7 @@ fn stored_copy(seq: u64) -> MessageCopy {
 fn long_queue_spills_its_middle_to_the_store() {
     let limits = QueueLimits {
         messages: 300,
+        grows_in_store: false,
         full: QueueFull::DropOldest,
         ..QueueLimits::default()
     };
@@ -461,4 +464,85 @@ fn spilling_during_a_read_preserves_order() {
     assert_eq!(pulled, all);
     outbound.update_gauges();
     assert_eq!(metrics.queue_messages.get(), 200, "none is lost");
+}
+
+/// A journal whose store holds only the queues that `metrics` counts.
+#[derive(Debug)]
+struct SizedJournal {
+    metrics: Arc<ListenerMetrics>,
+    max_bytes: u64,
+}
+
+impl Journal for SizedJournal {
+    fn space(&self) -> Option<StoreSpace> {
+        Some(StoreSpace {
+            bytes: self.metrics.queue_bytes.get(),
+            max_bytes: self.max_bytes,
+            available_disk_bytes: u64::MAX,
+        })
+    }
+}
+
+/// Returns the stored queues of absent clients that share the memory and a store.
+fn absent_queues<const N: usize>(memory_bytes: usize, max_bytes: u64) -> [OutboundQueue; N] {
+    let budget = MemoryBudget::new(memory_bytes);
+    let journal = Arc::new(SizedJournal {
+        metrics: Arc::default(),
+        max_bytes,
+    });
+    [(); N].map(|()| {
+        let persister = Persister::new(Arc::<SizedJournal>::clone(&journal), Some(QUEUE_ID));
+        let metrics = Arc::clone(&journal.metrics);
+        let mut queue = OutboundQueue::new(
+            QueueLimits::default(),
+            metrics,
+            budget.queue_reservation(),
+            persister,
+        );
+        disconnect(&mut queue);
+        queue
+    })
+}
+
+/// Fills a queue and returns its length.
+fn fill(queue: &mut OutboundQueue) -> usize {
+    while queue.push(stored_copy(0), None).enqueued != EnqueueResult::Dropped {}
+    queue.unacked
+}
+
+#[test]
+fn stored_queue_is_limited_in_bytes() {
+    let [mut queue] = absent_queues(256 << 20, 1 << 30);
+    assert_eq!(fill(&mut queue), (8 << 20) / stored_copy(0).message.cost());
+}
+
+#[test]
+fn absent_client_leaves_memory_and_store_to_the_others() {
+    for (memory_bytes, store_bytes) in [(4 << 20, 1 << 30), (1 << 30, 1 << 20)] {
+        let [mut first, mut second] = absent_queues(memory_bytes, store_bytes);
+        let alone = fill(&mut first);
+        assert!((10_000..12_000).contains(&alone), "{alone}");
+        let beside = fill(&mut second);
+        assert!((1200..5000).contains(&beside), "{beside}");
+        drop(first.close());
+        assert_eq!(fill(&mut second), alone);
+    }
+}
+
+#[test]
+fn burst_for_an_absent_client_stays_in_memory_only_until_it_is_written() {
+    let [mut queue] = absent_queues(4 << 20, 1 << 30);
+    let topic = "t".repeat(10_000);
+    for _ in 0..150 {
+        assert_eq!(
+            push(&mut queue, QoS::AtLeastOnce, &topic),
+            EnqueueResult::Queued
+        );
+    }
+    for copy in queue.unsent.in_memory() {
+        copy.message
+            .store_as(|| crate::broker::session::message::ContentLocation::Inline);
+    }
+    queue.push(stored_copy(150), None);
+    assert!(queue.reservation.referenced <= FREE_BYTES);
 }

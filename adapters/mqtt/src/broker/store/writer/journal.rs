@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use weida_engine::BoxFuture;
+use weida_engine::store::StoreSpace;
 
 use super::{AwaitedBy, FULL, HEALTHY, READ_ONLY, StoreWriter, write_time};
 use crate::broker::session::message::Message;
@@ -167,6 +168,10 @@ impl Journal for StoreWriter {
             Some(value) => self.put_lazily(key, value, is_new),
             None => self.put(key, None, AwaitedBy::None, is_new),
         }
+    }
+
+    fn space(&self) -> Option<StoreSpace> {
+        self.store.space()
     }
 
     fn health(&self) -> StoreHealth {

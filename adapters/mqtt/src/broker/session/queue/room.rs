@@ -1,0 +1,73 @@
+//! Divides the store and the memory among the queues of stored sessions.
+//!
+//! By default such a queue has no message limit, and the byte limits of all queues together exceed
+//! the store. The longest queues therefore count as full first, while there is room for the others.
+
+use super::{MessageCopy, OutboundQueue};
+use crate::broker::session::PayloadReservation;
+
+/// With less of the store free, it refuses the messages of sessions itself.
+const FULL_PERCENT: u64 = 4;
+/// The part of the store that every absent client leaves free.
+const MIN_FREE_PERCENT: u64 = 5;
+/// The part of the store that the longest queues leave free.
+const MAX_FREE_PERCENT: u64 = 30;
+/// The free room is divided among at most this many absent clients, because most of a large fleet
+/// have nothing queued.
+const MAX_SHARES: u64 = 32;
+
+impl OutboundQueue {
+    fn grows_in_store(&self) -> bool {
+        self.limits.grows_in_store && self.persister.is_durable()
+    }
+
+    /// Returns whether a queue of `count` copies may take another one, within its byte limit.
+    pub(super) fn may_grow(&self, count: usize) -> bool {
+        let is_short = count < self.limits.messages;
+        if !self.grows_in_store() {
+            return is_short;
+        }
+        let is_flowing = count == 0 || (is_short && self.is_responsive());
+        (is_short || self.reservation.has_index_room()) && (is_flowing || !self.crowds_store())
+    }
+
+    /// Returns whether the queue has used its share of the store's free room.
+    fn crowds_store(&self) -> bool {
+        let Some(space) = self.persister.journal().space() else {
+            return false;
+        };
+        let below_limit = space.max_bytes.saturating_sub(space.bytes);
+        let free = below_limit.min(space.available_disk_bytes);
+        let percent = (space.bytes + free) / 100;
+        let shares = self.metrics.sessions_offline.get().clamp(1, MAX_SHARES);
+        let for_others = MIN_FREE_PERCENT * percent + self.unacked_bytes as u64 * shares;
+        // A full store refuses the publisher, which then keeps its message.
+        (FULL_PERCENT * percent..for_others.min(MAX_FREE_PERCENT * percent)).contains(&free)
+    }
+
+    /// Charges the copies beyond the length that every queue may have.
+    pub(super) fn update_index_usage(&mut self) {
+        if self.grows_in_store() {
+            let entries = self.unacked.saturating_sub(self.limits.messages);
+            self.reservation.set_index_entries(entries);
+        }
+    }
+
+    /// Reserves memory for a QoS 1 or 2 copy, and spills other copies if necessary.
+    pub(super) fn reserve_or_spill(&mut self, copy: &MessageCopy) -> Option<PayloadReservation> {
+        loop {
+            if let Some(reserved) = self.reservation.try_reserve(&copy.message) {
+                return Some(reserved);
+            }
+            if !self.spill_one() {
+                break;
+            }
+        }
+        // The copies of a burst can be spilled only after the next sync.
+        if self.persister.is_durable() {
+            self.reservation.try_reserve_spare(&copy.message)
+        } else {
+            None
+        }
+    }
+}
