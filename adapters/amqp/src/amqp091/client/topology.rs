@@ -282,6 +282,8 @@ impl Topology {
                 let mut kinds = ["fanout", "headers"].into_iter();
                 Ok(kinds.any(|kind| text.ends_with(&format!("but current is '{kind}'"))))
             }
+            // The broker is shutting down, which is no answer.
+            Err(error @ ClientError::Exception { code: 320, .. }) => Err(error),
             Ok(()) | Err(ClientError::Exception { .. }) => Ok(false),
             Err(error) => Err(error),
         }
