@@ -96,7 +96,11 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Exit {
             terminal::report(&report);
             match (code, &config) {
                 (Exit::Success, Some(config)) => {
-                    let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
+                    let mut lines: Vec<_> = config
+                        .routes
+                        .iter()
+                        .map(|route| guarantee::describe(route, &config.store))
+                        .collect();
                     lines.push(format!(
                         "{}: valid; {}",
                         input.file.display(),

@@ -148,6 +148,34 @@ fn check_prints_the_guarantee_of_each_route() {
 }
 
 #[test]
+fn check_says_where_messages_wait_and_how_many_bytes_fit() {
+    let folder = tempfile::tempdir().unwrap();
+    let topic = "from = { broker = 'plant', topic = 'a/#' }";
+    for (from, keys, expected) in [
+        (topic, "", "in the spool on disk (up to 9.2 MiB"),
+        (topic, "overflow = 'block'", "may discard them"),
+        (
+            "from = { broker = 'rabbit', queue = 'in' }",
+            "",
+            "wait at the source",
+        ),
+    ] {
+        let config = format!(
+            "broker = [{{ name = 'plant', url = 'mqtt://a' }}, {{ name = 'rabbit', url = 'amqp://b' }}]
+             store.max_bytes = '10MiB'
+             [[route]]
+             name = 'r'
+             to = {{ broker = 'rabbit', queue = 'out' }}
+             {from}
+             {keys}"
+        );
+        std::fs::write(folder.path().join("outage.toml"), config).unwrap();
+        let output = check(folder.path(), &["--config", "outage.toml"]);
+        assert!(stdout(&output).contains(expected), "{output:?}");
+    }
+}
+
+#[test]
 fn check_states_the_order_and_the_loss_of_an_amqp_1_0_route() {
     let folder = tempfile::tempdir().unwrap();
     for (to, may_discard) in [("queue", false), ("address", true)] {

@@ -1,13 +1,59 @@
-//! Formats the line that `check` prints for each route: its delivery guarantee and ordering.
+//! Formats what `check` prints for each route: its guarantee, and where its messages wait.
 
 use weida_engine::adapter::RouteSpec;
-use weida_engine::engine::Ordering;
+use weida_engine::engine::{Ordering, Overflow};
 use weida_engine::{AckOn, DeliveryClass};
 
-use crate::config::RouteConfig;
+use crate::config::{RouteConfig, StoreEngine, StoreSettings};
+use crate::monitor::approximate_size;
+use crate::storage::log::spool_capacity;
+
+/// Describes a route's guarantee and, on a second line, what an outage of its destination does.
+pub(in crate::cli) fn describe(config: &RouteConfig, store: &StoreSettings) -> String {
+    format!(
+        "{}\n  during an outage, {}",
+        guarantee(config),
+        outage(config, store)
+    )
+}
+
+fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
+    let settings = &spec.settings;
+    if spec.route.is_request {
+        return "requests fail after their timeout".to_owned();
+    }
+    if spec.sink.fan_out {
+        return "a subscriber that is away misses messages".to_owned();
+    }
+    let spool = || {
+        let place = match store.engine {
+            StoreEngine::Log => "on disk",
+            StoreEngine::Memory => "in memory",
+        };
+        let size = approximate_size(spool_capacity(store));
+        format!("messages wait in the spool {place} (up to {size} for all routes)")
+    };
+    let buffer = approximate_size(settings.buffer_bytes as u64);
+    let then = match settings.overflow {
+        Overflow::Spill => return spool(),
+        Overflow::Block if settings.spools_when_late && settings.keeps_received => return spool(),
+        Overflow::Block if settings.spools_when_late => {
+            return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
+        }
+        Overflow::Block if settings.source_is_queue => {
+            return "messages wait at the source, up to its own limits".to_owned();
+        }
+        Overflow::Block => "the source has to keep the rest, and may discard them",
+        Overflow::Reject => "further ones are rejected",
+        Overflow::DropNewest => "further ones are dropped",
+        Overflow::DropOldest => "then the oldest are dropped",
+    };
+    let count = settings.buffer_messages;
+    format!("up to {count} messages ({buffer}) wait in memory; {then}")
+}
 
 /// Describes the delivery guarantee and the ordering of a route.
-pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
+fn guarantee(config: &RouteConfig) -> String {
     let spec = &config.spec;
     let delivery = match spec.route.delivery {
         DeliveryClass::AtMostOnce => format!(
@@ -16,6 +62,10 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         ),
         DeliveryClass::AtLeastOnce => match spec.source.acks.reason() {
             Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
+            None if is_spooled_when_late(spec) => format!(
+                "at-least-once (the source is acknowledged after {}, or after it is spooled)",
+                ack_event(spec)
+            ),
             None => format!(
                 "at-least-once (the source is acknowledged after {})",
                 ack_event(spec)
@@ -43,6 +93,11 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         spec.route.name,
         ordering(config)
     )
+}
+
+fn is_spooled_when_late(spec: &RouteSpec) -> bool {
+    let settings = &spec.settings;
+    settings.spools_when_late || (settings.overflow == Overflow::Spill && !settings.store_first)
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {
