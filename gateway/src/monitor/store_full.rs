@@ -37,7 +37,7 @@ impl GatewayState {
     }
 }
 
-/// Returns whether one MQTT session, which is acknowledged in order, can feed both routes.
+/// Returns whether one session, which is acknowledged in order, can feed both routes.
 fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     let (Some(from), Some(other_from)) = (&route.from, &other.from) else {
         return false;
@@ -45,7 +45,7 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     // At a broker, a route that spills has a session of its own.
     let is_separate = from.section.has("broker")
         && [route.settings.overflow, other.settings.overflow].contains(&Overflow::Spill);
-    from.adapter.protocol == "mqtt" && from.instance == other_from.instance && !is_separate
+    route.source.needs_prompt_acks && from.instance == other_from.instance && !is_separate
 }
 
 fn describe(subject: &str, limit: StoreLimit, mut others: Vec<String>) -> String {
@@ -62,7 +62,7 @@ fn describe(subject: &str, limit: StoreLimit, mut others: Vec<String>) -> String
         String::new()
     } else {
         format!(
-            " Other routes wait too where they share its MQTT session: {}.",
+            " Other routes wait too where they share its session: {}.",
             others.join(", ")
         )
     };

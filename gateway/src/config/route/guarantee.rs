@@ -158,7 +158,7 @@ impl RouteDraft {
 
     /// Returns whether the route spools late messages although the file has no `overflow`.
     pub(super) fn spools_by_default(&self) -> bool {
-        // A NATS server confirms receipt, so an outage need not lose messages for its subjects either.
+        // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
         let is_confirmed = self.source.acks.is_yes() && self.sink.confirms >= Level::Receipt;
         self.source.needs_prompt_acks
             && is_confirmed

@@ -31,8 +31,8 @@ pub struct RouteOptions {
     /// The delivery guarantee. The default is the strongest that both the source and the
     /// destination support, and `check` prints it.
     pub delivery: Option<DeliveryClass>,
-    /// The policy for a new message when the buffer is full. By default, MQTT messages at QoS 1 and 2
-    /// go to the spool, a source without backpressure has `drop-newest`, and all others have `block`.
+    /// The policy for a new message when the buffer is full. By default, messages at QoS 1 and 2 go to
+    /// the spool, a source without backpressure has `drop-newest`, and all others have `block`.
     pub overflow: Option<Overflow>,
     /// Maximum payload size. The default is `limits.max_message_bytes`.
     pub max_message_bytes: Option<Size<1, GIB>>,
@@ -214,8 +214,8 @@ pub struct DeadLetterOptions {
     pub max_bytes: Size<KIB, { 64 * GIB }>,
     /// The policy when `max_messages` or `max_bytes` is reached. The default depends on the source.
     /// With a queue, the route waits. With a client, its message is rejected. With a broker
-    /// subscription or a spooled MQTT message, a dead letter of the topic that uses the most space is
-    /// evicted.
+    /// subscription or a spooled message at QoS 1 or 2, a dead letter of the topic that uses the most
+    /// space is evicted.
     pub on_full: Option<DeadLetterFullPolicy>,
     /// Maximum number of attempts for a request, or for a message that the consumers of a weida
     /// queue requeue. It also lowers the number of lost connections (four or eight) that make a

@@ -115,7 +115,7 @@ impl Fixture {
                 queue: QueueLimits::default(),
                 budget: MemoryBudget::new(1 << 30),
                 store_quota: None,
-                principal_limits: super::PrincipalLimits::NONE,
+                principal_limits: PrincipalLimits::NONE,
                 slots: SessionSlots::new(crate::broker::quota::Quota::with_limit(1)),
                 metrics: Arc::clone(&self.metrics),
                 router: Arc::<Router>::downgrade(&self.router),
