@@ -48,6 +48,7 @@ async fn start_site(url: &str, rest: &str) -> Gateway {
 name = "up"
 from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
+overflow = "block"
 {rest}
 "#
     )))

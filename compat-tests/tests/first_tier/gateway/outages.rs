@@ -18,6 +18,7 @@ async fn full_route_recovers_when_its_destination_returns() {
 name = "readings"
 from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
+overflow = "block"
 max_in_flight = 10
 buffer = {{ messages = 90 }}
 "##
