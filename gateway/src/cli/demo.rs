@@ -161,10 +161,14 @@ impl Demo {
         error
     }
 
-    /// Waits until every flow has delivered a message, and returns the first one of each.
+    /// Waits until every flow that is not paused has delivered a message, and returns the first ones.
     async fn samples(&self) -> Vec<Sample<'_>> {
         loop {
-            if let Some(samples) = self.flows.iter().map(Flow::sample).collect() {
+            let running = self
+                .flows
+                .iter()
+                .filter(|flow| !flow.is_paused(&self.state));
+            if let Some(samples) = running.map(Flow::sample).collect() {
                 return samples;
             }
             sleep(POLL_INTERVAL).await;
