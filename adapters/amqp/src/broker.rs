@@ -253,6 +253,7 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
         dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),
         initial_status: Some(NOT_CONNECTED),
+        loop_header: "x-weida-via or x_weida_via",
         ..SourceCaps::new(&AMQP)
     }
 }

@@ -93,6 +93,7 @@ impl Adapter for NatsAdapter {
             place: place(source.bucket.as_deref()),
             initial_status: Some(NOT_CONNECTED),
             reads_whole: Some("NATS message"),
+            loop_header: "Weida-Via",
             ..SourceCaps::new(&NATS)
         };
         if source.bucket.is_some() {

@@ -133,6 +133,7 @@ impl Adapter for WeidaAdapter {
         let caps = SourceCaps {
             node: check_address(&mut source.weida, binds, cx, out),
             has_peer_names: true,
+            loop_header: "extension 65",
             address: Some(source.weida.clone()),
             filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
             ..SourceCaps::new(&WEIDA)

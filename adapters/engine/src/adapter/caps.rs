@@ -165,6 +165,8 @@ pub struct SourceCaps {
     /// Whether the sender soon discards messages, or stops sending on all its topics, if it gets no
     /// acknowledgements. A route from such a source spools by default.
     pub needs_prompt_acks: bool,
+    /// The name of the header that carries a message's loop marks, for logs.
+    pub loop_header: &'static str,
     /// Whether an unacknowledged message is redelivered after a reconnect.
     pub redelivers: Support,
     /// Whether the source can pause receiving while the route is full, without losing messages.
@@ -247,6 +249,7 @@ impl SourceCaps {
             acks: Support::Yes,
             acks_in_order: false,
             needs_prompt_acks: false,
+            loop_header: "weida-via",
             redelivers: Support::Yes,
             backpressure: true,
             is_queue: false,

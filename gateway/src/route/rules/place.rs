@@ -121,7 +121,7 @@ impl PlaceMark {
     }
 }
 
-/// Encodes a protocol's initial. The versions of AMQP share it, because brokers pass the marks
+/// Encodes a protocol's initial. Its versions share that, because brokers pass the marks
 /// between them.
 fn protocol_bits(protocol: &str) -> u8 {
     protocol.bytes().next().unwrap_or_default() << KIND_MASK.count_ones()

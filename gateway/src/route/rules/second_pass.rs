@@ -24,14 +24,8 @@ pub(super) struct SecondPassLog {
 
 impl SecondPassLog {
     pub(super) fn new(config: &RouteConfig) -> Self {
-        let header = match config.from.as_ref().map(|from| from.adapter.protocol) {
-            Some("amqp091" | "amqp10") => "x-weida-via or x_weida_via",
-            Some("nats") => "Weida-Via",
-            Some("weida") => "extension 65",
-            _ => "weida-via",
-        };
         Self {
-            header,
+            header: config.source.loop_header,
             logged_at: Mutex::default(),
         }
     }
