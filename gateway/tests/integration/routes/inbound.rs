@@ -58,8 +58,8 @@ async fn pull_route_delivers_pushed_transfers() {
     assert_eq!(envelope.peer.and_then(|peer| peer.key()), Some(peer.key()));
     let remaining_lifetime = envelope.expires_at.unwrap() - envelope.received_at;
     assert_eq!(remaining_lifetime, Duration::from_secs(60));
-    // The route has added the gateway's own loop marker.
-    assert_eq!(envelope.via.len(), 1);
+    // The route has added the gateway's own loop marker, and the place that it writes to.
+    assert_eq!(envelope.via.len(), 2);
     delivery.settle(Outcome::Receipt);
     wait_for("the delivery to be counted", || {
         gateway.counters("down").delivered == 1
@@ -186,7 +186,7 @@ async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key()
         .unwrap();
     let theirs = sink.accept().await;
     let via = theirs.via.clone();
-    assert_eq!((via.len(), theirs.arrival_nanos()), (2, 7));
+    assert_eq!((via.len(), theirs.arrival_nanos()), (3, 7));
     let own_marker = via.as_slice()[1].0;
     pusher
         .send_with(marked(vec![&own_marker]), b"echo")
