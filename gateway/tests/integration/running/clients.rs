@@ -214,10 +214,14 @@ fn wait_for_limit(gateway: &BlockingGateway, key: &str) {
 
 #[test]
 fn one_address_gets_most_sessions_and_the_alarm_names_each_limit() {
-    for protocol in ["amqp10", "http", "mqtt"] {
+    // An HTTP connection ends after a request that no route takes.
+    let http_route = "[[broker]]\nname = 'away'\nurl = 'mqtt://127.0.0.1:1'\n\
+                      [[route]]\nname = 'r'\nfrom.listener = 'in'\nto.broker = 'away'\n\
+                      overflow = 'spill'";
+    for (protocol, route) in [("amqp10", ""), ("http", http_route), ("mqtt", "")] {
         let gateway = BlockingGateway::run(&format!(
             "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
-             auth = ['anonymous']\nmax_sessions = 4\n{TRUSTED_PROXY}\n\
+             auth = ['anonymous']\nmax_sessions = 4\n{TRUSTED_PROXY}\n{route}\n\
              [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['a']"
         ));
         let connect = |host| {
