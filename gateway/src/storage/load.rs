@@ -142,7 +142,8 @@ impl Persistence {
     pub(crate) fn full_queues(&self) -> BTreeMap<RouteId, StoreLimit> {
         let routes = self.routes.lock();
         (routes.stores.values())
-            .filter(|store| store.route.as_str().starts_with('/'))
+            // Such as `queue:/jobs`, which no route can have as its ID.
+            .filter(|store| store.route.as_str().contains(":/"))
             .filter_map(|store| Some((store.route.clone(), store.reached_limit()?)))
             .collect()
     }

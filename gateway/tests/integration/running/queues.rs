@@ -224,6 +224,7 @@ async fn full_store_refuses_producers_until_consumers_have_made_room() {
         assert!(confirmed <= 5);
     }
     assert_eq!(hub.queue(0)["messages"], confirmed);
+    wait_until(|| hub.gateway.has_alarm("store_full", "queue:/jobs"));
     let consumer = hub.consumer("/jobs").await;
     for _ in 0..confirmed {
         expect(&consumer, &payload).await.ack().await.unwrap();
