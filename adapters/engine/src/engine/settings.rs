@@ -12,6 +12,9 @@ use super::rate::{Rate, RateLimiter};
 /// of the size of its buffer.
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
 
+/// The most bytes in the spool writes of such a route.
+const MAX_OCCASIONAL_SPOOL_BYTES: usize = 8 << 20;
+
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteSettings {
@@ -137,7 +140,7 @@ impl RouteSettings {
         if overflow == Overflow::Spill {
             buffer_bytes
         } else {
-            buffer_bytes / OCCASIONAL_SPOOL_DIVISOR
+            (buffer_bytes / OCCASIONAL_SPOOL_DIVISOR).min(MAX_OCCASIONAL_SPOOL_BYTES)
         }
     }
 

@@ -12,7 +12,7 @@ use super::{
     SourceOptions, State,
 };
 use crate::engine::ack::{Ack, AckAction};
-use crate::engine::settings::{Overflow, RouteSettings};
+use crate::engine::settings::Overflow;
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 use crate::metrics::RetryCause;
 
@@ -261,11 +261,7 @@ impl RouteCore {
         }
 
         if let Some(reason) = self.spool_reason(Unspooled::Arriving(message, options), now) {
-            let max_bytes = RouteSettings::spool_write_bytes(
-                self.settings.buffer_bytes,
-                self.settings.overflow,
-            );
-            if !self.spool.has_capacity(size, max_bytes) {
+            if !self.spool.has_capacity(size, self.max_write_bytes()) {
                 return Admission::Wait;
             }
             return Admission::Spill(reason);

@@ -24,6 +24,7 @@ use super::keys::{Key, Queue};
 use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
+use crate::engine::settings::RouteSettings;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
@@ -258,6 +259,11 @@ impl RouteCore {
             || self.dead_letters.has_writes()
     }
 
+    /// Returns the memory that is set aside for writes to the spool.
+    pub(super) fn max_write_bytes(&self) -> usize {
+        RouteSettings::spool_write_bytes(self.settings.buffer_bytes, self.settings.overflow)
+    }
+
     /// Returns the next operation for the store.
     pub(crate) fn poll_store(&mut self) -> Option<StoreRequest> {
         let may_retry = self.spool.retry_at.is_none();
@@ -276,10 +282,14 @@ impl RouteCore {
             };
             let mut batch = Vec::new();
             let mut rows = Vec::new();
+            // The store encodes a copy of each row, and the whole buffer can become late at once.
+            let mut room = self.max_write_bytes().max(1);
             while rows.len() < limit
+                && room > 0
                 && let Some((seq, index)) = self.spool.unwritten.pop_first()
             {
                 if let Some(entry) = self.entries.get_live(seq, index) {
+                    room = room.saturating_sub(entry.size);
                     batch.push((seq, index));
                     rows.push((seq, Arc::clone(&entry.envelope)));
                 }
