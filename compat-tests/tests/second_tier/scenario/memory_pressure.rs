@@ -29,6 +29,7 @@ reconnect = {{ min = "10ms", max = "200ms" }}
 name = "out"
 from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ broker = "b" }}
+overflow = "block"
 buffer = {{ messages = 100000, bytes = "512MiB" }}
 [limits]
 memory_high = "160MiB"

@@ -65,10 +65,12 @@ async fn drain_ends_at_its_deadline_or_at_a_second_signal() {
     for twice in [false, true] {
         // Nothing listens at this address, so messages are never delivered.
         let unreachable = "weida://sha256:0000000000000000000000000000000000000000000000000000000000000000@127.0.0.1:9/in";
-        let text = configuration(unreachable).replace(
-            "data_dir = \"data\"",
-            "data_dir = \"data\"\ndrain_timeout = \"4s\"",
-        );
+        let text = configuration(unreachable)
+            .replace(
+                "data_dir = \"data\"",
+                "data_dir = \"data\"\ndrain_timeout = \"4s\"",
+            )
+            .replace("[[route]]", "[[route]]\noverflow = \"block\"");
         let mut gateway = Gateway::run(&text).await;
         let mut publisher = reconnecting_publisher(gateway.mqtt_port).await;
         gateway
