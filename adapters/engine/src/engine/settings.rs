@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::rate::{Rate, RateLimiter};
 
-/// A route that does not spill spools only messages that block others, so its writes get an eighth
-/// of the size of its buffer.
+/// A route that does not spill spools only acknowledged messages, whose source can wait for a write.
+/// Its writes therefore get an eighth of the size of its buffer.
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
 
 /// The most bytes in the spool writes of such a route.

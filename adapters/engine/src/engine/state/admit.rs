@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use super::spill::Unspooled;
 use super::spool::{SPOOL_AFTER, SpoolReason};
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
@@ -260,13 +259,16 @@ impl RouteCore {
             return Admission::Queue;
         }
 
-        if let Some(reason) = self.spool_reason(Unspooled::Arriving(message, options), now) {
+        // A message that is queued in memory would overtake the unread rows.
+        let is_spool_drained = self.spool.cursor == self.next_seq;
+        let can_queue = is_spool_drained && !is_held && self.has_capacity(size);
+        if let Some(reason) = self.reason_on_arrival(message, options, can_queue, now) {
             if !self.spool.has_capacity(size, self.max_write_bytes()) {
                 return Admission::Wait;
             }
             return Admission::Spill(reason);
         }
-        if self.can_queue(message, options) {
+        if can_queue {
             return Admission::Queue;
         }
         if self.spools_when_late() && message.envelope.at_most_once {
@@ -277,7 +279,7 @@ impl RouteCore {
         }
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.
-        if self.spool.cursor < self.next_seq && !self.is_expendable(&message.envelope) {
+        if !is_spool_drained && !self.is_expendable(&message.envelope) {
             return Admission::Wait;
         }
         self.apply_overflow(size, now)
@@ -300,14 +302,6 @@ impl RouteCore {
             return Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
         }
         Admission::Wait
-    }
-
-    /// Returns whether a message can be queued in memory now.
-    pub(super) fn can_queue(&self, message: &PendingMessage, options: SourceOptions) -> bool {
-        // It would overtake any unread rows.
-        self.spool.cursor == self.next_seq
-            && !self.holds_back(options)
-            && self.has_capacity(message.size + ENTRY_OVERHEAD)
     }
 
     /// Returns whether the route is stopped for a source with these options.

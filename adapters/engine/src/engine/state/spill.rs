@@ -6,8 +6,9 @@
 //! | [`Late`](SpoolReason::Late) | it is not delivered promptly, and its source must not wait |
 //! | [`BlocksOthers`](SpoolReason::BlocksOthers) | its ordering key holds up other keys |
 //!
-//! Three events write messages without asking: a [spool lock](super::spool_lock), a
-//! [report's interval](super::report), and a [stall](super::timers) of fifteen minutes.
+//! Some events write messages without asking: a [spool lock](super::spool_lock), a
+//! [report's interval](super::report), a [stall](super::timers) of fifteen minutes, and a shutdown
+//! with [parked](super::park) messages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,27 +23,78 @@ use crate::engine::settings::Overflow;
 /// The usual time of a synced write. The spool cannot relieve a source of a faster destination.
 const WRITE_TIME: Duration = Duration::from_millis(20);
 
-/// A message that is not on disk.
-#[derive(Clone, Copy)]
-pub(super) enum Unspooled<'a> {
-    /// The next message of a source with these options.
-    Arriving(&'a PendingMessage, SourceOptions),
-    /// A message in memory, and the route's [unanswered keys](RouteCore::unanswered_keys).
-    Admitted(&'a Entry, &'a BTreeSet<u64>),
+/// The facts that decide whether a message moves to disk.
+#[derive(Debug, Clone, Copy)]
+struct Situation {
+    /// Waiting would harm the message's source, or lose the message.
+    must_not_wait: bool,
+    /// The message cannot be delivered promptly.
+    is_late: bool,
+    /// The message takes room that other keys need, in the buffer or in its source's window.
+    blocks_others: bool,
 }
 
 impl RouteCore {
     /// Returns why a message has to be written to the spool now, or `None` if it need not be.
-    #[inline]
-    pub(super) fn spool_reason(&self, message: Unspooled<'_>, now: Instant) -> Option<SpoolReason> {
+    fn spool_reason(&self, message: Situation) -> Option<SpoolReason> {
+        let spills = self.settings.overflow == Overflow::Spill;
         if !self.spool.exists {
-            return None;
+            None
+        } else if message.is_late && (spills || message.must_not_wait) {
+            Some(SpoolReason::Late)
+        } else if message.blocks_others {
+            Some(SpoolReason::BlocksOthers)
+        } else {
+            None
         }
-        if self.source_must_not_wait(message) && self.is_late(message, now) {
-            return Some(SpoolReason::Late);
-        }
-        self.blocks_others(message)
-            .then_some(SpoolReason::BlocksOthers)
+    }
+
+    /// Applies the rule to the next message of a source. `can_queue` is whether memory can take it.
+    #[inline]
+    pub(super) fn reason_on_arrival(
+        &self,
+        message: &PendingMessage,
+        options: SourceOptions,
+        can_queue: bool,
+        now: Instant,
+    ) -> Option<SpoolReason> {
+        let spooled_key = self.spooled_key(message);
+        // Any other policy is applied instead of waiting.
+        let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
+        self.spool_reason(Situation {
+            must_not_wait: would_wait
+                && self.source_asks_to_spool(message, options)
+                && !self.is_expendable(&message.envelope),
+            is_late: !can_queue
+                || !self.is_connected()
+                || self.spool.is_behind(now)
+                || spooled_key.is_some()
+                || self.settings.store_first,
+            blocks_others: spooled_key.is_some_and(|key| self.may_spool_key(key)),
+        })
+    }
+
+    /// Applies the rule to a message in memory.
+    fn reason_in_memory(
+        &self,
+        entry: &Entry,
+        unanswered: &BTreeSet<u64>,
+        now: Instant,
+    ) -> Option<SpoolReason> {
+        let settings = &self.settings;
+        let asks = |(id, _)| self.sources[id].options.spool_when_slow;
+        let source_asks = settings.overflow == Overflow::Block && entry.source.is_some_and(asks);
+        let would_be_lost = self.phase == Phase::Draining && !entry.envelope.redeliverable;
+        let key = self.keys.table.get(&entry.key);
+        let blocks_others = key.is_some_and(Key::blocks_others)
+            || unanswered.contains(&entry.key)
+            || entry.is_exempt_from_limits;
+        self.spool_reason(Situation {
+            must_not_wait: settings.can_spool
+                && (settings.spools_when_late || source_asks || would_be_lost),
+            is_late: !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now,
+            blocks_others: settings.can_spool && blocks_others,
+        })
     }
 
     /// Returns whether the setting `spools_when_late` is in effect.
@@ -53,61 +105,6 @@ impl RouteCore {
     /// Returns whether the spool takes the late messages of every source.
     pub(super) fn relieves_sources(&self) -> bool {
         self.settings.overflow == Overflow::Spill || self.spools_when_late()
-    }
-
-    /// Returns whether the spool takes the message if it is late.
-    fn source_must_not_wait(&self, message: Unspooled<'_>) -> bool {
-        let spills = self.settings.overflow == Overflow::Spill;
-        // Any other policy is applied instead of waiting.
-        let blocks = self.settings.overflow == Overflow::Block;
-        match message {
-            Unspooled::Arriving(message, options) => {
-                let is_asked = self.source_asks_to_spool(message, options)
-                    && (blocks || self.holds_back(options));
-                spills || (is_asked && !self.is_expendable(&message.envelope))
-            }
-            Unspooled::Admitted(entry, _) => {
-                let asks = |(id, _)| self.sources[id].options.spool_when_slow;
-                let is_asked =
-                    self.spools_when_late() || (blocks && entry.source.is_some_and(asks));
-                let would_be_lost = self.phase == Phase::Draining && !entry.envelope.redeliverable;
-                spills || (self.settings.can_spool && (is_asked || would_be_lost))
-            }
-        }
-    }
-
-    /// Returns whether the message cannot be delivered promptly.
-    fn is_late(&self, message: Unspooled<'_>, now: Instant) -> bool {
-        if !self.is_connected() {
-            return true;
-        }
-        match message {
-            Unspooled::Arriving(message, options) => {
-                self.settings.store_first
-                    || self.spool.is_behind(now)
-                    || !self.can_queue(message, options)
-                    || self.spooled_key(message).is_some()
-            }
-            Unspooled::Admitted(entry, _) => entry.admitted_at + SPOOL_AFTER <= now,
-        }
-    }
-
-    /// Returns whether the message would take room that other keys need, in the route's buffer or in
-    /// its source's window.
-    fn blocks_others(&self, message: Unspooled<'_>) -> bool {
-        match message {
-            Unspooled::Arriving(message, _) => {
-                let key = self.spooled_key(message);
-                key.is_some_and(|key| self.may_spool_key(key))
-            }
-            Unspooled::Admitted(entry, unanswered) => {
-                let key = self.keys.table.get(&entry.key);
-                self.settings.can_spool
-                    && (key.is_some_and(Key::blocks_others)
-                        || unanswered.contains(&entry.key)
-                        || entry.is_exempt_from_limits)
-            }
-        }
     }
 
     /// Returns whether the message may enter the spool whatever `overflow` is, and even while the
@@ -145,8 +142,7 @@ impl RouteCore {
         self.check_if_behind(now);
         let unanswered = self.unanswered_keys(now);
         let needs_row = |entry: &Entry| {
-            let message = Unspooled::Admitted(entry, &unanswered);
-            self.may_get_row(entry) && self.spool_reason(message, now).is_some()
+            self.may_get_row(entry) && self.reason_in_memory(entry, &unanswered, now).is_some()
         };
         for index in self.select(needs_row) {
             self.request_row(index);
