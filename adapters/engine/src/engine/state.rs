@@ -254,9 +254,9 @@ struct Entry {
     accepted: Option<Box<Confirmation>>,
     /// Whether the message has been accepted ahead of an earlier one of its key.
     has_overtaken: bool,
-    /// Whether the row exists only because of [`report`], so that it is no reason to wait for a
-    /// subscriber.
-    has_row_for_report: bool,
+    /// Whether the row exists only because of [`report`] or to relieve the source, so that it is no
+    /// reason to wait for a subscriber.
+    has_incidental_row: bool,
     admitted_at: Instant,
     sent_at: Option<Instant>,
     /// The value of the route's `RouteClock` at admission.
@@ -591,7 +591,7 @@ impl RouteCore {
             order: SendOrder::default(),
             accepted: None,
             has_overtaken: false,
-            has_row_for_report: false,
+            has_incidental_row: false,
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,

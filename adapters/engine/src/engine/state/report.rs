@@ -182,7 +182,7 @@ impl RouteCore {
             for (seq, index) in needs_rows {
                 let entry = self.entries.get_live(seq, index);
                 if entry.is_some_and(|entry| self.may_get_row(entry)) {
-                    self.entries[index].has_row_for_report = true;
+                    self.entries[index].has_incidental_row = true;
                     self.request_row(index);
                 }
             }

@@ -103,7 +103,7 @@ impl RouteCore {
         // No subscriber is normal for a live publication. But a message that was spooled, or that a
         // subscriber may have left unacknowledged, waits for one (`docs/guides/delivery.md`).
         let is_spooled =
-            entry.row != Row::None && !entry.has_row_for_report && !entry.envelope.is_live;
+            entry.row != Row::None && !entry.has_incidental_row && !entry.envelope.is_live;
         let must_deliver = (is_spooled || entry.retried) && !self.is_at_most_once(&entry.envelope);
         match self.settings.on_unroutable {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),

@@ -220,13 +220,37 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         // The default spool changes where a message waits, but not whether it waits for a subscriber.
         if self.settings.spools_when_late
-            && entry.sent_at.is_none()
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {
-            Arc::make_mut(&mut entry.envelope).is_live = true;
+            entry.has_incidental_row = true;
+            // After a restart, a message that a subscriber may have received waits for one.
+            if entry.sent_at.is_none() {
+                Arc::make_mut(&mut entry.envelope).is_live = true;
+            }
         }
         entry.row = Row::Pending;
         self.spool.unwritten.insert((entry.seq, index));
+    }
+
+    /// Writes the rows of live messages again once a subscriber has left them unacknowledged, so that
+    /// they wait for one after a restart too.
+    pub(super) fn keep_unacknowledged(&mut self, now: Instant) {
+        if self.sink.has_consumers.is_none() {
+            return;
+        }
+        let is_unacknowledged = |entry: &Entry| {
+            let is_late = entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now);
+            entry.envelope.is_live
+                && entry.row == Row::Written
+                && entry.state != State::DeadLettering
+                && (entry.retried || is_late)
+        };
+        for index in self.select(is_unacknowledged) {
+            let entry = &mut self.entries[index];
+            entry.has_incidental_row = true;
+            Arc::make_mut(&mut entry.envelope).is_live = false;
+            self.spool.unwritten.insert((entry.seq, index));
+        }
     }
 
     pub(crate) const fn spooled_bytes(&self) -> u64 {

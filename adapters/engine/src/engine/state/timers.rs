@@ -137,6 +137,7 @@ impl RouteCore {
         }
         if self.settings.requests.is_none() {
             self.spool_waiting(now);
+            self.keep_unacknowledged(now);
             self.unload_waiting(now);
             self.shed_waiting(now);
             self.evict_unroutable(now);

@@ -101,6 +101,41 @@ async fn spool_does_not_make_a_publication_wait_for_a_subscriber() {
     assert_eq!(route.accept_all().await, [0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn burst_without_a_subscriber_is_filtered() {
+    let mut route = default_route(Arc::default());
+    route.send("a", [0]);
+    let first = route.take().await;
+    route.send("a", 1..40);
+    assert_eq!(route.acks().await.len(), 40);
+    let no_subscriber = Outcome::Dropped(DropCause::NoSubscriber);
+    route.sink.complete([(first[0].id, no_subscriber.clone())]);
+    for _ in 0..40 {
+        route.complete_next(no_subscriber.clone()).await;
+    }
+    assert_eq!(route.engine.counters().filtered, 40);
+}
+
+#[tokio::test(start_paused = true)]
+async fn spooled_message_that_a_subscriber_left_waits_after_a_restart() {
+    let mut route = default_route(Arc::default());
+    route.sink.set_has_consumers(true);
+    route.engine.set_paused(true);
+    route.send("a", [1]);
+    assert_eq!(route.acks().await.len(), 1);
+    route.engine.set_paused(false);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1]);
+    sleep(SECOND).await;
+
+    let store = Arc::clone(&route.store);
+    drop(route);
+    let mut route = default_route(store);
+    route
+        .complete_next(Outcome::Dropped(DropCause::NoSubscriber))
+        .await;
+    assert_eq!(route.accept_all().await, [1]);
+}
+
 impl Route {
     /// Creates a route with room for three dead letters.
     async fn with_few_dead_letters() -> Self {
