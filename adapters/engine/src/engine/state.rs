@@ -500,11 +500,14 @@ impl RouteCore {
 
     /// Returns the number of messages that closing the route would interrupt or lose.
     pub(crate) fn unfinished(&self) -> usize {
-        let is_safe = |entry: &Entry| entry.row == Row::Written && entry.state == State::Queued;
-        let entries = self.entries.iter().filter(|(_, entry)| !is_safe(entry));
-        // Waiting would not get a parked message delivered.
-        let count = entries.count().saturating_sub(self.parked.queue.len());
-        count.max(self.open_requests.count())
+        let is_at_rest = |entry: &Entry| match entry.row {
+            Row::Written => entry.state == State::Queued,
+            Row::Pending => false,
+            // Waiting would not get a parked message delivered.
+            Row::None => self.parked.queue.get(entry.seq).is_some(),
+        };
+        let entries = self.entries.iter().filter(|(_, entry)| !is_at_rest(entry));
+        entries.count().max(self.open_requests.count())
     }
 
     pub(crate) fn counters(&self) -> Counters {

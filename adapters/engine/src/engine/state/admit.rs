@@ -288,14 +288,15 @@ impl RouteCore {
     /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
     /// It waits as on a route that blocks, unless that would keep those from the spool.
     fn make_way(&self, message: &PendingMessage, now: Instant) -> Admission {
-        // The messages behind a part are still in the splitter.
-        let is_in_the_way = self.sources.has_reliable_backlog() || message.envelope.is_part;
         let has_rows = self.spool.messages > 0 || !self.spool.spilling.is_empty();
+        let is_running = self.is_connected() && !self.is_stopped();
+        // The messages behind a part are still in the splitter, and may need the spool.
+        let is_in_the_way = self.sources.has_reliable_backlog()
+            || (message.envelope.is_part && (has_rows || !is_running));
         if (is_in_the_way || has_rows) && self.can_park(message) {
             return Admission::Park;
         }
-        let may_get_room = self.is_connected()
-            && !self.is_stopped()
+        let may_get_room = is_running
             && !self.spool.is_behind(now)
             && now < message.envelope.received_at + SPOOL_AFTER;
         if is_in_the_way && !may_get_room {

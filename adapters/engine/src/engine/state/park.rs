@@ -7,7 +7,7 @@
 use tokio::time::Instant;
 
 use super::keys::Queue;
-use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore};
+use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore, Row};
 
 /// The parked entries. They count toward the bytes of the route's buffer, but not its messages.
 #[derive(Debug, Default)]
@@ -59,16 +59,19 @@ impl RouteCore {
         if self.controls.paused {
             return;
         }
-        // The spool is no longer read, and the messages would be lost.
-        if self.phase == Phase::Draining && self.is_connected() {
-            self.unpark_before(self.next_seq, now);
-        }
         while let Some((seq, _)) = self.parked.queue.front()
             && seq == self.spool.cursor
             && self.free_slots() > 0
         {
             self.spool.cursor += 1;
             self.unpark_before(self.spool.cursor, now);
+        }
+        // The spool is no longer read, so a row is the only way to keep a place in line.
+        if self.phase == Phase::Draining && self.is_connected() {
+            let lacks_row = |index: &usize| self.entries[*index].row == Row::None;
+            for index in Vec::from_iter(self.parked.queue.indices().filter(lacks_row)) {
+                self.request_row(index);
+            }
         }
     }
 }

@@ -440,6 +440,10 @@ impl RouteCore {
             self.dead_letters.set_spooled(seq);
             let entry = &self.entries[index];
             if entry.state != State::Spilling {
+                // The reader will load the row, unless it is passing that number right now.
+                if matches!(self.spool.reading, Reading::Idle) && self.remove_parked(index) {
+                    self.unload(index);
+                }
                 continue;
             }
             // If the message is next in line, keep it in memory instead of reading it back.

@@ -67,6 +67,21 @@ async fn at_most_once_messages_stay_in_memory_and_in_line() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shutdown_keeps_at_most_once_messages_behind_the_spool() {
+    let mut route = default_route(Arc::default());
+    route.send("a", 0..30);
+    route.send_at_most_once("a", 30);
+    route.acks().await;
+    route.engine.drain();
+    let mut arrived = route.accept_all().await;
+
+    let store = Arc::clone(&route.store);
+    drop(route);
+    arrived.extend(default_route(store).accept_all().await);
+    assert_eq!(arrived, Vec::from_iter(0..=30));
+}
+
+#[tokio::test(start_paused = true)]
 async fn at_most_once_messages_alone_wait_at_their_source() {
     let mut route = default_route(Arc::default());
     route.sink.set_state(disconnected());
