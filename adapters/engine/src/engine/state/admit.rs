@@ -385,9 +385,11 @@ impl RouteCore {
     /// Returns how many more messages fit into memory.
     pub(super) fn free_slots(&self) -> usize {
         let settings = &self.settings;
+        // Each denied key keeps its first message in memory, and a whole fleet can be denied.
         let limit = settings
             .buffer_messages
-            .saturating_add(settings.max_in_flight);
+            .saturating_add(settings.max_in_flight)
+            .saturating_add(self.keys.denied);
         let limit = self
             .controls
             .memory_limit

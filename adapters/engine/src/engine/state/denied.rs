@@ -7,6 +7,7 @@
 use tokio::time::Instant;
 
 use super::key_state::{Wait, WaitCause};
+use super::keys::Key;
 use super::spool::MAX_SKIPPED;
 use super::{RouteCore, Row};
 use crate::engine::settings::DeadLetterTarget;
@@ -52,17 +53,21 @@ impl RouteCore {
 
     /// Returns whether the spool is full, or cannot pass more waiting messages to reach others.
     fn spool_needs_room(&self) -> bool {
-        // Each waiting key keeps its first message in memory.
+        // The first messages of the waiting keys can use up the buffer's bytes.
         let in_memory = self.entries.len() - self.spool.spilling.len() - self.parked.queue.len();
-        let has_too_many_keys = self.keys.table.len() >= in_memory && self.is_full();
+        let has_too_many_keys =
+            self.keys.table.len() >= in_memory && self.free_slots() > 0 && self.is_full();
         let blocks_reader = self.keys.skipped >= NEARLY_MAX_SKIPPED || has_too_many_keys;
         self.spool.is_failing() || (blocks_reader && self.keys.other_keys_delivering)
     }
 
-    /// Retries the oldest denied message now if its room is needed. It is given up only after
-    /// another denial, because the set-up may have been repaired.
-    pub(super) fn retry_denied_for_room(&mut self, now: Instant) {
-        if self.spool_needs_room()
+    /// Counts the denied keys, and retries the oldest message now if its room is needed. It is given
+    /// up only after another denial, because the set-up may have been repaired.
+    pub(super) fn review_denied(&mut self, now: Instant) {
+        let waits = self.keys.table.values().filter_map(Key::wait);
+        self.keys.denied = waits.filter(|wait| wait.cause == WaitCause::Denied).count();
+        if self.keys.denied > 0
+            && self.spool_needs_room()
             && let Some((key_id, _)) = self.oldest_denied()
         {
             self.retry_key_now(key_id, now);

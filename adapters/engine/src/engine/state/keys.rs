@@ -86,6 +86,8 @@ pub(super) struct Keys {
     pub(super) timers: BTreeSet<(Instant, u64)>,
     /// Keys that need their skipped rows read from the spool, ordered by the first such row.
     pub(super) needs_refill: BTreeSet<(u64, u64)>,
+    /// The number of [denied](super::denied) keys at the last tick.
+    pub(super) denied: usize,
     /// The number of skipped rows of all keys.
     pub(super) skipped: usize,
     /// Whether a message of a key without a backoff has been delivered since `table` was last

@@ -141,7 +141,7 @@ impl RouteCore {
             self.unload_waiting(now);
             self.shed_waiting(now);
             self.evict_unroutable(now);
-            self.retry_denied_for_room(now);
+            self.review_denied(now);
         }
         self.update_suspension(now);
     }

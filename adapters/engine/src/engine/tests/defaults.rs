@@ -240,6 +240,18 @@ async fn many_denied_messages_or_topics_do_not_stop_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn more_denied_topics_than_the_buffer_has_slots_are_all_kept() {
+    let mut route = Route::with_few_dead_letters().await;
+    for number in 0..40 {
+        route.send(&format!("bad{number}"), [number]);
+    }
+    route.send("good", 100..140);
+    assert_eq!(route.refuse_for(60, DENIED).await, Vec::from_iter(100..140));
+    assert_eq!(route.dead_numbers(), [0, 1, 2]);
+    assert_eq!(route.accept_all().await.len(), 37);
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_that_is_at_fault_does_not_wait_for_room() {
     let mut route = Route::with_few_dead_letters().await;
     route.send("bad", 0..10);
