@@ -7,7 +7,9 @@ use weida_testkit::relay::Direction;
 use weida_testkit::{TcpRelay, free_address};
 use weida_zmq::{Context, PullSocket, PushSocket};
 
-use crate::common::brokers::{accept_mqtt, publish, start_with_broker, start_with_destination};
+use crate::common::brokers::{
+    accept_mqtt, configure_with_broker, publish, start_with_broker, start_with_destination,
+};
 use crate::common::running::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
 #[test]
@@ -20,7 +22,9 @@ fn strict_start_fails_if_a_broker_is_unreachable() {
 
 #[test]
 fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
-    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
+    let (mut gateway, socket) = configure_with_broker("drain_timeout = '2s'", "");
+    gateway.edit("name = 'out'", "name = 'out'\noverflow = 'block'");
+    gateway.start();
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     client.publish();
