@@ -48,7 +48,6 @@ async fn start_site(url: &str, rest: &str) -> Gateway {
 name = "up"
 from = {{ listener = "mqtt", topic = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
-overflow = "block"
 {rest}
 "#
     )))
@@ -58,7 +57,7 @@ overflow = "block"
 #[tokio::test(flavor = "multi_thread")]
 async fn publisher_is_acknowledged_only_after_the_remote_subscriber() {
     let remote = start_hub().await;
-    let local = start_site(&format!("{}/in", remote.weida), "").await;
+    let local = start_site(&format!("{}/in", remote.weida), "overflow = 'block'").await;
     let mut subscriber = Client::connect(remote.mqtt_port, "display").await;
     subscriber.subscribe("plant/#").await;
     let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
@@ -144,7 +143,7 @@ async fn messages_that_the_hub_holds_survive_its_restart() {
         &hub_config(&free_address().to_string(), "peer:*"),
     )
     .await;
-    let local = start_site(&format!("{}/in", remote.weida), "").await;
+    let local = start_site(&format!("{}/in", remote.weida), "overflow = 'block'").await;
     let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
     for number in 1..=5 {
         publisher

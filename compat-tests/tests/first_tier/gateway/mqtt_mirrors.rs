@@ -67,7 +67,8 @@ async fn broker_behind_another_gateway_gets_the_retained_messages_again() {
         ALL_OF_LISTENER,
         &format!("weida = '{}/in'", hub.weida),
     );
-    let site = Gateway::run(&base_config(&push)).await;
+    // A PUBACK then means that the first broker has the message.
+    let site = Gateway::run(&base_config(&(push + "\noverflow = 'block'\n"))).await;
     let mut device = Client::connect(site.mqtt_port).await;
     for (topic, payload, retain) in [
         ("a", "1", true),
