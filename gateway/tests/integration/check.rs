@@ -161,7 +161,8 @@ fn check_says_where_messages_wait_and_how_many_bytes_fit() {
         ),
     ] {
         let config = format!(
-            "broker = [{{ name = 'plant', url = 'mqtt://a' }}, {{ name = 'rabbit', url = 'amqp://b' }}]
+            "broker = [{{ name = 'plant', url = 'mqtt://localhost' }},
+                       {{ name = 'rabbit', url = 'amqp://localhost' }}]
              store.max_bytes = '10MiB'
              [[route]]
              name = 'r'
