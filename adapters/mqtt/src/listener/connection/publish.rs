@@ -150,11 +150,7 @@ impl ConnectionDriver {
     }
 
     /// Checks the ACL, the payload format and the size, and removes reserved properties.
-    fn validate(
-        &mut self,
-        publish: &mut Publish,
-        is_skipped: bool,
-    ) -> Result<(), PublishRejection> {
+    fn validate(&self, publish: &mut Publish, is_skipped: bool) -> Result<(), PublishRejection> {
         let access = self.client_handle.access();
         let is_allowed = access.may_publish(&publish.topic)
             && (!publish.retain || access.may_retain(&publish.topic));

@@ -210,7 +210,7 @@ impl<'a> ReceivingLink<'a> {
     }
 
     /// Reports a delivery that this link will never settle. See [`unread`].
-    fn leave_at_broker(&mut self, bytes: usize) {
+    fn leave_at_broker(&self, bytes: usize) {
         let route = &self.reader.config.route.name;
         let reason = unread::left_at_broker(bytes);
         warn!(%route, reason, "message is undeliverable");
