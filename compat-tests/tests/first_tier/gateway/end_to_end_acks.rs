@@ -203,5 +203,7 @@ async fn command_line_sink_acknowledges_a_default_route() {
         let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
         publisher.send(&publish("plant/7", 1, b"21.5")).await;
         publisher.expect_bytes(&puback(1)).await;
+        let delivered = r#"weida_gateway_route_delivered_total{route="up"}"#;
+        local.wait_for_metric(delivered, 1.0).await;
     }
 }
