@@ -218,7 +218,7 @@ async fn disabled_route_shows_its_stored_messages() {
 
 #[tokio::test]
 async fn publish_reports_the_outcome_of_a_message() {
-    let gateway = Operator::start(ROUTE).await;
+    let gateway = Operator::start(&format!("{ROUTE}overflow = 'block'")).await;
     gateway.assert_output(
         "publish up --topic plant/a --wait 15s",
         1,
@@ -269,7 +269,7 @@ overflow = "spill"
 
 #[tokio::test]
 async fn tap_continues_after_a_reload_and_ends_with_its_route() {
-    let gateway = Operator::start(ROUTE).await;
+    let gateway = Operator::start(&format!("{ROUTE}overflow = 'block'")).await;
     let mut command = gateway.command("tap up --topic plant/a");
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut tap = command.spawn().unwrap();
@@ -287,7 +287,7 @@ async fn tap_continues_after_a_reload_and_ends_with_its_route() {
         expect(&mut messages, phrase);
     }
 
-    gateway.configure(&ROUTE.replace("site/", "hall/"));
+    gateway.configure(&(ROUTE.replace("site/", "hall/") + "overflow = 'block'"));
     gateway.assert_output("reload", 0, "route.up");
     expect(&mut notes, "reloaded");
     expect(&mut notes, "tapping up");
@@ -320,7 +320,7 @@ async fn sessions_lists_and_disconnects_clients() {
 
 #[tokio::test]
 async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
-    let mut gateway = Operator::start(ROUTE).await;
+    let mut gateway = Operator::start(&format!("{ROUTE}overflow = 'block'")).await;
     assert_response(
         &mut gateway.connect(),
         b"\x32\x0c\x00\x07plant/a\x00\x01x",

@@ -86,6 +86,7 @@ name = "unread"
 from = { listener = "mqtt", topic = "letters" }
 to = { listener = "mqtt", topic = "inbox" }
 on_unroutable = "dead-letter"
+overflow = "block"
 
 [[route]]
 name = "jobs"

@@ -16,6 +16,7 @@ async fn number_of_metric_series_does_not_grow() {
 name = "readings"
 from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
+overflow = "block"
 "##
     ));
     let gateway = Gateway::run(&text).await;

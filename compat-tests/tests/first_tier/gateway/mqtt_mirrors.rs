@@ -28,6 +28,7 @@ async fn two_way_bridge_restores_an_empty_broker_without_echoes_or_old_values() 
         let mut broker = empty_broker(port).await;
         let tables = broker_table(port, version)
             + &route("out", ALL_OF_LISTENER, "broker = 'b'")
+            + "overflow = 'block'\n"
             + &route("in", "broker = 'b', topic = '#'", LISTENER);
         let relay = weida_testkit::TcpRelay::start(([127, 0, 0, 1], port).into(), 1);
         let relay = relay.await.unwrap();
@@ -127,7 +128,8 @@ async fn restart_of_the_gateway_forwards_only_the_values_that_have_changed() {
     let _brokers = [empty_broker(source).await, empty_broker(mirror).await];
     let tables = broker_table(source, "5")
         + &broker_table(mirror, "5").replace("'b'", "'mirror'")
-        + &route("all", "broker = 'b', topic = '#'", "broker = 'mirror'");
+        + &route("all", "broker = 'b', topic = '#'", "broker = 'mirror'")
+        + "overflow = 'block'\n";
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
     retain(source, "command", "toggle").await;
     let mut reader = converge(mirror, &[("command", "toggle")]).await;
@@ -149,6 +151,7 @@ async fn two_way_bridge_forwards_a_value_that_changed_while_it_was_stopped() {
     let _broker = empty_broker(port).await;
     let tables = broker_table(port, "5")
         + &route("out", ALL_OF_LISTENER, "broker = 'b'")
+        + "overflow = 'block'\n"
         + &route("in", "broker = 'b', topic = '#'", LISTENER);
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
     retain(gateway.mqtt_port, "mode", "old").await;

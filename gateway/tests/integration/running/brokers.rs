@@ -7,7 +7,7 @@ use weida_testkit::free_address;
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
 use crate::common::brokers::{
-    accept_mqtt, ack_publish, publish, start_with_broker, start_with_destination,
+    accept_mqtt, ack_publish, publish, start_with_broker, start_with_destination, with_route_keys,
 };
 use crate::common::running::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
@@ -54,7 +54,7 @@ fn readiness_depends_on_brokers_as_configured() {
 
 #[test]
 fn route_is_failing_when_its_broker_rejects_a_message() {
-    let (gateway, socket) = start_with_broker("", "");
+    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     let mut state_after = |reason: u8| {
@@ -80,7 +80,7 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
 
 #[test]
 fn renamed_route_keeps_its_message_in_flight() {
-    let (gateway, socket) = start_with_broker("drain_timeout = '1h'", "");
+    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
     // The reload replaces this connection.
     let _unanswered = socket.accept().unwrap();
     let mut client = gateway.client("a");

@@ -72,7 +72,8 @@ fn header_rules_and_deny_lists_hold_in_any_spelling() {
     let gateway = BlockingGateway::run(&format!(
         "{MQTT}[[acl]]\nprincipals = ['anonymous']\ndeny_publish = ['admin/#']\n\
          [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
-         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in/#' }}\n\
+         [[route]]\nname = 'r'\noverflow = 'block'\n\
+         from = {{ listener = 'mqtt', topic = 'in/#' }}\n\
          to = {{ broker = 'hook', path = '/{{rest}}' }}\nheaders.compute.X-User = 'principal'\n\
          headers.set.X-Tenant = 'shop'\nheaders.remove = ['X-Admin', 'X-Internal-*']",
         server.local_addr().unwrap()

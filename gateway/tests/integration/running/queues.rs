@@ -185,7 +185,7 @@ async fn gateway_consumes_a_remote_queue_and_leaves_it_while_paused() {
         "[[route]]\nname = 'down'\nfrom = {{ weida = '{0}/jobs', pattern = 'queue' }}
         to = {{ weida = '/local', pattern = 'queue' }}
         [[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = '#' }}
-        to = {{ weida = '{0}/jobs' }}\n{MQTT}",
+        to = {{ weida = '{0}/jobs' }}\noverflow = 'block'\n{MQTT}",
         hub.url
     ));
     let producer = hub.producer("/jobs").await;
@@ -240,7 +240,7 @@ async fn sender_survives_two_gateways_as_a_claim_of_those_who_passed_it_on() {
     let mut hub = Hub::run(JOBS);
     let site = Hub::run(&format!(
         "{MQTT}[[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = '#' }}
-        to = {{ weida = '{}/jobs' }}",
+        to = {{ weida = '{}/jobs' }}\noverflow = 'block'",
         hub.url
     ));
     site.publish_reading().await.unwrap();

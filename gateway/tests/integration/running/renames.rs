@@ -32,6 +32,7 @@ fn with_backlog() -> (BlockingGateway, MqttStream, MqttStream) {
         name = 'a'
         from = {{ listener = 'mqtt', topic = 't' }}
         {TO_BROKER}
+        overflow = 'block'
         buffer = {{ messages = 1 }}
         max_in_flight = 1"
     ));

@@ -13,6 +13,7 @@ fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
         "{MQTT}
         [[route]]
         name = 'up'
+        overflow = 'block'
         from = {{ listener = 'mqtt', topic = 'up/#' }}
         to = {{ broker = 'b', topic = '{{rest}}' }}
         [[route]]

@@ -214,7 +214,7 @@ fn discarded_spool_stays_empty_when_its_route_returns() {
 
 #[test]
 fn evicting_a_dead_letter_is_an_alarm() {
-    let keys = "dead_letter = { max_messages = 2, on_full = 'drop-oldest' }";
+    let keys = "overflow = 'block'\ndead_letter = { max_messages = 2, on_full = 'drop-oldest' }";
     let (gateway, socket) = with_route_keys(keys, "");
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
@@ -230,7 +230,7 @@ fn evicting_a_dead_letter_is_an_alarm() {
 
 #[test]
 fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() {
-    let (gateway, socket) = with_route_keys("", "");
+    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
     let broker = accept_mqtt(&socket);
     gateway.reload_with("qos = 1", "qos = 1, topic = '{meta.missing}'");
     let broker = accept_replacement(broker, &socket);
@@ -271,7 +271,7 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
 
 #[test]
 fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
-    let (gateway, socket) = with_route_keys("", "");
+    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
     let broker = accept_mqtt(&socket);
     gateway.edit("\npublish = ", "\ndeny_publish = ['cmd/#']\npublish = ");
     gateway.reload_with("qos = 1", "qos = 1, topic = '{json.typo}/open'");
@@ -295,7 +295,7 @@ fn start_with_dead_letter_broker() -> (BlockingGateway, TcpListener, TcpListener
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = dead.local_addr().unwrap();
     let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");
-    let keys = "transform = '\"changed\"'\n\
+    let keys = "overflow = 'block'\ntransform = '\"changed\"'\n\
                 dead_letter.to = { broker = 'dead', topic = 'd/{topic}' }";
     let (gateway, socket) = with_route_keys(keys, &table);
     (gateway, socket, dead)
