@@ -112,6 +112,8 @@ pub(crate) struct RouteCore {
     newest_delivered: u64,
     /// Whether no message has been delivered since the last poison message.
     after_poison: bool,
+    /// When the destination last denied a topic.
+    denied_at: Option<Instant>,
 
     dead_letters: PendingDeadLetters,
     spool: Spool,
@@ -318,6 +320,7 @@ impl RouteCore {
             evidence: RouteEvidence::default(),
             newest_delivered: 0,
             after_poison: false,
+            denied_at: None,
             dead_letters: PendingDeadLetters::default(),
             spool: Spool::new(spool, now),
             parked: Parked::default(),

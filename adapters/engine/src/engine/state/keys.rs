@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::KeyEvidence;
-use super::key_state::{KeyState, Wait};
+use super::key_state::{KeyState, Wait, WaitCause};
 use super::order::Overtaking;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
@@ -316,7 +316,7 @@ impl RouteCore {
         }
     }
 
-    /// Ends the backoff of every key.
+    /// Ends the backoff of every key that is not denied.
     pub(crate) fn retry_now(&mut self, now: Instant) {
         self.shorten_waits(Duration::ZERO, now);
     }
@@ -342,7 +342,10 @@ impl RouteCore {
         let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
             if let Some(wait) = self.key_mut(key).state.wait_mut() {
-                wait.until = wait.until.min(wait.failed_at + delay);
+                // A denial can end the connection, so a new connection must not repeat it at once.
+                if !(wait.cause == WaitCause::Denied && delay.is_zero()) {
+                    wait.until = wait.until.min(wait.failed_at + delay);
+                }
             }
             self.refresh_key(key, now);
         }

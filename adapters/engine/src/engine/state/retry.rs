@@ -18,6 +18,8 @@ const POISON_AFTER: u32 = 4;
 /// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
 /// because a broken link is then the more likely cause.
 const POISON_AGAIN_AFTER: u32 = 8;
+/// A connection loss this soon after a denial does not count against the messages in flight.
+const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 /// How long a key sends one message at a time after its destination was full.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
@@ -133,6 +135,13 @@ impl RouteCore {
         was_alone: bool,
         now: Instant,
     ) {
+        // Mosquitto with `max_queued_messages 0` closes the connection after it has denied a topic.
+        if self
+            .denied_at
+            .is_some_and(|at| now < at + CLOSE_AFTER_DENIAL)
+        {
+            return self.retry(index, None, now);
+        }
         let limit = if self.after_poison {
             POISON_AGAIN_AFTER
         } else {

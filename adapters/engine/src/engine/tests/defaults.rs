@@ -252,6 +252,24 @@ async fn more_denied_topics_than_the_buffer_has_slots_are_all_kept() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connection_that_ends_after_each_denial_makes_no_poison_message() {
+    let mut route = Route::with_few_dead_letters().await;
+    route.send("bad", 0..10);
+    route.refuse_for(60, DENIED).await;
+    for number in 100..110 {
+        assert_eq!(route.complete_next(DENIED).await, [3]);
+        route.send("good", [number]);
+        for _ in 0..10 {
+            assert_eq!(route.complete_next(Outcome::Indeterminate).await, [number]);
+            route.sink.set_state(disconnected());
+            route.sink.set_state(ConnectionState::Connected);
+        }
+        assert_eq!(route.complete_next(Outcome::Accepted).await, [number]);
+    }
+    assert_eq!(route.dead_numbers(), [0, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_that_is_at_fault_does_not_wait_for_room() {
     let mut route = Route::with_few_dead_letters().await;
     route.send("bad", 0..10);
