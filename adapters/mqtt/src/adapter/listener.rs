@@ -246,7 +246,8 @@ impl Component<MqttListener> for MqttServer {
             code: "subscriber_queue_full",
             subject: listener,
             message: "an MQTT subscriber missed messages because its queue was full; see \
-                      mqtt.queue_bytes and mqtt.queue_messages",
+                      mqtt.queue_bytes and mqtt.queue_messages, \
+                      or `store.max_bytes` if the store is over 70% full",
             count: metrics.queue_overflows(),
         });
         incidents.collect()
