@@ -28,17 +28,22 @@ impl OutboundQueue {
             return is_short;
         }
         let is_flowing = count == 0 || (is_short && self.is_responsive());
-        (is_short || self.reservation.has_index_room()) && (is_flowing || !self.crowds_store())
+        (is_short || self.reservation.has_index_room())
+            && (is_flowing || !self.crowds_store(is_short))
     }
 
     /// Returns whether the queue has used its share of the store's free room.
-    fn crowds_store(&self) -> bool {
+    fn crowds_store(&self, is_short: bool) -> bool {
         let Some(space) = self.persister.journal().space() else {
             return false;
         };
         let below_limit = space.max_bytes.saturating_sub(space.bytes);
         let free = below_limit.min(space.available_disk_bytes);
         let percent = (space.bytes + free) / 100;
+        // Other backlogs have used the room, and must not cost this queue its messages.
+        if is_short && (self.unacked_bytes as u64) < percent {
+            return false;
+        }
         let shares = self.metrics.sessions_offline.get().clamp(1, MAX_SHARES);
         let for_others = MIN_FREE_PERCENT * percent + self.unacked_bytes as u64 * shares;
         // A full store refuses the publisher, which then keeps its message.

@@ -511,6 +511,14 @@ fn fill(queue: &mut OutboundQueue) -> usize {
 }
 
 #[test]
+fn backlogs_of_others_leave_an_absent_client_a_short_queue() {
+    let [mut queue] = absent_queues(256 << 20, 1_000_000_000);
+    // Two full spools leave a little over 4% of the store.
+    queue.metrics.queue_bytes.add(955_000_000);
+    assert_eq!(fill(&mut queue), 1000);
+}
+
+#[test]
 fn stored_queue_is_limited_in_bytes() {
     let [mut queue] = absent_queues(256 << 20, 1 << 30);
     assert_eq!(fill(&mut queue), (8 << 20) / stored_copy(0).message.cost());
