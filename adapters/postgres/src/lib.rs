@@ -1,0 +1,1 @@
+//! PostgreSQL adapter for the weida gateway.
