@@ -40,20 +40,6 @@ impl Stream {
             Self::WebSocket(socket) => socket.transport().progress(),
         }
     }
-
-    /// Lets the stream read only once per millisecond while that saves work and does not slow the
-    /// peer down. This needs at least 5,000 small reads per second. Writes are never delayed.
-    ///
-    /// # Panics
-    ///
-    /// Panics outside a tokio runtime.
-    pub fn batch_reads(&mut self) {
-        match self {
-            Self::Tcp(socket) => socket.batch_reads(),
-            Self::Tls(tls) => tls.get_mut().0.batch_reads(),
-            Self::WebSocket(socket) => socket.transport_mut().batch_reads(),
-        }
-    }
 }
 
 /// Calls a polling method of the transport.

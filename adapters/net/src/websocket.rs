@@ -68,10 +68,6 @@ impl<S: AsyncWrite + Unpin> WebSocket<S> {
         &self.stream
     }
 
-    pub(crate) const fn transport_mut(&mut self) -> &mut S {
-        &mut self.stream
-    }
-
     /// Writes all pending frames, including any Pong or Close that is due.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {

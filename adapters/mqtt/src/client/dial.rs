@@ -36,9 +36,7 @@ impl Dial for Tcp {
         let timeout = broker.common.connect_timeout;
         let timeout = timeout.map_or(CONNECT_TIMEOUT, |time| time.get());
         let dial = weida_net::dial_broker(url, &broker.common, &[b"mqtt"]);
-        let mut stream = weida_net::with_timeout(timeout, dial).await?;
-        stream.batch_reads();
-        Ok(stream)
+        weida_net::with_timeout(timeout, dial).await
     }
 
     fn progress(stream: &Self::Stream) -> Progress {

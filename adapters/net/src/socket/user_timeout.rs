@@ -71,8 +71,7 @@ mod tests {
     async fn option(socket: &mut Socket) -> Option<Duration> {
         let silence = CHECK_INTERVAL + Duration::from_secs(1);
         timeout(silence, socket.read_u8()).await.unwrap_err();
-        let socket = socket.mode.as_fd().unwrap();
-        SockRef::from(&socket).tcp_user_timeout().unwrap()
+        SockRef::from(&socket.stream).tcp_user_timeout().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -30,7 +30,7 @@ impl Connect for Connection {
     ) -> Result<Self, Disconnect> {
         let tls = broker.tls.as_ref();
         let name = url.certificate_name();
-        let (mut stream, info) = if url.websocket.is_some() {
+        let (stream, info) = if url.websocket.is_some() {
             let mut stream = dial(url, tls, &[]).await?;
             let info = read_info(&mut stream).await?;
             (stream, info)
@@ -54,7 +54,6 @@ impl Connect for Connection {
         if !info.headers {
             return Err(reason::NO_HEADERS);
         }
-        stream.batch_reads();
         let is_tls = stream.is_tls();
         let options = connect_options(broker, &info.nonce, is_tls)?.to_string();
         let mut connection = Self::new(stream, info, broker, Arc::clone(metrics));
