@@ -249,12 +249,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
 
     /// Runs the loop until it makes no progress. On `Ok`, a waker is registered for the next event.
     fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
+            self.stopping = true;
+            self.leave_shared_subscriptions();
+        }
         for _ in 0..ROUNDS_PER_POLL {
             self.now = Instant::now();
-            if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
-                self.stopping = true;
-                self.leave_shared_subscriptions();
-            }
             let paused = self.is_paused();
             let read = self.poll_input(cx)?;
             let routed = self.poll_routes(cx);
