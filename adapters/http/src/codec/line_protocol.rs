@@ -134,6 +134,7 @@ pub(crate) fn fields<'a>(
         taken: tags.chain(RESERVED_KEYS).map(field_key).collect(),
         key_bytes_left: max_key_bytes,
         name: String::new(),
+        switches: Vec::new(),
         out: String::new(),
     };
     // A field has one type, so each type of a bare value has its own.
@@ -149,6 +150,11 @@ pub(crate) fn fields<'a>(
             writer.write_member("", "value", value)?;
         }
     }
+    // VictoriaMetrics stores every text as 0. These come last, so that they take no field's name.
+    for (name, is_on) in std::mem::take(&mut writer.switches) {
+        writer.name = name;
+        writer.write_member("_", "bool", &Value::Bool(is_on))?;
+    }
     Ok(writer.out)
 }
 
@@ -158,6 +164,8 @@ struct FieldWriter {
     key_bytes_left: usize,
     /// The keys from the root to the current value, joined by `_`.
     name: String,
+    /// The name and state of each text that is `ON` or `OFF`.
+    switches: Vec<(String, bool)>,
     out: String,
 }
 
@@ -186,6 +194,10 @@ impl FieldWriter {
             Value::String(text) => {
                 self.write_key()?;
                 write_string(text, &mut self.out);
+                let is_on = text.eq_ignore_ascii_case("on");
+                if is_on || text.eq_ignore_ascii_case("off") {
+                    self.switches.push((self.name.clone(), is_on));
+                }
             }
             // A number without a suffix is a float.
             Value::Number(_) | Value::Bool(_) => {

@@ -53,7 +53,12 @@ fn json_and_bare_values_become_fields() {
         ("21\n", "value=21"),
         ("+.5", "value=0.5"),
         ("[1,null,3]", "value_0=1,value_2=3"),
-        ("ON", r#"text="ON""#),
+        ("ON", r#"text="ON",text_bool=true"#),
+        (r#"{"a":{"b":"off"}}"#, r#"a_b="off",a_b_bool=false"#),
+        (
+            r#"{"a":"ON","a_bool":2}"#,
+            r#"a="ON",a_bool=2,a_bool_=true"#,
+        ),
         ("\"21\"", r#"text="21""#),
         ("other v=1", r#"text="other v=1""#),
         ("false", "boolean=false"),
