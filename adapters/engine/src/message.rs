@@ -5,6 +5,7 @@
 
 pub mod envelope;
 pub mod fields;
+pub mod form;
 pub mod header_value;
 pub mod headers;
 pub mod id;

@@ -15,10 +15,14 @@ use serde::de::{
     self, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 use serde::{Deserialize, Deserializer};
+use weida_engine::message::form::to_json;
 use weida_engine::message::json::{replace_non_finite, text};
 
 use crate::error::{EvalProblem, shorten};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
+
+/// Maximum number of parameters in a form. Each takes far more memory than its two bytes.
+const MAX_PARAMETERS: usize = 10_000;
 
 pub(crate) type Document = Result<Box<dyn Val>, EvalProblem>;
 
@@ -95,6 +99,24 @@ pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
         }
     });
     value.map_err(|error| invalid("JSON", payload, &error.to_string()))
+}
+
+/// Decodes the parameters of a form or a query that `projection` names.
+pub(crate) fn form(encoded: &[u8], projection: &Projection) -> Document {
+    // The error does not quote the input, which may have a password.
+    let error = |reason: &dyn fmt::Display| {
+        EvalProblem::Operation(format!("cannot read the form: {reason}"))
+    };
+    if encoded
+        .split(|&byte| byte == b'&')
+        .nth(MAX_PARAMETERS)
+        .is_some()
+    {
+        return Err(error(&format_args!(
+            "it has more than {MAX_PARAMETERS} parameters"
+        )));
+    }
+    decode(to_json(encoded), projection, None).map_err(|reason| error(&reason))
 }
 
 /// Decodes a CBOR payload. A tag is replaced by its content.

@@ -111,7 +111,7 @@ impl Expression {
 
     /// Returns each variable through which the expression reads the payload, and the parts read.
     fn payload_reads(&self) -> impl Iterator<Item = (&str, &Projection)> {
-        ["json", "cbor", "protobuf", "payload"]
+        crate::PAYLOAD_VARIABLES
             .into_iter()
             .filter_map(|variable| Some((variable, self.0.reads.field(variable)?)))
     }

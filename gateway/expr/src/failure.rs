@@ -15,7 +15,9 @@ use crate::output;
 use crate::rewrite::{operands, selected_from};
 
 /// The variables that have fields.
-const DOCUMENTS: [&str; 6] = ["json", "cbor", "protobuf", "headers", "segments", "lookup"];
+const DOCUMENTS: [&str; 8] = [
+    "json", "cbor", "form", "query", "protobuf", "headers", "segments", "lookup",
+];
 
 /// Describes the `error` of `tree`, with the names of the fields that caused it.
 pub(crate) fn explain(

@@ -58,19 +58,24 @@ pub use split::Parts;
 pub use types::Types;
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 11] = [
+const VARIABLES: [&str; 13] = [
     "json",
     "cbor",
+    "form",
     "protobuf",
     "payload",
     "topic",
     "segments",
     "headers",
+    "query",
     "content_type",
     "principal",
     "received_at",
     "lookup",
 ];
+
+/// The variables through which an expression reads the payload.
+pub const PAYLOAD_VARIABLES: [&str; 5] = ["json", "cbor", "form", "protobuf", "payload"];
 
 /// Maximum length of an expression, in bytes.
 const MAX_EXPRESSION_BYTES: usize = 8192;

@@ -155,9 +155,7 @@ impl Pipeline {
         let is_read = |variable| self.reads(variable);
         self.expressions.transform.is_some()
             || self.splits()
-            || ["json", "cbor", "protobuf", "payload"]
-                .into_iter()
-                .any(is_read)
+            || crate::PAYLOAD_VARIABLES.into_iter().any(is_read)
     }
 
     /// Returns whether the route splits messages.

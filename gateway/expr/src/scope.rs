@@ -7,6 +7,7 @@ use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError};
+use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{Envelope, Principal};
 
 use crate::document::{self, Document, Projection};
@@ -27,6 +28,8 @@ pub(crate) struct Scope<'a> {
     protobuf: OnceLock<Document>,
     json: OnceLock<Document>,
     cbor: OnceLock<Document>,
+    form: OnceLock<Document>,
+    query: OnceLock<Document>,
     segments: OnceLock<CelList<'static>>,
     headers: OnceLock<CelMap<'a>>,
 }
@@ -48,6 +51,8 @@ impl<'a> Scope<'a> {
             protobuf: OnceLock::new(),
             json: OnceLock::new(),
             cbor: OnceLock::new(),
+            form: OnceLock::new(),
+            query: OnceLock::new(),
             segments: OnceLock::new(),
             headers: OnceLock::new(),
         }
@@ -101,6 +106,24 @@ impl<'a> Scope<'a> {
                 )
             }
             "cbor" => Some(self.cbor.get_or_init(|| document::cbor(payload))),
+            "form" => {
+                let projection = self.reads.field(name)?;
+                Some(self.form.get_or_init(|| {
+                    if is_deletion(self.envelope) {
+                        Err(document::invalid("a form", payload, ""))
+                    } else {
+                        document::form(payload.trim_ascii(), projection)
+                    }
+                }))
+            }
+            "query" => {
+                let projection = self.reads.field(name)?;
+                let query = self.envelope.headers.get(QUERY_HEADER).unwrap_or_default();
+                Some(
+                    self.query
+                        .get_or_init(|| document::form(query.as_bytes(), projection)),
+                )
+            }
             "protobuf" => {
                 let message_type = self.message_type?;
                 // No bytes are a valid message, but a deletion is not one.
@@ -130,6 +153,9 @@ impl<'a> Scope<'a> {
     fn headers(&self) -> CelMap<'a> {
         let mut headers = HashMap::<CelMapKey<'a>, Box<dyn Val + 'a>>::new();
         for (name, value) in self.envelope.headers.iter() {
+            if name == QUERY_HEADER {
+                continue;
+            }
             headers
                 .entry(name.into())
                 .or_insert_with(|| Box::new(CelString::from(value)));
@@ -171,7 +197,7 @@ impl VariableResolver for Resolver<'_, '_> {
         let envelope = self.scope.envelope;
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
-            "json" | "cbor" | "protobuf" => {
+            "json" | "cbor" | "form" | "query" | "protobuf" => {
                 CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?)
             }
             "payload" => CowVal::owned(CelBytes::from(&envelope.payload[..])),

@@ -68,6 +68,19 @@ fn eval(text: &str, payload: &str) -> String {
 }
 
 #[test]
+fn form_has_its_parameters_as_text() {
+    let payload = "room=a+%C3%A4&temp=21.5&tag=x&tag=y\r\n";
+    assert_eq!(
+        eval(
+            "[form.room, double(form.temp), form.tag, size(query)]",
+            payload
+        ),
+        r#"["a ä",21.5,["x","y"],0]"#
+    );
+    assert!(eval("form.a", &"a&".repeat(10_001)).contains("more than 10000 parameters"));
+}
+
+#[test]
 fn integers_and_doubles_mix() {
     let payload = r#"{"n":21,"x":2.5,"neg":-3,"big":18446744073709551615,"l":[1,2.5]}"#;
     for (text, expected) in [

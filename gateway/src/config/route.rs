@@ -229,6 +229,16 @@ impl RouteConfig {
             && (source.prefixes.is_empty() || source.prefixes.iter().any(has_prefix))
     }
 
+    /// Splits the topic of a test message from its query, which is empty unless the route reads
+    /// URLs and sees their queries.
+    pub(crate) fn split_query<'a>(&self, target: &'a str) -> (&'a str, &'a str) {
+        match target.split_once('?') {
+            Some((path, _)) if self.source.signature_header.is_some() => (path, ""),
+            Some(parts) if self.source.topics_are_paths => parts,
+            _ => (target, ""),
+        }
+    }
+
     /// Returns whether the source is a weida peer.
     #[must_use]
     pub fn is_from_peer(&self) -> bool {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::{HeaderChanges, RouteStats};
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS, canonical_name};
-use weida_engine::message::reserved::remove_verified_names;
+use weida_engine::message::reserved::{QUERY_HEADER, remove_verified_names};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
@@ -43,6 +43,8 @@ pub struct RouteRules {
     pins_arrival: bool,
     /// Whether the route has `report`.
     reports: bool,
+    /// Whether an expression reads `query`, so that a replay needs it too.
+    reads_query: bool,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
 }
@@ -60,6 +62,8 @@ impl RouteRules {
     ) -> Self {
         let headers = &config.headers;
         let replaced = headers.set.keys().chain(headers.compute.keys());
+        let pipeline = config.pipeline.as_deref();
+        let reads_query = pipeline.is_some_and(|pipeline| pipeline.reads("query"));
         Self {
             route: config.route.clone(),
             loops: LoopGuard::new(config, all, gateway_id, stats),
@@ -77,7 +81,9 @@ impl RouteRules {
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
             reports: config.settings.report.is_some(),
+            reads_query,
             changes_messages: config.transforms()
+                || reads_query
                 || config.ordering_key.is_some()
                 || *headers != HeaderChanges::default(),
         }
@@ -172,6 +178,9 @@ impl RouteRules {
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
         let is_final = envelope.original == Original::Unavailable;
+        if !self.reads_query {
+            remove_query(envelope);
+        }
         // Filter first, so that an excluded message cannot become a dead letter.
         let evaluated = match &self.pipeline {
             Some(pipeline) if !is_final => match evaluate(pipeline, envelope, steps) {
@@ -291,6 +300,7 @@ impl RouteRules {
         changes: Changes<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), (Outcome, Reason)> {
+        remove_query(envelope);
         let key_result = if changes.lacks_ordering_key {
             Ok(())
         } else {
@@ -378,6 +388,12 @@ impl RouteRules {
             })?;
         }
         Ok(())
+    }
+}
+
+fn remove_query(envelope: &mut Envelope) {
+    if envelope.headers.get(QUERY_HEADER).is_some() {
+        envelope.headers.retain(|name, _| name != QUERY_HEADER);
     }
 }
 

@@ -32,6 +32,10 @@ pub const SUBSCRIPTION_HEADER: &str = "gateway.subscription";
 /// The header with the `[[peer]]` name that the sender's key had when the message arrived.
 pub const PEER_NAME_HEADER: &str = "gateway.peer-name";
 
+/// The header with the query of a request's URL, which expressions read as `query`. It may contain
+/// a secret, so a route removes it before the message reaches a destination.
+pub const QUERY_HEADER: &str = "gateway.query";
+
 /// The header that marks a resent value. Like a protocol-specific field, it is kept in the spool
 /// and between gateways, and is neither accepted from nor written to other protocols.
 pub(crate) const RESENT_HEADER: &str = "weida.resent";

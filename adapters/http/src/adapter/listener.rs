@@ -13,7 +13,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
 use weida_engine::report;
 
-use crate::config::listener::{ListenerOptions, SourceConfig};
+use crate::config::listener::{ListenerOptions, SourceConfig, SourceMethod};
 use crate::listener::accept;
 use crate::listener::server::{self, ListenerState, Settings};
 use crate::routes::topic::{Filter, TOPICS};
@@ -109,6 +109,7 @@ impl Adapter for HttpListener {
                 "{:?} is not a valid header name", signature.header;
                 help: "write the name of the header that has the signature");
         }
+        check_methods(source, cx, out);
         let mut methods = cx.instance().common.auth.iter();
         SourceCaps {
             filters: source.topic.to_vec(),
@@ -157,6 +158,22 @@ impl Adapter for HttpListener {
         let drain = spec.settings.drain_timeout;
         let task = Task::new(move |shutdown| accept::run(state, socket, drain, shutdown));
         Ok((handle, task))
+    }
+}
+
+fn check_methods(source: &SourceConfig, cx: &EndContext<'_, HttpListener>, out: &mut Diagnostics) {
+    let location = cx.section.value("methods");
+    let takes_get = source.methods.contains(&SourceMethod::Get);
+    if source.methods.is_empty() {
+        report!(out, error "E011" at location, "`methods` is empty";
+            help: "add a method, or remove `methods` to take POST");
+    } else if takes_get && source.signature.is_some() {
+        report!(out, error "E011" at location, "a GET request has no body for `signature` to verify";
+            help: "remove \"GET\", or use a login instead of `signature`");
+    } else if takes_get && cx.instance().common.tls.is_none() {
+        report!(out, warning "W030" at location,
+            "without TLS, any web page can make a browser in your network send a GET to this route";
+            help: "set `tls` on the listener, or let the devices use POST");
     }
 }
 

@@ -22,6 +22,9 @@ pub(crate) struct SourceConfig {
     /// A filter such as `"plant/#"` for the path without its first `/`, or a list of them.
     #[default(vec!["#".to_owned()].into())]
     pub(crate) topic: OneOrMany<String>,
+    /// The request methods that the route takes.
+    #[default(vec![SourceMethod::Post])]
+    pub(crate) methods: Vec<SourceMethod>,
     /// Makes the route carry requests, and returns the destination's reply as the response.
     pub(crate) reply: bool,
     /// Accepts only requests with an HMAC-SHA256 signature of their body, as GitHub sends it.
@@ -29,6 +32,28 @@ pub(crate) struct SourceConfig {
     /// Headers that reach the destination although they look like credentials, such as
     /// `"X-Gitlab-Token"`. A trailing `*` is a wildcard.
     pub(crate) keep_headers: Vec<String>,
+}
+
+/// A method with which a client sends a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum SourceMethod {
+    /// For devices that report by calling a URL.
+    Get,
+    /// The usual method.
+    Post,
+    /// Treated like `POST`.
+    Put,
+}
+
+impl From<SourceMethod> for http::Method {
+    fn from(method: SourceMethod) -> Self {
+        match method {
+            SourceMethod::Get => Self::GET,
+            SourceMethod::Post => Self::POST,
+            SourceMethod::Put => Self::PUT,
+        }
+    }
 }
 
 /// The signature that a request must have.

@@ -3,11 +3,12 @@
 //! The checks run in this order: login, method, topic, ACL, route, size, signature. The body is
 //! read late, so only a client that may publish can make the listener buffer or decompress one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT_ENCODING, ORIGIN};
+use http::header::{ACCEPT_ENCODING, ALLOW, ORIGIN, REFERER};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
@@ -27,7 +28,7 @@ use super::server::{FREE_BODY_BYTES, Settings};
 use crate::codec::compression::{Coding, Decoder, ENCODED_BODY_FIELDS, UnsupportedCoding};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
 use crate::routes::source::response::{self, Response};
-use crate::routes::source::{RouteSource, publish};
+use crate::routes::source::{RequestMessage, RouteSource, publish};
 use crate::routes::topic::{self, InvalidPath, TOPICS};
 
 /// The time that each byte adds to the deadline of its body. The slowest upload is 1 kB/s.
@@ -36,8 +37,8 @@ const TIME_PER_BYTE: Duration = Duration::from_millis(1);
 /// The reason why a request does not reach a route.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
-    #[error("send messages with POST")]
-    Method,
+    #[error("send messages with {0}; the route's `from.methods` can allow GET, POST and PUT")]
+    Method(String),
     #[error("pages of other sites may not send messages")]
     CrossSite,
     #[error(transparent)]
@@ -68,7 +69,7 @@ impl RequestError {
     const fn status_and_cause(&self) -> (StatusCode, RefusedCause) {
         use RefusedCause as Cause;
         match self {
-            Self::Method => (StatusCode::METHOD_NOT_ALLOWED, Cause::Unsupported),
+            Self::Method(_) => (StatusCode::METHOD_NOT_ALLOWED, Cause::Unsupported),
             Self::CrossSite | Self::NotAuthorized => (StatusCode::FORBIDDEN, Cause::NotAuthorized),
             Self::Revoked => (StatusCode::FORBIDDEN, Cause::NotAuthenticated),
             Self::Signature => (StatusCode::UNAUTHORIZED, Cause::NotAuthenticated),
@@ -107,14 +108,30 @@ pub(super) async fn handle(connection: Arc<Connection>, request: Request<Incomin
 
 /// Returns whether a browser sends the request for a page of another site. Such a page could
 /// otherwise use the browser's credentials, or reach a listener on the loopback interface.
-fn is_cross_site(fields: &HeaderMap) -> bool {
-    let is_page = |origin: &[u8]| origin.starts_with(b"http") || origin == b"null";
-    fields
-        .get(ORIGIN)
-        .is_some_and(|origin| is_page(origin.as_bytes()))
-        && fields
-            .get("sec-fetch-site")
-            .is_none_or(|site| site != "same-origin")
+fn is_cross_site(head: &Parts) -> bool {
+    let fields = &head.headers;
+    let is_page = |origin: &HeaderValue| origin.as_bytes().starts_with(b"http") || origin == "null";
+    match fields.get("sec-fetch-site") {
+        Some(site) if site == "same-origin" => false,
+        _ if fields.get(ORIGIN).is_some_and(is_page) => true,
+        // Only a GET can leave a page without `Origin`, as for an image or a link.
+        _ if head.method != Method::GET => false,
+        // `none` means that the user has typed the URL.
+        site => site.is_some_and(|site| site != "none") || fields.contains_key(REFERER),
+    }
+}
+
+/// Fails if there are `routes`, and none of them takes `method`.
+fn check_method<'a>(
+    routes: impl Iterator<Item = &'a RouteSource> + Clone,
+    method: &Method,
+) -> Result<(), RequestError> {
+    let mut allowed = routes.flat_map(|source| &source.methods).peekable();
+    if allowed.peek().is_none() || allowed.clone().any(|allowed| allowed == method) {
+        return Ok(());
+    }
+    let names = BTreeSet::from_iter(allowed.map(Method::as_str));
+    Err(RequestError::Method(Vec::from_iter(names).join(", ")))
 }
 
 fn trace(fields: &HeaderMap) -> Option<Box<Trace>> {
@@ -135,10 +152,8 @@ impl Connection {
         head: &Parts,
         body: Incoming,
     ) -> Result<Response, RequestError> {
-        if head.method != Method::POST {
-            return Err(RequestError::Method);
-        }
-        if is_cross_site(&head.headers) {
+        check_method(settings.routes.iter(), &head.method)?;
+        if is_cross_site(head) {
             return Err(RequestError::CrossSite);
         }
         let name = topic::from_path(head.uri.path())?;
@@ -147,7 +162,9 @@ impl Connection {
             return Err(RequestError::NotAuthorized);
         }
         let matches = |source: &&RouteSource| source.filters.iter().any(|f| f.matches(&name));
-        let routes = Vec::from_iter(settings.routes.iter().filter(matches));
+        let mut routes = Vec::from_iter(settings.routes.iter().filter(matches));
+        check_method(routes.iter().copied(), &head.method)?;
+        routes.retain(|source| source.methods.contains(&head.method));
         if routes.is_empty() {
             return Err(RequestError::NoRoute);
         }
@@ -179,8 +196,9 @@ impl Connection {
                 .headers
                 .retain(|name, _| TRACEPARENT != name && TRACESTATE != name);
         }
+        let message = RequestMessage::new(envelope, head.uri.query().unwrap_or_default())?;
         let may_route = |source: &&RouteSource| {
-            permissions.may_route(&source.route, &envelope, |filter, name| {
+            permissions.may_route(&source.route, message.for_route(source), |filter, name| {
                 filter.matches(name)
             })
         };
@@ -190,7 +208,7 @@ impl Connection {
         if self.revoked.is_cancelled() {
             return Err(RequestError::Revoked);
         }
-        publish(&routes, &envelope)
+        publish(&routes, &message)
             .await
             .ok_or(RequestError::NoRoute)
     }
@@ -302,6 +320,11 @@ impl Connection {
         if matches!(error, RequestError::Coding(_)) {
             let codings = HeaderValue::from_static("gzip, deflate");
             response.headers_mut().insert(ACCEPT_ENCODING, codings);
+        }
+        if let RequestError::Method(allowed) = error {
+            response
+                .headers_mut()
+                .insert(ALLOW, headers::value(allowed));
         }
         // The body may be unread.
         response::closing(response)

@@ -68,6 +68,12 @@ impl Settings {
             routes.push(RouteSource {
                 route: source.spec.route.clone(),
                 filters: filters.collect::<Result<_, _>>()?,
+                methods: source
+                    .config
+                    .methods
+                    .iter()
+                    .map(|&method| method.into())
+                    .collect(),
                 signature: source.config.signature.as_ref().map(SignatureVerifier::new),
                 kept_headers: source
                     .config

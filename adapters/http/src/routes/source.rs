@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use weida_engine::{Ack, Envelope, HeaderNames, Outcome, Route, SourceHandle};
+use weida_engine::message::form;
+use weida_engine::{Ack, Envelope, HeaderNames, HeadersError, Outcome, Route, SourceHandle};
 
 use self::response::Response;
 use self::signature::SignatureVerifier;
@@ -23,6 +24,7 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(25);
 pub(crate) struct RouteSource {
     pub(crate) route: Route,
     pub(crate) filters: Vec<Filter>,
+    pub(crate) methods: Vec<http::Method>,
     pub(crate) signature: Option<SignatureVerifier>,
     /// The credentials that the route forwards.
     pub(crate) kept_headers: HeaderNames,
@@ -30,10 +32,38 @@ pub(crate) struct RouteSource {
     pub(crate) handle: SourceHandle,
 }
 
+/// The message of a request, without and with its query.
+#[derive(Debug)]
+pub(crate) struct RequestMessage {
+    plain: Envelope,
+    with_query: Option<Envelope>,
+}
+
+impl RequestMessage {
+    pub(crate) fn new(plain: Envelope, query: &str) -> Result<Self, HeadersError> {
+        let mut with_query = None;
+        if !query.is_empty() {
+            form::attach_query(with_query.insert(plain.clone()), query)?;
+        }
+        Ok(Self { plain, with_query })
+    }
+
+    /// Returns the message that `source` gets. A signature does not cover the query.
+    pub(crate) const fn for_route(&self, source: &RouteSource) -> &Envelope {
+        match &self.with_query {
+            Some(envelope) if source.signature.is_none() => envelope,
+            _ => &self.plain,
+        }
+    }
+}
+
 /// Sends a message through all of `routes`. Returns the response with the highest status class,
 /// and among successes a reply. A route that filters the message counts only if all routes do.
-pub(crate) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Option<Response> {
-    let results = join_all(routes.iter().map(|source| source.publish(routes, envelope))).await;
+pub(crate) async fn publish(routes: &[&RouteSource], message: &RequestMessage) -> Option<Response> {
+    let results = routes
+        .iter()
+        .map(|source| source.publish(routes, message.for_route(source)));
+    let results = join_all(results).await;
     let rank = |(response, is_filtered): &(Response, bool)| {
         let status = response.status();
         (

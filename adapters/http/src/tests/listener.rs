@@ -29,7 +29,8 @@ signature.secret = "It's a Secret to Everybody"
 keep_headers = ["X-Gitlab-*"]"#;
 
 /// A listener with the route `r` for `in/#` and `signed`, a route with a signature for `signed`,
-/// and two request routes for `ask`, of which one filters every request.
+/// one that takes GET and PUT for `url`, and two request routes for `ask`, of which one filters
+/// every request.
 struct TestListener {
     table: MemoryRouteTable,
     route: IngressProbe,
@@ -52,6 +53,12 @@ impl TestListener {
                 SinkCaps::new(&TOPICS),
                 false,
             ),
+            route_end(
+                "url",
+                "topic = 'url'\nmethods = ['GET', 'PUT']",
+                SinkCaps::new(&TOPICS),
+                false,
+            ),
             route_end("signed", SIGNED, SinkCaps::new(&TOPICS), false),
             route_end("ask", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
             route_end("none", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
@@ -64,6 +71,7 @@ impl TestListener {
         let route = table.add_ingress("r", Outcome::Accepted);
         let signed = table.add_ingress("signed", Outcome::Accepted);
         let requests = table.add_ingress("ask", Outcome::Accepted);
+        table.add_ingress("url", Outcome::Accepted);
         table.add_ingress("none", Outcome::Filtered);
         let cx = table.context();
         let users = Arc::new(Users::new(&[("ann", "secret"), ("b", "b")]));
@@ -147,10 +155,55 @@ async fn post_is_answered_only_after_the_route_has_the_message() {
         ("in/a b/c%2F%2B", &b"hi"[..])
     );
     assert_eq!(message.content_type.as_deref(), Some("a/b"));
-    assert!(message.headers.iter().eq([("unit", "C")]) && message.trace.is_some());
+    assert!(
+        message
+            .headers
+            .iter()
+            .eq([("unit", "C"), ("gateway.query", "query")])
+    );
+    assert!(message.trace.is_some());
     client.assert_silent().await;
     listener.route.release_all();
     assert_eq!(client.status().await, 202);
+}
+
+#[tokio::test]
+async fn query_is_the_payload_without_a_body_unless_the_route_verifies_signatures() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let mut client = listener.connect().await;
+    let request = "POST /signed?temp=21.75 HTTP/1.1\r\nx-hub-signature-256: \
+                   66a0c074deaa0f489ead6537e0d32f9a344b90bbeda705b6ed45ecd3b413fb40\r\n\r\n";
+    client.write(request).await;
+    assert_eq!(client.status().await, 202);
+    let message = listener.route.next().await;
+    assert_eq!(message.payload, r#"{"temp":"21.75"}"#);
+    assert_eq!(message.content_type.as_deref(), Some("application/json"));
+    let signed = listener.signed.next().await;
+    assert!(signed.payload.is_empty() && signed.headers.is_empty());
+}
+
+#[tokio::test]
+async fn route_takes_only_its_methods_and_no_get_from_a_foreign_page() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    for (request, field, status) in [
+        ("GET /url", "a: b", 202),
+        ("PUT /url", "a: b", 202),
+        ("POST /url", "a: b", 405),
+        ("DELETE /url", "a: b", 405),
+        ("PUT /in/a", "a: b", 405),
+        ("GET /url", "sec-fetch-site: none", 202),
+        ("GET /url", "sec-fetch-site: same-site", 403),
+        ("GET /url", "sec-fetch-site: cross-site", 403),
+        ("GET /url", "origin: null", 403),
+        ("GET /url", "referer: http://other.example/", 403),
+        ("POST /in/a", "referer: http://other.example/", 202),
+    ] {
+        let mut client = listener.connect().await;
+        client
+            .write(&format!("{request}?a=1 HTTP/1.1\r\n{field}\r\n\r\n"))
+            .await;
+        assert_eq!(client.status().await, status, "{request} {field}");
+    }
 }
 
 /// The secret, the body and the signature are the example in GitHub's documentation.

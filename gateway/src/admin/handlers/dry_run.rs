@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::SourceCaps;
 use weida_engine::engine::DeadLetterTarget;
+use weida_engine::message::form::attach_query;
 use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
 use weida_expr::{Pipeline, Step};
 
@@ -220,12 +221,13 @@ impl TestMessage {
     pub(crate) fn run(mut self, config: &RouteConfig) -> Result<TestResult, Problem> {
         let payload = self.take_payload(config)?;
         let syntax = config.route.source_syntax;
-        if !config.subscribes_to(&self.topic) {
+        let (topic, query) = config.split_query(&self.topic);
+        if !config.subscribes_to(topic) {
             let reason = format!("the route reads {}", subscriptions(&config.source));
             return Ok(TestResult::not_sent("no-match", reason));
         }
         let now = Instant::now();
-        let mut envelope = Envelope::new(Topic::new(syntax, self.topic), payload, now);
+        let mut envelope = Envelope::new(Topic::new(syntax, topic), payload, now);
         envelope.content_type = self.content_type.map(Into::into);
         if let Some(text) = &self.received_at {
             let time = humantime::parse_rfc3339(text);
@@ -237,6 +239,8 @@ impl TestMessage {
                 .as_nanos();
             envelope.arrival = NonZeroU64::new(u64::try_from(nanos).unwrap_or(u64::MAX).max(1));
         }
+        attach_query(&mut envelope, query)
+            .map_err(|error| Problem::malformed(error.to_string()))?;
         for (name, value) in &self.meta {
             let pushed = envelope.headers.push(name, value);
             pushed.map_err(|error| Problem::malformed(error.to_string()))?;

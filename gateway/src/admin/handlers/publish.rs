@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_engine::message::form::attach_query;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Envelope, Principal, SessionRef, Topic};
@@ -105,7 +106,7 @@ impl PublishRequest {
 
     fn to_envelope(&self, config: &RouteConfig) -> Result<Envelope, Problem> {
         let syntax = config.route.source_syntax;
-        let topic = &self.topic;
+        let (topic, query) = config.split_query(&self.topic);
         if !config.subscribes_to(topic) {
             let source = &config.source;
             let filters = source.filters.iter().chain(&source.prefixes);
@@ -129,7 +130,7 @@ impl PublishRequest {
                 ));
             }
         };
-        let topic = Topic::new(syntax, topic.as_str());
+        let topic = Topic::new(syntax, topic);
         let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
         // The caller keeps the message, so one that the route never admits is not a loss.
         envelope.redeliverable = true;
@@ -138,6 +139,8 @@ impl PublishRequest {
             return Err(Problem::malformed(detail));
         }
         envelope.content_type = self.content_type.as_deref().map(Into::into);
+        attach_query(&mut envelope, query)
+            .map_err(|error| Problem::malformed(error.to_string()))?;
         for [name, value] in &self.headers {
             if is_reserved(name, HeaderDirection::Weida) {
                 let detail = format!("only the gateway can set the header {name:?}");

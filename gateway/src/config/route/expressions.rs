@@ -119,7 +119,7 @@ pub(super) fn check_report_of_parts<'a>(
     }
     // The parts differ only in their payloads. An invalid expression has its own error.
     let may_read_part = |text| match Expression::compile(text) {
-        Ok(expression) => ["json", "cbor", "protobuf", "payload"]
+        Ok(expression) => weida_expr::PAYLOAD_VARIABLES
             .into_iter()
             .any(|variable| expression.fields_of(variable).is_some()),
         Err(_) => true,

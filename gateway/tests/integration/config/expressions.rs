@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use weida_engine::message::form::attach_query;
 use weida_engine::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
 use weida_gateway::config::RouteConfig;
 use weida_gateway::route::rules::RouteRules;
@@ -60,6 +61,18 @@ fn apply(
 
 fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
     text.split_once(start).unwrap().1.split_once(end).unwrap().0
+}
+
+#[test]
+fn query_never_reaches_the_destination_and_is_stored_only_if_the_route_reads_it() {
+    for (topic, is_stored) in [("{query.id}", true), ("{rest}", false)] {
+        let route = route(&format!("to = {{ broker = 'b', topic = '{topic}' }}"));
+        let mut envelope = message(&route, "plant/7", "body");
+        attach_query(&mut envelope, "id=7&key=secret").unwrap();
+        assert_eq!(apply(&route, &[], &mut envelope).unwrap(), "7");
+        assert!(envelope.headers.is_empty() && envelope.payload == "body");
+        assert_eq!(!envelope.into_original().headers.is_empty(), is_stored);
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use http::header::{ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use http_body_util::Full;
 use weida_engine::{Ack, AckAction, DropCause, Outcome, Reply, RequestFailure};
@@ -53,10 +53,11 @@ pub(crate) fn text(status: StatusCode, text: impl Display) -> Response {
     };
     set(CONTENT_TYPE, "text/plain; charset=utf-8");
     set(X_CONTENT_TYPE_OPTIONS, "nosniff");
-    match status {
-        StatusCode::METHOD_NOT_ALLOWED => set(ALLOW, "POST"),
-        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => set(RETRY_AFTER, "1"),
-        _ => {}
+    if matches!(
+        status,
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
+    ) {
+        set(RETRY_AFTER, "1");
     }
     response
 }
