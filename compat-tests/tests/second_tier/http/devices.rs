@@ -125,3 +125,19 @@ async fn things_stack_uplink_is_stored_with_the_time_of_the_network() {
     ];
     assert_eq!(plant.row("SELECT * FROM lorawan").await, expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zigbee_devices_may_give_a_field_different_types() {
+    let plant =
+        Plant::with_recipe("zigbee2mqtt to InfluxDB", &["zigbee2mqtt/+"], str::to_owned).await;
+    let readings = [
+        ("zigbee2mqtt/fridge", r#"{"state":"ON","memory":true}"#),
+        (
+            "zigbee2mqtt/washer",
+            r#"{"state":"OFF","memory":"restore"}"#,
+        ),
+    ];
+    plant.mosquitto.publish(readings).await;
+    assert_eq!(plant.row("SELECT state_bool FROM fridge").await[1], true);
+    assert_eq!(plant.row("SELECT state_bool FROM washer").await[1], false);
+}
