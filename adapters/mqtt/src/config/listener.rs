@@ -14,8 +14,7 @@ use super::SessionExpiry;
 #[serde(default)]
 pub struct ListenerOptions {
     /// The longest time that a session lasts without its client, or `"never"`. The default is 7
-    /// days, or 0 s if the store does not sync or `auth` has `anonymous` without
-    /// `anonymous_sessions`.
+    /// days, or 0 s if the store does not sync. Anonymous clients also need `anonymous_sessions`.
     pub session_expiry_max: Option<SessionExpiry>,
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
     /// same client ID then gets the session's messages.

@@ -249,3 +249,11 @@ async fn probe_logs_in_without_taking_over_the_session() {
     stop.cancel();
     tasks.join_all().await;
 }
+
+#[test]
+fn anonymous_clients_do_not_cost_the_others_their_sessions() {
+    let table = "bind = '127.0.0.1:0'\nauth = ['password', 'anonymous']";
+    let options = instance::<MqttListener>(table, &settings(), &mut Diagnostics::default()).options;
+    let week = SessionExpiry::After(Duration::from_secs(7 * 86_400));
+    assert_eq!(options.session_expiry_max, Some(week));
+}

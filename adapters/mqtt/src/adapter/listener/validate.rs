@@ -107,7 +107,8 @@ fn sessions(
         None
     };
     let is_anonymous = listener.common.auth.contains(&AuthMethod::Anonymous);
-    let anonymous_problem = (is_anonymous && !options.anonymous_sessions).then_some((
+    let has_no_login = listener.common.auth == [AuthMethod::Anonymous];
+    let anonymous_problem = (has_no_login && !options.anonymous_sessions).then_some((
         "any anonymous client could take over a session by using its client ID",
         "add `anonymous_sessions = true` to this listener, or remove \"anonymous\" from `auth`",
     ));
