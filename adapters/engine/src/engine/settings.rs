@@ -73,6 +73,9 @@ pub struct RouteSettings {
     pub backoff: (Duration, Duration),
     /// The policy for a message that has no subscriber.
     pub on_unroutable: Unroutable,
+    /// Whether [`Unroutable::DeadLetter`] treats a message like one with a denied topic, which waits
+    /// in the spool while the dead-letter queue is full.
+    pub keeps_unroutable: bool,
     /// The destination of rejected messages.
     pub dead_letter: DeadLetterTarget,
     /// Whether a message is rejected when the dead-letter store is full. Otherwise the route waits.
@@ -118,6 +121,7 @@ impl Default for RouteSettings {
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
             on_unroutable: Unroutable::Retry,
+            keeps_unroutable: false,
             dead_letter: DeadLetterTarget::Discard,
             refuse_when_dead_letters_full: false,
             max_attempts: 16,

@@ -78,6 +78,8 @@ impl RouteDraft {
             unresponsive_after: attempt_timeout,
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
             on_unroutable: self.on_unroutable(),
+            // A missing binding is usually a mistake in the set-up.
+            keeps_unroutable: self.options.on_unroutable.is_none(),
             dead_letter: match self.dead_letter_to() {
                 DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
                 DeadLetterTo::Stop => DeadLetterTarget::Stop,

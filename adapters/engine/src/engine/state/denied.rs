@@ -26,7 +26,9 @@ impl RouteCore {
         reason: Reason,
         now: Instant,
     ) {
-        self.denied_at = Some(now);
+        if cause != DropCause::Unroutable {
+            self.denied_at = Some(now);
+        }
         let entry = &self.entries[index];
         let fits = self.dead_letters.has_room(&entry.envelope);
         if fits || !self.can_keep_denied(index) || self.spool_needs_room() {

@@ -120,6 +120,9 @@ impl RouteCore {
                 self.end_backoff(key);
                 self.finish(index, outcome, now);
             }
+            Unroutable::DeadLetter if self.settings.keeps_unroutable => {
+                self.handle_denial(index, outcome, DropCause::Unroutable, reason, now);
+            }
             Unroutable::DeadLetter => {
                 self.end_backoff(key);
                 self.reject(index, outcome, DropCause::Unroutable, reason, now);

@@ -3,10 +3,15 @@
 use super::*;
 
 fn default_route(store: Arc<MemoryRouteStore>) -> Route {
+    route_with(store, Unroutable::Filter)
+}
+
+fn route_with(store: Arc<MemoryRouteStore>, on_unroutable: Unroutable) -> Route {
     Route::with_store(store, |settings| {
         settings.spools_when_late = true;
         settings.acks_in_order = true;
-        settings.on_unroutable = Unroutable::Filter;
+        settings.on_unroutable = on_unroutable;
+        settings.keeps_unroutable = true;
         settings.buffer_messages = 8;
         settings.buffer_bytes = 32 << 10;
         settings.max_in_flight = 4;
@@ -156,7 +161,7 @@ impl Route {
     async fn with_few_dead_letters() -> Self {
         let store = Arc::<MemoryRouteStore>::default();
         store.set_max_dead_letters(3);
-        let mut route = default_route(store);
+        let mut route = route_with(store, Unroutable::DeadLetter);
         route.acks().await;
         route
     }
@@ -190,7 +195,11 @@ const DENIED: Outcome = Outcome::Dropped(DropCause::NotAuthorized);
 
 #[tokio::test(start_paused = true)]
 async fn denied_topic_waits_in_the_spool_while_others_continue() {
-    for refusal in [DENIED, Outcome::Uncertain] {
+    for refusal in [
+        DENIED,
+        Outcome::Uncertain,
+        Outcome::Dropped(DropCause::Unroutable),
+    ] {
         let mut route = Route::with_few_dead_letters().await;
         for number in 0..40 {
             route.send("bad", [number]);
