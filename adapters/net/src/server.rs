@@ -6,15 +6,16 @@ use std::{fmt, io};
 
 use rustls::crypto::ring;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ResolvesServerCertUsingSni, WebPkiClientVerifier};
+use rustls::server::{Acceptor, ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::error;
+use weida_engine::access::auth::Permit;
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
 
 use crate::expiry::not_after;
@@ -158,11 +159,33 @@ impl ServerTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
+        self.accept_with(stream, None).await
+    }
+
+    /// Like [`accept`](Self::accept), but within the limits of the listener that issued `permit`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `accept`.
+    pub async fn accept_with<S>(
+        &self,
+        stream: S,
+        permit: Option<&Permit>,
+    ) -> io::Result<(TlsStream<S>, TlsClient)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
         let active = self.active.borrow().clone();
         if active.is_refusing {
             return Err(io::Error::other("the listener's TLS files are unusable"));
         }
-        let accepted = TlsAcceptor::from(active.config).accept(stream).await;
+        let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        // `into_stream` already signs. Boxed, because each enclosing future would hold a copy.
+        let exchange = Box::pin(async { hello.into_stream(active.config).await });
+        let accepted = match permit {
+            Some(permit) => permit.exchange_keys(exchange).await,
+            None => exchange.await,
+        };
         let stream = accepted.map_err(blame_clock)?;
         let (_, connection) = stream.get_ref();
         let chain: Arc<[_]> = connection.peer_certificates().unwrap_or_default().into();

@@ -8,43 +8,52 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use tokio::time::timeout;
-use tracing::warn;
-use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, address_group};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tracing::{Instrument as _, warn};
+use weida_engine::access::auth::{ClientInfo, Guess, Identity, Login, LoginError, address_group};
 use weida_engine::config::Secret;
 use weida_net::UrlError;
 
-use crate::cache::Cache;
+use crate::cache::{Cache, CacheKey};
 use crate::claims;
 use crate::config::CalloutConfig;
-use crate::fair_semaphore::FairSemaphore;
+use crate::fair_semaphore::Permit;
 use crate::http::{JsonEndpoint, RequestError};
-
-/// The most concurrent requests that are younger than [`SLOW_REQUEST`].
-const MAX_REQUESTS: usize = 64;
-
-/// The age at which a request makes room for another, so that requests that hang cannot block all
-/// logins. Their timeout and the listeners' `max_handshakes` bound the older ones.
-const SLOW_REQUEST: Duration = Duration::from_millis(250);
-
-/// The most logins that wait for one of those requests to finish: all that a listener admits by
-/// default.
-const MAX_WAITING: usize = 1024;
+use crate::request_window::RequestWindow;
 
 /// The most logins in the cache.
 const MAX_CACHED: usize = 32_768;
 
+const UNAVAILABLE: LoginError = LoginError::Unavailable("the authentication server is unavailable");
 const REJECTED: LoginError = LoginError::Denied("the authentication server rejected the login");
 
 /// The client of one authentication server.
 pub(crate) struct Callout {
     pub(crate) config: CalloutConfig,
+    shared: Arc<Shared>,
+    /// The requests in flight, which the window bounds.
+    requests: Mutex<JoinSet<()>>,
+}
+
+/// The state that requests use.
+struct Shared {
+    config: CalloutConfig,
     endpoint: JsonEndpoint,
-    permits: Arc<FairSemaphore>,
+    window: RequestWindow,
     cache: Cache<AcceptedLogin>,
-    /// The number of calls of [`forget`](Self::forget). A response that one of them has overtaken
+    /// The number of calls of [`Callout::forget`]. A response that one of them has overtaken
     /// is not cached.
     generation: Mutex<u64>,
+}
+
+/// A login that is sent to the server.
+struct LoginRequest {
+    key: CacheKey,
+    body: String,
+    user: String,
+    address: Option<IpAddr>,
+    client_id: Option<Arc<str>>,
 }
 
 #[derive(Clone)]
@@ -82,19 +91,24 @@ struct Decision {
 
 impl Callout {
     pub(crate) fn new(config: &CalloutConfig) -> Result<Self, UrlError> {
-        Ok(Self {
+        let shared = Arc::new(Shared {
             config: config.clone(),
             endpoint: JsonEndpoint::new(&config.url, config.ca_file.as_ref())?,
-            permits: FairSemaphore::new(MAX_REQUESTS, MAX_WAITING),
+            window: RequestWindow::new(config.timeout.get()),
             cache: Cache::new(MAX_CACHED),
             generation: Mutex::new(0),
+        });
+        Ok(Self {
+            config: config.clone(),
+            shared,
+            requests: Mutex::default(),
         })
     }
 
     /// Removes the logins of some clients from the cache.
     pub(crate) fn forget(&self, is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {
-        *self.generation.lock() += 1;
-        self.cache.retain(|login| {
+        *self.shared.generation.lock() += 1;
+        self.shared.cache.retain(|login| {
             let client = ClientInfo {
                 address: login.address,
                 client_id: login.client_id.as_deref(),
@@ -105,7 +119,14 @@ impl Callout {
     }
 
     /// Returns the cached decision, or asks the server. Any failure rejects the login.
-    pub(crate) async fn verify(&self, login: &Login<'_>) -> Result<Identity, LoginError> {
+    ///
+    /// # Cancel safety
+    /// A request that was sent runs to completion, so that the client's next attempt is cached.
+    pub(crate) async fn verify(
+        &self,
+        login: &Login<'_>,
+        guess: Guess,
+    ) -> Result<Identity, LoginError> {
         let password = str::from_utf8(login.password);
         let body = json!({
             "user": login.user,
@@ -117,49 +138,85 @@ impl Callout {
         });
         // The decision may depend on any of these fields.
         let body = body.to_string();
-        let key = self.cache.key(&[body.as_bytes()]);
-        if let Some(cached) = self.cache.get(key) {
+        let shared = Arc::clone(&self.shared);
+        let key = shared.cache.key(&[body.as_bytes()]);
+        if let Some(cached) = shared.cache.get(key) {
             return Ok(cached.identity);
         }
+        let place = shared
+            .window
+            .acquire(address_group(login.client.address))
+            .await;
+        // The client's previous attempt may have been answered meanwhile.
+        if let Some(cached) = shared.cache.get(key) {
+            return Ok(cached.identity);
+        }
+        let place = place.ok_or_else(|| shared.report(&CalloutError::Busy))?;
+        // The client chooses the length of its ID.
+        let client_id = login.client.client_id.filter(|id| id.len() <= 256);
+        let request = LoginRequest {
+            key,
+            body,
+            user: login.user.to_owned(),
+            address: login.client.address,
+            client_id: client_id.map(Arc::from),
+        };
+        let (sender, receiver) = oneshot::channel();
+        self.spawn(async move {
+            let unsent = sender.send(shared.decide(place, request).await);
+            // Otherwise, an attacker could have its guesses checked without being locked out.
+            if matches!(unsent, Err(Err(LoginError::Denied(_)))) {
+                guess.count_as_wrong();
+            }
+        });
+        receiver.await.unwrap_or(Err(UNAVAILABLE))
+    }
+
+    fn spawn(&self, request: impl Future<Output = ()> + Send + 'static) {
+        let mut requests = self.requests.lock();
+        while requests.try_join_next().is_some() {}
+        requests.spawn(request.in_current_span());
+    }
+}
+
+impl Shared {
+    fn report(&self, error: &CalloutError) -> LoginError {
+        warn!(code = "SEC001", server = %self.endpoint.server, %error, "login callout failed");
+        UNAVAILABLE
+    }
+
+    /// Asks the server, and caches an accepted login.
+    async fn decide(&self, place: Permit, login: LoginRequest) -> Result<Identity, LoginError> {
         let asked_in = *self.generation.lock();
-        let result = timeout(self.config.timeout.get(), self.ask(login, body)).await;
-        let decision = result.unwrap_or(Err(CalloutError::Timeout));
-        let identity = decision.map_err(|error| {
-            warn!(code = "SEC001", server = %self.endpoint.server, %error, "login callout failed");
-            LoginError::Unavailable("the authentication server is unavailable")
-        })?;
-        let identity = identity.ok_or(REJECTED)?;
+        let request = Box::pin(self.ask(&login.user, login.body));
+        let decision = self
+            .window
+            .run(place, request, |decision| matches!(decision, Ok(Some(_))));
+        let decision = decision.await.unwrap_or(Err(CalloutError::Timeout));
+        let identity = decision
+            .map_err(|error| self.report(&error))?
+            .ok_or(REJECTED)?;
         let remaining = identity.expiry().map_or(Duration::MAX, |expiry| {
             expiry.duration_since(SystemTime::now()).unwrap_or_default()
         });
         let ttl = self.config.cache_ttl.get().min(remaining);
-        // The client chooses the length of its ID.
-        let client_id = login.client.client_id.filter(|id| id.len() <= 256);
         let accepted = AcceptedLogin {
             identity: identity.clone(),
-            address: login.client.address,
-            client_id: client_id.map(Arc::from),
+            address: login.address,
+            client_id: login.client_id,
         };
         let generation = self.generation.lock();
         if *generation == asked_in {
-            self.cache.insert(key, accepted, ttl);
+            self.cache.insert(login.key, accepted, ttl);
         }
         Ok(identity)
     }
 
-    async fn ask(&self, login: &Login<'_>, body: String) -> Result<Option<Identity>, CalloutError> {
-        let permit = self.permits.acquire(address_group(login.client.address));
-        let permit = permit.await.ok_or(CalloutError::Busy)?;
+    async fn ask(&self, user: &str, body: String) -> Result<Option<Identity>, CalloutError> {
         let token = self.config.token.as_ref().map(Secret::current);
         let token = token.as_ref().map(Secret::expose);
-        let mut request = Box::pin(self.endpoint.request(Some(body.into()), token));
-        let response = timeout(SLOW_REQUEST, &mut request).await;
-        drop(permit);
-        let (status, body) = match response {
-            Ok(response) => response?,
-            Err(_elapsed) => request.await?,
-        };
-        parse_response(status, &body, login.user)
+        let (status, body) = self.endpoint.request(Some(body.into()), token).await?;
+        parse_response(status, &body, user)
     }
 }
 

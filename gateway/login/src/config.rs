@@ -1,6 +1,7 @@
 //! The `[[credential]]` table.
 
 use std::path::Path;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,7 +11,10 @@ use weida_engine::report;
 
 use crate::http::parse_url;
 use crate::keys::{KeySet, MIN_SECRET_BYTES};
-use crate::passwd::{PasswdError, PasswordFile};
+use crate::passwd::{PasswdError, PasswordFile, concurrent_checks};
+
+/// The processor time for all slow hashes of a file from which `check` warns.
+const SLOW_FILE: Duration = Duration::from_secs(15);
 
 /// The path of an issuer's metadata, below the issuer's URL.
 pub(crate) const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
@@ -63,7 +67,8 @@ pub struct CalloutConfig {
     pub url: String,
     /// A bearer token with which the gateway authenticates to the server.
     pub token: Option<Secret>,
-    /// How long a login waits for the server before it is rejected.
+    /// How long a login waits for the server before it is rejected. If the server is busy, the
+    /// login may first wait as long for its turn.
     #[serde(default = "default_timeout")]
     pub timeout: Time<100, 60_000>,
     /// How long the gateway remembers an accepted login.
@@ -187,7 +192,17 @@ fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
     }
     files::check_private(path, &location, out);
     match PasswordFile::read(path) {
-        Ok(_) => {}
+        Ok(file) => {
+            let (count, total) = file.slow_hashes();
+            if total >= SLOW_FILE {
+                let seconds = total.as_secs().div_ceil(concurrent_checks() as u64);
+                report!(out, warning "W029" at location,
+                    "{name} has {count} slow hashes, so its users need about {seconds} s to log in \
+                     after a restart";
+                    help: "give devices passwords from `weida-gateway passwd generate`, which are \
+                           fast to check");
+            }
+        }
         Err(PasswdError::Read(error)) => {
             report!(out, unavailable "E013" at location, "cannot read {name}: {error}";
                 help: "give the path of a regular file of at most 1 GiB that the gateway may read");

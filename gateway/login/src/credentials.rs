@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use weida_engine::BoxFuture;
 use weida_engine::access::auth::scram::{Key, Verifier, sign};
 use weida_engine::access::auth::{
-    Authenticator, ClientInfo, Identity, Login, LoginError, Security, address_group,
+    Authenticator, ClientInfo, Guess, Identity, Login, LoginError, Pacer, Security, address_group,
 };
 use weida_engine::config::AuthMethod;
 
@@ -22,7 +22,7 @@ use crate::cache::Cache;
 use crate::callout::Callout;
 use crate::error::LoadError;
 use crate::jwt::{self, Issuer};
-use crate::passwd::{PasswordChecker, PasswordFile};
+use crate::passwd::{Decoys, PasswordChecker, PasswordFile};
 
 /// The most verified tokens that are remembered for one tenant.
 const MAX_CACHED_TOKENS: usize = 32_768;
@@ -39,6 +39,7 @@ pub struct Credentials {
     /// Identities refer to this, to check themselves against later configurations.
     tenants: Arc<ArcSwap<Tenants>>,
     passwords: PasswordChecker,
+    signatures: Pacer,
     changed: Notify,
 }
 
@@ -47,6 +48,7 @@ type Tenants = HashMap<String, Sources>;
 
 struct Sources {
     files: Vec<PasswordFile>,
+    decoys: Decoys,
     issuers: Vec<Issuer>,
     tokens: Cache<Identity>,
     callout: Option<Arc<Callout>>,
@@ -93,7 +95,10 @@ impl Credentials {
             let sources = tenants.entry(tenant).or_default();
             if let Some(path) = &config.file {
                 match PasswordFile::read(path) {
-                    Ok(file) => sources.files.push(file),
+                    Ok(file) => {
+                        sources.decoys.extend(file.hashes());
+                        sources.files.push(file);
+                    }
                     Err(_) if is_lenient || previous.lacks_passwords => {
                         sources.lacks_passwords = true;
                     }
@@ -182,7 +187,7 @@ impl Credentials {
         })
     }
 
-    async fn verify_login(&self, login: &Login<'_>) -> Result<Identity, LoginError> {
+    async fn verify_login(&self, login: &Login<'_>, guess: Guess) -> Result<Identity, LoginError> {
         let tenants = self.tenants.load_full();
         let sources = tenants.get(login.tenant.unwrap_or_default());
         let sources = sources.ok_or(LoginError::WRONG_PASSWORD)?;
@@ -205,7 +210,7 @@ impl Credentials {
             && has(AuthMethod::Http)
             && hash.is_none()
         {
-            let identity = callout.verify(login).await?;
+            let identity = callout.verify(login, guess).await?;
             let url = callout.config.url.clone();
             let identity = identity.with_method(AuthMethod::Http);
             return Ok(self.bind(identity, login.tenant, move |sources| {
@@ -213,10 +218,9 @@ impl Credentials {
                 callout.is_some_and(|callout| callout.config.url == url)
             }));
         }
-        let checked = hash.or_else(|| sources.decoy(login.user));
-        let checked = checked.ok_or(LoginError::WRONG_PASSWORD)?;
         let from = address_group(login.client.address);
-        let matches = (self.passwords).matches(login.user, checked, login.password, from);
+        let matches =
+            (self.passwords).matches(login.user, hash, &sources.decoys, login.password, from);
         match (matches.await?, hash) {
             (true, Some(hash)) => Ok(self
                 .password_identity(login.tenant, login.user, hash)
@@ -236,7 +240,8 @@ impl Credentials {
         if let Some(identity) = cached.filter(|identity| now < identity.expiry()) {
             return Ok(identity);
         }
-        let (identity, issuance) = Box::pin(jwt::verify(&sources.issuers, login.password)).await?;
+        let verify = Box::pin(jwt::verify(&sources.issuers, login.password));
+        let (identity, issuance) = self.signatures.run(verify).await?;
         let identity = identity.with_method(AuthMethod::Jwt);
         let identity = self.bind(identity, login.tenant, move |sources| {
             let mut issuers = sources.issuers.iter();
@@ -255,12 +260,24 @@ fn is_for_issuer(login: &Login<'_>) -> bool {
 }
 
 impl Authenticator for Credentials {
-    fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>> {
-        Box::pin(self.verify_login(login))
+    fn verify<'a>(
+        &'a self,
+        login: &'a Login<'a>,
+        guess: Guess,
+    ) -> BoxFuture<'a, Result<Identity, LoginError>> {
+        Box::pin(self.verify_login(login, guess))
     }
 
     fn is_guessable(&self, login: &Login<'_>) -> bool {
         !is_for_issuer(login)
+    }
+
+    fn has_one_password(&self, login: &Login<'_>) -> bool {
+        let has = |method| login.methods.contains(&method);
+        // A bearer token has no user name, and a server may accept many passwords for one name.
+        !login.user.is_empty()
+            && has(AuthMethod::Password)
+            && (!has(AuthMethod::Http) || self.contains(login.tenant, login.user))
     }
 
     fn forget(&self, is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {
@@ -297,6 +314,7 @@ impl Default for Sources {
     fn default() -> Self {
         Self {
             files: Vec::new(),
+            decoys: Decoys::default(),
             issuers: Vec::new(),
             tokens: Cache::new(MAX_CACHED_TOKENS),
             callout: None,
@@ -329,10 +347,7 @@ impl Sources {
         )
     }
 
-    /// Returns the hash that is checked in place of an unknown user's.
-    ///
-    /// An Argon2 hash takes hundreds of times as long as a SHA-512 hash. With a fixed hash, the
-    /// time of a rejection would therefore show which users exist.
+    /// Returns the hash whose parameters the SCRAM challenge for an unknown user imitates.
     fn decoy(&self, user: &str) -> Option<&str> {
         let [.., a, b, c, d] = sign(&self.decoy_key(), user.as_bytes());
         let count = self.files.iter().map(PasswordFile::user_count).sum();
@@ -361,7 +376,7 @@ mod tests {
     use crate::passwd::HashScheme;
 
     #[test]
-    fn unknown_users_are_checked_against_the_hashes_of_all_files() {
+    fn unknown_scram_users_imitate_the_hashes_of_all_files() {
         let mut sources = Sources::default();
         assert_eq!(sources.decoy("eve"), None);
         for name in ["ann", "bob"] {

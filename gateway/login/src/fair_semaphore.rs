@@ -1,34 +1,36 @@
-//! A semaphore for login checks that serves source addresses round-robin.
+//! A semaphore for login checks that draws a waiting address, and then one of its waiters, by lot.
 //!
-//! A login flood from one address only fills that address's queue. When the total limit is reached,
-//! a new waiter displaces the last waiter of the longest queue.
+//! Each address has the same chance, so a flood delays mostly itself. In order of arrival, a long
+//! queue would serve only clients that are about to give up. In reverse order, an attacker could
+//! keep a client waiting forever.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
-use weida_engine::access::auth::address_group;
 
-/// A semaphore with one wait queue per source address.
-///
-/// At most `max_running` permits are held and at most `max_waiting` callers wait.
+/// The most waiters. It is far above the default `max_handshakes` of all listeners, because a
+/// refused client comes back and costs more than a waiting one.
+const MAX_WAITING: usize = 16_384;
+
+/// A semaphore with one set of waiters per source address.
 #[derive(Debug)]
-pub(crate) struct FairSemaphore {
-    state: Mutex<State>,
-    max_running: usize,
-    max_waiting: usize,
-}
+pub(crate) struct FairSemaphore(Mutex<State>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
+    max_running: usize,
     running: usize,
     waiting: usize,
-    /// The non-empty queue of each address.
-    queues: HashMap<IpAddr, VecDeque<oneshot::Sender<Permit>>>,
-    /// The addresses in `queues`, in round-robin order.
-    order: VecDeque<IpAddr>,
+    /// The waiters of each address that has some.
+    queues: HashMap<IpAddr, Vec<oneshot::Sender<Permit>>>,
+    /// The keys of `queues`.
+    addresses: Vec<IpAddr>,
+    rng: StdRng,
 }
 
 /// A permit. Dropping it passes it to the next waiter.
@@ -36,31 +38,41 @@ struct State {
 pub(crate) struct Permit(Arc<FairSemaphore>);
 
 impl FairSemaphore {
-    pub(crate) fn new(max_running: usize, max_waiting: usize) -> Arc<Self> {
-        Arc::new(Self {
-            state: Mutex::default(),
+    pub(crate) fn new(max_running: usize) -> Arc<Self> {
+        let seed = if cfg!(test) { [0; 32] } else { rand::random() };
+        Arc::new(Self(Mutex::new(State {
             max_running,
-            max_waiting,
-        })
+            running: 0,
+            waiting: 0,
+            queues: HashMap::new(),
+            addresses: Vec::new(),
+            rng: StdRng::from_seed(seed),
+        })))
     }
 
-    /// Waits for a permit. Returns `None` if the queue is full or the waiter is displaced.
+    /// Changes the number of permits. Those that are held stay valid.
+    pub(crate) fn resize(self: &Arc<Self>, max_running: usize) {
+        self.0.lock().max_running = max_running;
+        self.wake_waiters();
+    }
+
+    /// Waits for a permit. Returns `None` if too many wait, and `from` has the most of them. The
+    /// caller bounds the time.
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe, but the caller loses its position in the queue.
+    /// This method is cancel safe.
     pub(crate) async fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<Permit> {
         let receiver = {
-            let mut state = self.state.lock();
-            if state.running < self.max_running {
+            let mut state = self.0.lock();
+            if state.running < state.max_running {
                 state.running += 1;
                 return Some(Permit(Arc::clone(self)));
             }
-            let from = address_group(Some(from));
-            if state.waiting >= self.max_waiting {
+            if state.waiting >= MAX_WAITING {
                 state.remove_cancelled();
             }
-            if state.waiting >= self.max_waiting && !state.displace_for(from) {
+            if state.waiting >= MAX_WAITING && !state.displace_for(from) {
                 return None;
             }
             let (sender, receiver) = oneshot::channel();
@@ -69,38 +81,46 @@ impl FairSemaphore {
         };
         receiver.await.ok()
     }
+
+    fn wake_waiters(self: &Arc<Self>) {
+        loop {
+            let Some(next) = self.0.lock().draw() else {
+                return;
+            };
+            // If the waiter was cancelled, the permit is dropped again and passed on. The lock is
+            // not held here.
+            let _: Result<(), Permit> = next.send(Permit(Arc::clone(self)));
+        }
+    }
 }
 
 impl State {
     fn enqueue(&mut self, from: IpAddr, sender: oneshot::Sender<Permit>) {
         let queue = self.queues.entry(from).or_default();
         if queue.is_empty() {
-            self.order.push_back(from);
+            self.addresses.push(from);
         }
-        queue.push_back(sender);
+        queue.push(sender);
         self.waiting += 1;
     }
 
-    /// Removes the next waiter, skipping cancelled ones.
-    fn pop_waiter(&mut self) -> Option<oneshot::Sender<Permit>> {
-        while let Some(from) = self.order.pop_front() {
-            let Some(queue) = self.queues.get_mut(&from) else {
-                continue;
-            };
-            let next = loop {
-                let first = queue.pop_front();
-                self.waiting -= usize::from(first.is_some());
-                if first.as_ref().is_none_or(|waiter| !waiter.is_closed()) {
-                    break first;
-                }
-            };
-            if queue.is_empty() {
-                self.queues.remove(&from);
-            } else {
-                self.order.push_back(from);
+    /// Assigns a free permit to a waiter, skipping cancelled ones.
+    fn draw(&mut self) -> Option<oneshot::Sender<Permit>> {
+        while self.running < self.max_running && !self.addresses.is_empty() {
+            let index = self.rng.random_range(0..self.addresses.len());
+            let queue = self.queues.get_mut(&self.addresses[index])?;
+            let mut drawn = None;
+            while drawn.is_none() && !queue.is_empty() {
+                let waiter = queue.swap_remove(self.rng.random_range(0..queue.len()));
+                self.waiting -= 1;
+                drawn = (!waiter.is_closed()).then_some(waiter);
             }
-            if next.is_some() {
-                return next;
+            if queue.is_empty() {
+                self.queues.remove(&self.addresses.swap_remove(index));
+            }
+            if drawn.is_some() {
+                self.running += 1;
+                return drawn;
             }
         }
         None
@@ -113,20 +133,20 @@ impl State {
             !queue.is_empty()
         });
         let queues = &self.queues;
-        self.order.retain(|from| queues.contains_key(from));
-        self.waiting = self.queues.values().map(VecDeque::len).sum();
+        self.addresses.retain(|from| queues.contains_key(from));
+        self.waiting = self.queues.values().map(Vec::len).sum();
     }
 
     /// Rejects the last waiter of the longest queue, if that is longer than the queue of `from`
     /// would become.
     fn displace_for(&mut self, from: IpAddr) -> bool {
-        let own_len = self.queues.get(&from).map_or(0, VecDeque::len);
+        let own_len = self.queues.get(&from).map_or(0, Vec::len);
         let longest = self.queues.values_mut().max_by_key(|queue| queue.len());
         let Some(queue) = longest.filter(|queue| queue.len() > own_len + 1) else {
             return false;
         };
         // The queue has at least two waiters, so it stays non-empty.
-        drop(queue.pop_back());
+        drop(queue.pop());
         self.waiting -= 1;
         true
     }
@@ -134,26 +154,16 @@ impl State {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let next = {
-            let mut state = self.0.state.lock();
-            let next = state.pop_waiter();
-            if next.is_none() {
-                state.running -= 1;
-            }
-            next
-        };
-        if let Some(next) = next {
-            // If the waiter was cancelled, the permit is dropped again and passed on. The lock is
-            // not held here.
-            let _: Result<(), Self> = next.send(Self(Arc::clone(&self.0)));
-        }
+        self.0.0.lock().running -= 1;
+        self.0.wake_waiters();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
     use std::task::{Context, Poll, Waker};
+
+    use weida_engine::access::auth::address_group;
 
     use super::*;
 
@@ -178,54 +188,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn addresses_are_served_round_robin() {
-        let semaphore = FairSemaphore::new(1, 256);
-        let permit = semaphore.acquire(ip(1)).await.unwrap();
-        let mut flood: Vec<_> = (0..100).map(|_| enqueue(&semaphore, ip(1))).collect();
-        let mut other = enqueue(&semaphore, ip(2));
-        drop(permit);
-        let Poll::Ready(Some(first)) = poll(&mut flood[0]) else {
-            panic!("the first waiter should get the permit");
-        };
-        assert!(poll(&mut other).is_pending());
-        drop(first);
-        assert!(matches!(poll(&mut other), Poll::Ready(Some(_))));
+    async fn flood_gets_the_turns_of_one_address() {
+        let semaphore = FairSemaphore::new(0);
+        let _flood: Vec<_> = (0..1000).map(|_| enqueue(&semaphore, ip(1))).collect();
+        let mut others: Vec<_> = (0..100).map(|_| enqueue(&semaphore, ip(2))).collect();
+        semaphore.resize(100);
+        let polled: Vec<_> = others.iter_mut().map(poll).collect();
+        let served = polled.iter().filter(|result| result.is_ready()).count();
+        assert!((35..65).contains(&served), "{served}");
     }
 
     #[tokio::test]
-    async fn full_queue_displaces_from_the_longest_address() {
-        let semaphore = FairSemaphore::new(1, 8);
+    async fn full_queue_displaces_from_the_longest_address_unless_waiters_have_left() {
+        let semaphore = FairSemaphore::new(1);
         let permit = semaphore.acquire(ip(1)).await.unwrap();
-        let mut flood: Vec<_> = (0..8).map(|_| enqueue(&semaphore, ip(1))).collect();
+        let mut flood: Vec<_> = (0..MAX_WAITING)
+            .map(|_| enqueue(&semaphore, ip(1)))
+            .collect();
         assert!(
             semaphore.acquire(ip(1)).await.is_none(),
             "an address cannot displace itself"
         );
         let mut other = enqueue(&semaphore, ip(2));
-        assert!(matches!(poll(&mut flood[7]), Poll::Ready(None)));
-        assert!(poll(&mut flood[6]).is_pending());
-        drop(permit);
+        assert!(matches!(
+            poll(&mut flood[MAX_WAITING - 1]),
+            Poll::Ready(None)
+        ));
         drop(flood);
-        assert!(matches!(poll(&mut other), Poll::Ready(Some(_))));
-        assert_eq!(semaphore.state.lock().running, 0);
-        assert!(
-            semaphore.state.lock().queues.is_empty() && semaphore.state.lock().order.is_empty()
-        );
-    }
-
-    #[tokio::test]
-    async fn cancelled_waiters_free_their_slots() {
-        let semaphore = FairSemaphore::new(1, 4);
-        let permit = semaphore.acquire(ip(1)).await.unwrap();
-        let cancelled: Vec<_> = (0..4).map(|_| enqueue(&semaphore, ip(1))).collect();
-        drop(cancelled);
-        let mut remaining = enqueue(&semaphore, ip(1));
-        drop(enqueue(&semaphore, ip(3)));
+        drop(enqueue(&semaphore, ip(1)));
         drop(permit);
-        assert!(matches!(poll(&mut remaining), Poll::Ready(Some(_))));
-        let mut last = pin!(semaphore.acquire(ip(1)));
-        let mut cx = Context::from_waker(Waker::noop());
-        assert!(matches!(last.as_mut().poll(&mut cx), Poll::Ready(Some(_))));
+        assert!(matches!(poll(&mut other), Poll::Ready(Some(_))));
+        let state = semaphore.0.lock();
+        assert_eq!((state.running, state.waiting), (0, 0));
+        assert!(state.queues.is_empty() && state.addresses.is_empty());
     }
 
     #[test]

@@ -24,6 +24,9 @@ mod http;
 mod jwt;
 mod keys;
 pub mod passwd;
+mod request_window;
+#[cfg(test)]
+mod storm_tests;
 
 pub use self::config::{CalloutConfig, CredentialConfig, JwtConfig};
 pub use self::credentials::{Credentials, PreparedCredentials};

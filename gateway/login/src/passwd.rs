@@ -4,19 +4,30 @@
 
 mod argon2_pool;
 mod checker;
+mod decoys;
 mod hash;
 mod sha512;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write as _};
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
+use argon2::password_hash::rand_core::{OsRng, RngCore as _};
+use data_encoding::HEXLOWER;
 use weida_engine::config::GIB;
 use weida_engine::config::files::read_small;
+use zeroize::Zeroizing;
 
 use self::argon2_pool::Argon2Pool;
-pub(crate) use self::checker::PasswordChecker;
+pub(crate) use self::checker::{PasswordChecker, concurrent_checks};
+pub(crate) use self::decoys::Decoys;
+use self::sha512::Sha512Hash;
+
+/// The random bytes of a generated password.
+const GENERATED_BYTES: usize = 16;
 
 /// Maximum length of a user name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -156,6 +167,21 @@ impl PasswordFile {
         rest.lines().next().map(str::trim_end)
     }
 
+    pub(crate) fn hashes(&self) -> impl Iterator<Item = &str> {
+        (0..self.names.len()).filter_map(|index| self.hash_at(index))
+    }
+
+    /// Returns the number of slow hashes, and the estimated processor time to check each once.
+    pub(crate) fn slow_hashes(&self) -> (usize, Duration) {
+        let costs = self
+            .hashes()
+            .map(hash::cost)
+            .filter(|cost| hash::is_slow(*cost));
+        costs.fold((0, Duration::ZERO), |(count, total), cost| {
+            (count + 1, total + cost)
+        })
+    }
+
     /// Returns the position of a user's line, with its line break.
     fn line(&self, name: &str) -> Option<Range<usize>> {
         let start = self.names[self.find(name)?].start;
@@ -175,13 +201,52 @@ impl PasswordFile {
         scheme: HashScheme,
     ) -> Result<(), PasswdError> {
         check_name(name)?;
-        let line = format!("{name}:{}\n", hash::create(password, scheme)?);
-        if !self.text.is_empty() && !self.text.ends_with('\n') {
-            self.text.push('\n');
-        }
-        let end = self.text.len();
-        self.replace(self.line(name).unwrap_or(end..end), &line);
+        self.set_hashes(BTreeMap::from([(name, hash::create(password, scheme)?)]));
         Ok(())
+    }
+
+    /// Gives each user a new password of 128 random bits, and returns those in the same order.
+    ///
+    /// Their hashes are fast to check. That is safe, because no rate of guessing finds them.
+    ///
+    /// # Errors
+    ///
+    /// Fails without a change if a name is invalid or occurs twice.
+    pub fn generate(&mut self, names: &[String]) -> Result<Vec<Zeroizing<String>>, PasswdError> {
+        let mut hashes = BTreeMap::new();
+        let mut passwords = Vec::new();
+        for name in names {
+            check_name(name)?;
+            let mut random = Zeroizing::new([0; GENERATED_BYTES]);
+            OsRng.fill_bytes(&mut *random);
+            let password = Zeroizing::new(HEXLOWER.encode(&*random));
+            let hash = Sha512Hash::create(password.as_bytes());
+            if hashes.insert(name.as_str(), hash).is_some() {
+                return Err(PasswdError::Name {
+                    name: name.clone(),
+                    reason: "it is listed twice",
+                });
+            }
+            passwords.push(password);
+        }
+        self.set_hashes(hashes);
+        Ok(passwords)
+    }
+
+    /// Replaces the lines of existing users, and appends the others.
+    fn set_hashes(&mut self, mut hashes: BTreeMap<&str, String>) {
+        let mut text = String::with_capacity(self.text.len());
+        for line in self.text.split_terminator('\n') {
+            let name = line.split(':').next().unwrap_or_default();
+            match hashes.remove(name) {
+                Some(hash) => text.extend([name, ":", &hash, "\n"]),
+                None => text.extend([line, "\n"]),
+            }
+        }
+        for (name, hash) in hashes {
+            text.extend([name, ":", &hash, "\n"]);
+        }
+        self.replace(0..self.text.len(), &text);
     }
 
     /// Removes a user. Returns whether the user existed.

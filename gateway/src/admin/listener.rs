@@ -115,7 +115,8 @@ impl AdminListener {
                     new_connections_per_second_per_ip: Some(Count::new(1_000_000)),
                     ..Limits::default()
                 },
-                max_connections,
+                // Connections without a token do not borrow the slots of authorized ones.
+                0,
             ),
             slots: Arc::new(Semaphore::new(max_connections)),
         }

@@ -195,9 +195,9 @@ pub struct Limits {
     /// The most connections from one address at one listener, except from loopback. The default is
     /// three quarters of the listener's sessions.
     pub max_connections_per_ip: Option<Count<1, 1_000_000>>,
-    /// The most clients that log in per second at one listener. Further connections wait.
-    #[default(Count::new(1000))]
-    pub new_connections_per_second: Count<1, 1_000_000>,
+    /// The most clients that log in per second at one listener. Further connections wait. By
+    /// default, only `max_handshakes` limits them.
+    pub new_connections_per_second: Option<Count<1, 1_000_000>>,
     /// The most subscriptions of one session.
     #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
@@ -217,12 +217,12 @@ pub struct Limits {
     /// MQTT: the total size of the user properties of one PUBLISH.
     #[default(Size::new(256 * KIB))]
     pub max_meta_bytes: Size<0, { 256 * KIB }>,
-    /// The most connections accepted per second from one address, except loopback. By default, an
-    /// address may open `max_connections_per_ip` at once, and then three quarters of
-    /// `new_connections_per_second`, of which 200 may fail to log in or get no permission.
+    /// The most connections accepted per second from one address, except loopback. By default,
+    /// 200 may fail to log in or get no permission. If `new_connections_per_second` is set, an
+    /// address gets three quarters of it, after `max_connections_per_ip` at once.
     pub new_connections_per_second_per_ip: Option<Count<1, 1_000_000>>,
-    /// The most connections of one listener that have not logged in yet. A further one evicts the
-    /// oldest of the address that has the most.
+    /// The most connections of one listener that are logging in, and the most that stay silent.
+    /// Further clients wait for their turn while the listener has free sessions.
     #[default(Count::new(1024))]
     pub max_handshakes: Count<1, 65_536>,
     /// The most sessions of one principal, except `anonymous` and weida peers, at one listener or

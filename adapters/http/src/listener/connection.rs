@@ -19,7 +19,7 @@ use tracing::debug;
 use weida_engine::access::auth::Permit;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::TlsClient;
-use weida_net::accept::{ProxyError, admit};
+use weida_net::accept::{ProxyError, SocketWatch, admit, wait_for_turn};
 
 use super::handler;
 use super::login::Session;
@@ -38,6 +38,7 @@ pub(super) struct Connection {
     pub(super) listener: Arc<ListenerState>,
     pub(super) address: SocketAddr,
     pub(super) permit: Permit,
+    pub(super) socket: SocketWatch,
     pub(super) tls: Option<TlsClient>,
     /// The login of the previous request.
     pub(super) session: Mutex<Option<Arc<Session>>>,
@@ -81,11 +82,22 @@ pub(super) async fn serve(
             return listener.count_rejection(RefusedOp::Connect, RefusedCause::Limit.as_str());
         }
     };
+    let has_turn = tokio::select! {
+        biased;
+        has_turn = wait_for_turn(&stream, &permit) => has_turn,
+        () = stop.cancelled() => false,
+        () = sleep_until(deadline) => false,
+    };
+    if !has_turn {
+        return;
+    }
+    let (socket, stream) = SocketWatch::new(stream);
     let evicted = permit.evicted();
     let mut connection = Connection {
         listener,
         address,
         permit,
+        socket,
         tls: None,
         session: Mutex::default(),
         deadline: Mutex::new(Some(deadline)),
@@ -98,7 +110,7 @@ pub(super) async fn serve(
         let result = tokio::select! {
             () = stop.cancelled() => return,
             () = sleep_until(deadline) => return,
-            result = Box::pin(tls.accept(stream)) => result,
+            result = Box::pin(tls.accept_with(stream, Some(&connection.permit))) => result,
         };
         match result {
             Ok((stream, client)) => {

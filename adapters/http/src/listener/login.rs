@@ -172,7 +172,8 @@ impl Connection {
                     user,
                     password,
                 };
-                return Ok(self.listener.process.security.login(&login).await?);
+                let login = self.listener.process.security.login(&login);
+                return Ok(self.permit.check(login, self.socket.input_closed()).await?);
             }
             if *method == AuthMethod::ClientCert
                 && let Some(certificate) = self.tls.as_ref().and_then(|tls| tls.certificate())

@@ -116,10 +116,18 @@ impl<'a> Handshake<'a> {
         let server = self.server;
         let (remote, permit) = transport::admit(server, &mut stream, peer, self.deadline).await?;
         Span::current().record("addr", field::display(remote));
+        if let Ok(permit) = &permit
+            && let Err(cause) = transport::wait_for_turn(&stream, permit, self.deadline, stop).await
+        {
+            server.count_rejected_connect(cause);
+            return None;
+        }
         let eviction = evicted(&permit);
+        // Boxed, so that a waiting connection does not hold this memory.
+        let connect = Box::pin(self.connect(stream, remote, permit, stop));
         tokio::select! {
             biased;
-            admitted = self.connect(stream, remote, permit, stop) => admitted,
+            admitted = connect => admitted,
             () = eviction => {
                 server.count_rejected_connect(RejectionCause::RateLimited);
                 None

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures_util::FutureExt as _;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
@@ -73,6 +74,8 @@ pub async fn admit(
         () = permit.evicted() => return Err(ProxyError::Evicted),
         () = sleep_until(deadline) => return Err(ProxyError::TimedOut),
     };
+    // If nothing follows the header, this clears the readiness, so that the client counts as silent.
+    drop(socket.peek(&mut [0]).now_or_never());
     let permit = permit.set_address(address.ip()).map(|()| permit);
     Ok(Client { address, permit })
 }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +27,7 @@ use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistr
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, ComponentContext, Principal, SessionRef};
+use weida_net::accept::wait_for_turn;
 
 use crate::link;
 use crate::listener::acl::ListenerAcl;
@@ -81,9 +83,11 @@ impl ListenerAccess {
         &self.admission
     }
 
-    /// Counts a TCP stream as a pending connection, and returns the signal of its eviction.
-    pub(super) fn admit_tunnel(
+    /// Counts a TCP stream as a connection, waits for its turn, and returns the signal of its
+    /// eviction. The caller bounds the time.
+    pub(super) async fn admit_tunnel(
         &self,
+        stream: &TcpStream,
         address: SocketAddr,
         ended: CancellationToken,
     ) -> Option<impl Future<Output = ()> + use<>> {
@@ -92,6 +96,11 @@ impl ListenerAccess {
                 .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
             return None;
         };
+        if !wait_for_turn(stream, &permit).await {
+            return None;
+        }
+        // The QUIC handshake runs in the runtime's tasks.
+        permit.exchange_keys(ready(())).await;
         let evicted = permit.evicted();
         self.tunnels.lock().insert(address, (permit, ended));
         Some(evicted)

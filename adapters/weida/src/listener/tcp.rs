@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Binding;
@@ -82,12 +82,17 @@ impl TcpFallback {
         let binding = Arc::clone(&self.binding);
         let ended = self.stop.child_token();
         async move {
-            let Some(evicted) = access.admit_tunnel(address, ended.clone()) else {
+            let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+            let admitted = timeout_at(
+                deadline,
+                access.admit_tunnel(&stream, address, ended.clone()),
+            );
+            let Some(Ok(Some(evicted))) = ended.run_until_cancelled(admitted).await else {
                 return;
             };
             weida_net::configure_socket(&stream);
             let lifetime = async {
-                if timeout(HANDSHAKE_TIMEOUT, ended.cancelled()).await.is_err()
+                if timeout_at(deadline, ended.cancelled()).await.is_err()
                     && access.forget_tunnel(address)
                 {
                     return;

@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use crate::zap::ZapHandler;
 
+/// A step of a connection.
+pub(crate) type GateFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 /// The admission control of one socket.
 pub(crate) trait Gate: Debug + Send + Sync {
     /// Returns how long to pause before the next accept.
@@ -25,7 +28,18 @@ pub(crate) trait Gate: Debug + Send + Sync {
 pub(crate) trait GatedConnection: ZapHandler + Debug {
     /// Waits until the connection must end. With a reason, the peer receives it in an ERROR
     /// command. Without one, the connection closes at once. Cancel safe.
-    fn ended(&self) -> Pin<Box<dyn Future<Output = Option<&'static str>> + Send + '_>>;
+    fn ended(&self) -> GateFuture<'_, Option<&'static str>>;
+
+    /// Waits for `first_bytes`, and then until the handshake may continue. Returns false if the
+    /// connection must end, as it must if `closed` completes first.
+    fn wait_for_turn<'a>(
+        &'a self,
+        first_bytes: GateFuture<'a, ()>,
+        closed: GateFuture<'a, ()>,
+    ) -> GateFuture<'a, bool>;
+
+    /// Waits until the connection may compute one step of a key exchange.
+    fn pace_key_exchange(&self) -> GateFuture<'_, ()>;
 
     /// Records that the handshake has succeeded. The result stays attached to the peer's messages.
     fn established(&self, routing_id: &[u8]) -> Option<Arc<dyn Any + Send + Sync>>;

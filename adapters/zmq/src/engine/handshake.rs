@@ -1,5 +1,6 @@
 //! Runs the ZMTP handshake state machine over a stream.
 
+use std::future::{pending, poll_fn};
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,6 +23,12 @@ use crate::zmtp::{
 
 /// The Linux error number that libzmq reports for a handshake timeout.
 const ETIMEDOUT: u32 = 110;
+
+/// The size of a CURVE HELLO (26/CURVEZMQ). Less input causes no public-key operation.
+const CURVE_HELLO_BYTES: usize = 200;
+
+/// The input at which a waiting handshake stops reading.
+const READ_AHEAD_BYTES: usize = 512;
 
 /// The result of a successful handshake.
 #[derive(Debug)]
@@ -90,7 +97,11 @@ pub(crate) async fn run(
     let limit = shared.options.handshake_ivl;
     let remote = stream.remote_address();
     let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
-    let result = timeout(limit, drive(shared, stream, gated, &mut handshake)).await;
+    let result = timeout(
+        limit,
+        drive(shared, stream, gated, accepted, &mut handshake),
+    )
+    .await;
     let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);
     let mut fatal = None;
     match result {
@@ -167,16 +178,44 @@ async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), Handsha
         .map_err(|_| HandshakeError::Io("connection lost"))
 }
 
+/// Waits until the peer closes the connection, and keeps what it sends before that. Cancel safe.
+async fn closed(stream: &Stream, buffer: &mut BytesMut) {
+    while buffer.len() < READ_AHEAD_BYTES {
+        buffer.reserve(READ_AHEAD_BYTES);
+        if matches!(stream.read(buffer).await, Ok(0) | Err(_)) {
+            return;
+        }
+    }
+    pending().await
+}
+
 async fn drive(
     shared: &SharedSocket,
     stream: &Stream,
     gated: Option<&dyn GatedConnection>,
+    accepted: bool,
     handshake: &mut Handshake,
 ) -> Result<HandshakeSuccess, HandshakeError> {
     let mut buffer = BytesMut::with_capacity(512);
     let mut user_id = None;
     let mut metadata = Metadata::new();
+    if accepted && let Some(gated) = gated {
+        // A peer may wait for our greeting before it sends its own.
+        flush(stream, handshake).await?;
+        let first_bytes = Box::pin(poll_fn(|cx| stream.poll_readable(cx).map(drop)));
+        let closed = Box::pin(closed(stream, &mut buffer));
+        if !gated.wait_for_turn(first_bytes, closed).await {
+            return Err(HandshakeError::Io("too many handshakes"));
+        }
+    }
+    let is_curve = matches!(shared.options.security, Security::CurveServer { .. });
     loop {
+        if is_curve
+            && buffer.len() >= CURVE_HELLO_BYTES
+            && let Some(gated) = gated
+        {
+            gated.pace_key_exchange().await;
+        }
         let progress = match handshake.advance(&mut buffer) {
             Ok(progress) => progress,
             Err(violation) => {
@@ -212,7 +251,17 @@ async fn drive(
                     Credentials::Curve(key) => Some(key.0),
                     _ => None,
                 };
-                match auth::authenticate(shared, stream, gated, identity, credentials).await {
+                // A PLAIN client sends no message before WELCOME, so none is lost with it.
+                let is_plain = matches!(credentials, Credentials::Plain { .. });
+                let check = auth::authenticate(shared, stream, gated, identity, credentials);
+                let result = tokio::select! {
+                    biased;
+                    result = check => result,
+                    () = closed(stream, &mut buffer), if is_plain => {
+                        return Err(HandshakeError::Io("closed by the peer"));
+                    }
+                };
+                match result {
                     AuthResult::Accepted {
                         user_id: user,
                         metadata: zap_metadata,

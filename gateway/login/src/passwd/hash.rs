@@ -1,5 +1,7 @@
 //! The hash formats of a password file.
 
+use std::time::Duration;
+
 use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -40,6 +42,28 @@ pub(super) fn validate(hash: &str) -> Result<(), &'static str> {
         return Err("the hash has no salt or no output");
     }
     Ok(())
+}
+
+/// Estimates the processor time of one check against a valid hash, on a small server. The
+/// odd factors give different algorithms different costs.
+pub(super) fn cost(hash: &str) -> Duration {
+    let nanos = if let Some(hash) = Sha512Hash::parse(hash) {
+        1000 * u64::from(hash.iterations())
+    } else if let Ok(parts) = hash.parse::<bcrypt::HashParts>() {
+        70_000 << parts.get_cost()
+    } else if let Some(verifier) = scram::Verifier::parse(hash) {
+        601 * u64::from(verifier.iterations.get())
+    } else {
+        let params = PasswordHash::new(hash).and_then(|hash| Params::try_from(&hash));
+        let params = params.unwrap_or_default();
+        997 * u64::from(params.m_cost()) * u64::from(params.t_cost())
+    };
+    Duration::from_nanos(nanos)
+}
+
+/// Returns whether a check needs the blocking pool. Those of Mosquitto's SHA-512 hashes do not.
+pub(super) fn is_slow(cost: Duration) -> bool {
+    cost > Duration::from_millis(1)
 }
 
 /// Checks a password against a valid hash. This blocks.

@@ -1,10 +1,11 @@
-//! The password hashes that `mosquitto_passwd` writes. The gateway verifies them and never creates
-//! them.
+//! The password hashes that `mosquitto_passwd` writes. They are fast, so the gateway creates one
+//! only for a random password.
 
 use std::fmt;
 use std::num::NonZeroU32;
 
 use argon2::password_hash::Encoding;
+use data_encoding::BASE64;
 use ring::{digest, pbkdf2};
 
 /// The most iterations of a hash, so that one line of a file cannot make a login take minutes.
@@ -49,6 +50,21 @@ impl Sha512Hash {
         })
     }
 
+    /// Returns the `$6$` hash of a password, with a new salt of the size that Mosquitto expects.
+    pub(super) fn create(password: &[u8]) -> String {
+        let salt: [u8; 12] = rand::random();
+        let output = salted_digest(password, &salt);
+        format!(
+            "$6${}${}",
+            BASE64.encode(&salt),
+            BASE64.encode(output.as_ref())
+        )
+    }
+
+    pub(super) fn iterations(&self) -> u32 {
+        self.iterations.map_or(1, NonZeroU32::get)
+    }
+
     /// Checks a password, comparing in constant time.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
         let salt = &self.salt;
@@ -57,13 +73,17 @@ impl Sha512Hash {
             let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
             return pbkdf2::verify(algorithm, count, salt, password, output).is_ok();
         }
-        let mut context = digest::Context::new(&digest::SHA512);
-        context.update(password);
-        context.update(salt);
-        let computed = context.finish();
+        let computed = salted_digest(password, salt);
         let bytes = computed.as_ref().iter().zip(output);
         bytes.fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
     }
+}
+
+fn salted_digest(password: &[u8], salt: &[u8]) -> digest::Digest {
+    let mut context = digest::Context::new(&digest::SHA512);
+    context.update(password);
+    context.update(salt);
+    context.finish()
 }
 
 #[cfg(test)]

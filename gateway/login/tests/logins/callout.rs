@@ -1,7 +1,8 @@
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use serde_json::{Value, json};
-use weida_engine::access::auth::LoginError;
+use weida_engine::access::auth::{ClientInfo, Login, LoginError};
 use weida_engine::config::AuthMethod::{Http, Password};
 use weida_engine::config::{Secret, Time};
 use weida_login::{CalloutConfig, CredentialConfig};
@@ -143,4 +144,32 @@ async fn connection_is_reused_and_replaced_when_the_server_closes_it() {
         gateway.log_in(user, "secret").await.unwrap();
         assert_eq!(server.state.lock().connections, connections);
     }
+}
+
+#[tokio::test]
+async fn answer_for_a_client_that_left_serves_only_the_same_login() {
+    let server = Server::start(200, ALLOW).await;
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
+    let is_cached = || matches!(gateway.log_in("ann", "secret").now_or_never(), Some(Ok(_)));
+    assert!(eventually(is_cached, TIMEOUT).await);
+    server.respond(403, "");
+    gateway.log_in("ann", "other").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn rejections_lock_out_a_client_that_does_not_wait_for_them() {
+    let server = Server::start(403, "").await;
+    let gateway = LoginFixture::start(&[Http], &[config(&server)]);
+    for guess in ["1", "2", "3", "4", "5"] {
+        assert!(gateway.log_in("ann", guess).now_or_never().is_none());
+    }
+    let login = Login {
+        client: ClientInfo {
+            address: Some([192, 0, 2, 1].into()),
+            ..ClientInfo::default()
+        },
+        user: "ann",
+        ..Login::default()
+    };
+    assert!(eventually(|| gateway.security.is_throttled(&login), TIMEOUT).await);
 }

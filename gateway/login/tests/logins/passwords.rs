@@ -1,3 +1,4 @@
+use futures_util::FutureExt as _;
 use weida_engine::access::auth::LoginError;
 use weida_engine::config::AuthMethod::Password;
 use weida_login::CredentialConfig;
@@ -69,4 +70,38 @@ fn file_holds_a_fleet() {
     assert!(file.verify("press-99999", "secret") && !file.verify("press-100000", "secret"));
     let costly = format!("ann:{}", BCRYPT.replace("$04$", "$31$"));
     assert!(PasswordFile::parse(costly).is_err());
+}
+
+#[test]
+fn generated_passwords_replace_only_their_users() {
+    let mut file = PasswordFile::parse(format!("# fleet\nold:{BCRYPT}\nann:{BCRYPT}")).unwrap();
+    let passwords = file.generate(&["new".into(), "old".into()]).unwrap();
+    assert!(file.names().eq(["old", "ann", "new"]));
+    assert!(passwords.iter().all(|password| password.len() == 32));
+    assert!(file.verify("new", &passwords[0]) && file.verify("old", &passwords[1]));
+    assert!(!file.verify("old", &passwords[0]) && !file.verify("old", "secret"));
+    assert!(file.verify("ann", "secret"));
+
+    let before = file.clone();
+    for second in ["ann", "a:b"] {
+        file.generate(&["ann".into(), second.into()]).unwrap_err();
+        assert_eq!(file, before);
+    }
+}
+
+#[tokio::test]
+async fn guesses_count_without_an_answer_and_a_repeated_password_does_not() {
+    let folder = tempfile::tempdir().unwrap();
+    let gateway = LoginFixture::start(&[Password], &[config(&folder, &format!("ann:{BCRYPT}"))]);
+    for _ in 0..20 {
+        assert!(gateway.log_in("ann", "secret").now_or_never().is_none());
+    }
+    gateway.log_in("ann", "secret").await.unwrap();
+    for user in ["ann", "unknown"] {
+        for guess in ["1", "2", "3", "4", "5"] {
+            assert!(gateway.log_in(user, guess).now_or_never().is_none());
+        }
+        let error = gateway.log_in(user, "secret").await.unwrap_err();
+        assert_eq!(error, LoginError::Throttled);
+    }
 }

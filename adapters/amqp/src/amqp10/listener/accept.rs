@@ -9,10 +9,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, field, info, info_span};
-use weida_engine::access::auth::LimitReached;
+use weida_engine::access::auth::{LimitReached, Permit};
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
-use weida_net::accept::{AcceptLimits, AcceptLoop, admit};
+use weida_net::accept::{AcceptLimits, AcceptLoop, admit, wait_for_turn};
 
 use super::connection::Driver;
 use super::shared::ListenerShared;
@@ -100,6 +100,39 @@ async fn run_connection(
         shared.metrics.closed(CloseReason::Handshake).inc();
         return;
     }
+    let turn = tokio::select! {
+        biased;
+        () = stop.0.cancelled() => return,
+        turn = timeout_at(deadline, wait_for_turn(&socket, &permit)) => turn,
+    };
+    if turn != Ok(true) {
+        if permit.is_evicted() {
+            shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+        }
+        shared.metrics.closed(CloseReason::Handshake).inc();
+        return;
+    }
+    // Boxed, so that a waiting connection does not hold this memory.
+    Box::pin(serve(
+        shared,
+        tls,
+        socket,
+        (peer_addr, permit),
+        deadline,
+        stop,
+    ))
+    .await;
+}
+
+/// Performs the TLS handshake, if configured, and runs the driver.
+async fn serve(
+    shared: Arc<ListenerShared>,
+    tls: Option<ServerTls>,
+    socket: TcpStream,
+    (peer_addr, permit): (SocketAddr, Permit),
+    deadline: Instant,
+    stop: (CancellationToken, Duration),
+) {
     let socket = without_delays(socket);
     let metrics = Arc::clone(&shared.metrics);
     let reason = match tls {
@@ -112,7 +145,7 @@ async fn run_connection(
             let accepted = tokio::select! {
                 biased;
                 () = permit.evicted() => Err(io::Error::other("evicted by a newer connection")),
-                accepted = timeout_at(deadline, tls.accept(socket)) => {
+                accepted = timeout_at(deadline, tls.accept_with(socket, Some(&permit))) => {
                     accepted.map_err(io::Error::from).flatten()
                 }
             };

@@ -65,7 +65,7 @@ pub(super) struct Driver<S> {
     identity: Option<ClientIdentity>,
     /// The container ID, which the client chooses.
     container_id: Option<Box<str>>,
-    permit: Permit,
+    permit: Arc<Permit>,
     /// Set while the client has a permission.
     session: Option<SessionPermit<UploadSlots>>,
     /// The principal's upload slot that the connection holds, and whether it waits for one.
@@ -147,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             identity: None,
             tls_identity,
             container_id: None,
-            permit,
+            permit: Arc::new(permit),
             session: None,
             upload: None,
             awaits_upload: false,
@@ -288,6 +288,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 }
             }
         };
+        // An unfinished login must not keep its turn while the connection closes.
+        self.login = None;
         if is_counted {
             self.shared.metrics.sessions.dec();
         }

@@ -1,10 +1,11 @@
 //! The listener's SASL mechanisms and credential checks.
 
+use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError};
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, Permit};
 use weida_engine::config::AuthMethod;
 
 use super::shared::ListenerShared;
@@ -46,6 +47,7 @@ pub(super) fn mechanisms(auth: &[AuthMethod], has_certificate: bool) -> Vec<Box<
 /// Authenticates a client. `certificate` is set only if the listener accepts it as a login.
 pub(super) async fn authenticate(
     shared: Arc<ListenerShared>,
+    permit: Arc<Permit>,
     (address, certificate): (IpAddr, Option<Identity>),
     mechanism: Box<str>,
     response: Bytes,
@@ -77,7 +79,9 @@ pub(super) async fn authenticate(
         user,
         password,
     };
-    let result = shared.cx.security().login(&login).await;
+    let login = shared.cx.security().login(&login);
+    // The driver keeps reading, and drops this future when the client leaves.
+    let result = permit.check(login, pending::<()>()).await;
     result.map_err(|error| FailedLogin {
         user: Some(user.to_owned()),
         error,

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::Identity;
 use super::scram::Verifier;
+use super::{Guess, Identity};
 use crate::BoxFuture;
 use crate::config::AuthMethod;
 
@@ -79,13 +79,24 @@ impl LoginError {
 pub trait Authenticator: Send + Sync + fmt::Debug {
     /// Checks a password or token. An unknown user takes as long as a wrong password.
     ///
-    /// The future must be cancel safe, and complete in bounded time.
-    fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>>;
+    /// The future must be cancel safe, and complete in bounded time. A check that outlives it
+    /// must report a rejection to `guess`, unless [`has_one_password`](Self::has_one_password).
+    fn verify<'a>(
+        &'a self,
+        login: &'a Login<'a>,
+        guess: Guess,
+    ) -> BoxFuture<'a, Result<Identity, LoginError>>;
 
     /// Returns whether the login's secret is one that can be guessed, and so must be throttled.
     /// A signed token cannot, and is checked even during a lockout.
     fn is_guessable(&self, _login: &Login<'_>) -> bool {
         true
+    }
+
+    /// Returns whether at most one password can be right for the login's user name. Different ones
+    /// are then guesses, even before they are checked.
+    fn has_one_password(&self, _login: &Login<'_>) -> bool {
+        false
     }
 
     /// Forgets the remembered decisions about some clients, so that their next login is checked
@@ -102,7 +113,11 @@ pub trait Authenticator: Send + Sync + fmt::Debug {
 
 /// No users.
 impl Authenticator for () {
-    fn verify<'a>(&'a self, _login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>> {
+    fn verify<'a>(
+        &'a self,
+        _login: &'a Login<'a>,
+        _guess: Guess,
+    ) -> BoxFuture<'a, Result<Identity, LoginError>> {
         Box::pin(std::future::ready(Err(LoginError::WRONG_PASSWORD)))
     }
 

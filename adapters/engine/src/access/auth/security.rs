@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +18,7 @@ use super::admission::Admission;
 use super::limit::LimitReached;
 use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle};
-use super::{Authenticator, Ban, ClientInfo, ClientSelector, Identity, Login, LoginError};
+use super::{Authenticator, Ban, ClientInfo, ClientSelector, Guess, Identity, Login, LoginError};
 use crate::config::{AuthMethod, Limits};
 
 /// How often expired identities are looked for. A timer per identity would miss clock changes.
@@ -28,12 +29,14 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Security {
     #[default(RwLock::new(Arc::new(())))]
     authenticator: RwLock<Arc<dyn Authenticator>>,
-    limits: RwLock<Limits>,
-    throttle: Mutex<LoginThrottle>,
+    limits: Arc<RwLock<Limits>>,
+    throttle: Arc<Mutex<LoginThrottle>>,
     bans: RwLock<Arc<[Ban]>>,
     connections: Mutex<Connections>,
     /// The connection limits of each listener, by its name.
     admissions: Mutex<Vec<(Arc<str>, Weak<Admission>)>>,
+    /// The number of connections that those have admitted.
+    admitted: Arc<AtomicUsize>,
     changed: Notify,
 }
 
@@ -106,7 +109,7 @@ impl Security {
         limits: &Limits,
         max_sessions: usize,
     ) -> Arc<Admission> {
-        let admission = Admission::new(limits, max_sessions);
+        let admission = Admission::in_process(limits, max_sessions, Arc::clone(&self.admitted));
         let mut admissions = self.admissions.lock();
         admissions.retain(|(_, admission)| admission.strong_count() > 0);
         admissions.push((listener.into(), Arc::downgrade(&admission)));
@@ -126,6 +129,8 @@ impl Security {
     /// Replaces the bans, and closes the connections that they match.
     pub fn set_bans(&self, bans: impl IntoIterator<Item = Ban>) {
         *self.bans.write() = bans.into_iter().collect();
+        self.authenticator()
+            .forget(&|identity, client| self.is_banned(Some(identity), client));
         self.recheck();
     }
 
@@ -149,7 +154,18 @@ impl Security {
         let is_limited = authenticator.is_guessable(login);
         let admit = || self.throttle.lock().admit(login, Instant::now());
         let mut attempt = if is_limited { admit()? } else { Attempt::Free };
-        let result = authenticator.verify(login).await;
+        let has_one_password = is_limited && authenticator.has_one_password(login);
+        let mut guess = Guess::default();
+        if has_one_password {
+            let mut throttle = self.throttle.lock();
+            throttle.record_unproven(login, &self.limits.read(), Instant::now())?;
+        } else if is_limited {
+            guess = self.guess(login);
+        }
+        let result = authenticator.verify(login, guess).await;
+        if has_one_password && result.is_ok() {
+            self.throttle.lock().record_proven(login);
+        }
         if is_limited && attempt == Attempt::Free {
             // Otherwise, guesses that are sent in parallel would all be answered.
             attempt = admit()?;
@@ -178,6 +194,16 @@ impl Security {
         }
     }
 
+    fn guess(&self, login: &Login<'_>) -> Guess {
+        let digest = self.throttle.lock().digest(login);
+        let throttle = Arc::clone(&self.throttle);
+        let limits = Arc::clone(&self.limits);
+        Guess(Some(Box::new(move || {
+            let mut throttle = throttle.lock();
+            throttle.record_failure(digest, &limits.read(), Instant::now());
+        })))
+    }
+
     /// Returns whether the client's address has tried too many passwords for the user.
     pub fn is_throttled(&self, login: &Login<'_>) -> bool {
         self.throttle.lock().is_locked(login, Instant::now())
@@ -185,8 +211,7 @@ impl Security {
 
     /// Counts a wrong password that the caller has checked itself.
     pub fn record_failure(&self, login: &Login<'_>) {
-        let mut throttle = self.throttle.lock();
-        throttle.record_failure(login, &self.limits.read(), Instant::now());
+        self.guess(login).count_as_wrong();
     }
 
     /// See [`Authenticator::scram`].

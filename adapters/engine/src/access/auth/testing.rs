@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::scram::Verifier;
-use super::{Authenticator, Identity, Login, LoginError};
+use super::{Authenticator, Guess, Identity, Login, LoginError};
 use crate::BoxFuture;
 
 const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
@@ -66,7 +66,11 @@ impl Users {
 }
 
 impl Authenticator for Users {
-    fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>> {
+    fn verify<'a>(
+        &'a self,
+        login: &'a Login<'a>,
+        _guess: Guess,
+    ) -> BoxFuture<'a, Result<Identity, LoginError>> {
         Box::pin(std::future::ready(match self.get(login.user) {
             Some((password, identity)) if password.as_bytes() == login.password => Ok(identity),
             _ => Err(LoginError::WRONG_PASSWORD),

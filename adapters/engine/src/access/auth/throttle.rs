@@ -58,9 +58,18 @@ struct Failures {
     count: u32,
     is_locked: bool,
     passwords: SmallVec<[u32; 8]>,
+    /// The passwords that were tried and not found to be right, with or without an answer.
+    unproven: SmallVec<[u32; 4]>,
     next_turn: Instant,
     /// The number of tokens that got no turn.
     refused: u32,
+}
+
+/// The keyed hashes of a login's user and address, and of its password.
+#[derive(Clone, Copy)]
+pub(super) struct LoginDigest {
+    key: u64,
+    secret: u64,
 }
 
 /// The permission to check a login.
@@ -85,6 +94,7 @@ impl Failures {
             count: 0,
             is_locked: false,
             passwords: SmallVec::new(),
+            unproven: SmallVec::new(),
             next_turn: now,
             refused: 0,
         }
@@ -170,12 +180,57 @@ impl LoginThrottle {
         Ok(Attempt::Turn)
     }
 
-    pub(super) fn record_failure(&mut self, login: &Login<'_>, limits: &Limits, now: Instant) {
-        let secret = self.secret(login);
+    pub(super) fn digest(&self, login: &Login<'_>) -> LoginDigest {
+        LoginDigest {
+            key: self.key(login),
+            secret: self.secret(login),
+        }
+    }
+
+    /// Counts a password before its check, and fails if it is one too many.
+    ///
+    /// The right password can be accepted much sooner than a wrong one is refused. An attacker
+    /// therefore need not wait for the refusals that lead to a lockout.
+    pub(super) fn record_unproven(
+        &mut self,
+        login: &Login<'_>,
+        limits: &Limits,
+        now: Instant,
+    ) -> Result<(), LoginError> {
+        let LoginDigest { key, secret } = self.digest(login);
+        let unproven = &mut self.entry(key, now).unproven;
+        if unproven.contains(&(secret as u32)) {
+            return Ok(());
+        }
+        if unproven.len() >= limits.login_failures_per_user.get() {
+            return Err(LoginError::Throttled);
+        }
+        if unproven.len() < MAX_REMEMBERED {
+            unproven.push(secret as u32);
+        }
+        Ok(())
+    }
+
+    /// Undoes [`record_unproven`](Self::record_unproven) for the right password.
+    pub(super) fn record_proven(&mut self, login: &Login<'_>) {
+        let LoginDigest { key, secret } = self.digest(login);
+        let Some(failures) = self.entries.get_mut(&key) else {
+            return;
+        };
+        failures
+            .unproven
+            .retain(|password| *password != secret as u32);
+        if failures.count == 0 && failures.unproven.is_empty() {
+            self.entries.remove(&key);
+        }
+    }
+
+    pub(super) fn record_failure(&mut self, login: LoginDigest, limits: &Limits, now: Instant) {
+        let LoginDigest { key, secret } = login;
         for half in &mut self.tokens {
             half.remove(&secret);
         }
-        let failures = self.entry(self.key(login), now);
+        let failures = self.entry(key, now);
         failures.add(secret as u32, limits, now);
     }
 
@@ -197,7 +252,10 @@ impl LoginThrottle {
     /// Frees a quarter of the table. The entries with the fewest failures go first, so that a
     /// flood of invented names does not end a lockout.
     fn make_room(&mut self, now: Instant) {
-        let rank = |key: u64, failures: &Failures| (now < failures.until, failures.count, key);
+        let rank = |key: u64, failures: &Failures| {
+            let count = failures.unproven.len().max(failures.count as usize);
+            (now < failures.until, count, key)
+        };
         let entries = self.entries.iter();
         let mut ranks: Vec<_> = entries.map(|(key, entry)| rank(*key, entry)).collect();
         let lowest_kept = *ranks.select_nth_unstable(MAX_ENTRIES / 4).1;
@@ -221,11 +279,11 @@ mod tests {
             ..Login::default()
         };
         for password in [b"1", b"2", b"3", b"4", b"5"] {
-            throttle.record_failure(&login("ann", password), &limits, now);
+            throttle.record_failure(throttle.digest(&login("ann", password)), &limits, now);
         }
         let names: Vec<_> = (0..2 * MAX_ENTRIES).map(|n| n.to_string()).collect();
         for name in &names {
-            throttle.record_failure(&login(name, b"x"), &limits, now);
+            throttle.record_failure(throttle.digest(&login(name, b"x")), &limits, now);
         }
         assert!(throttle.entries.len() <= MAX_ENTRIES);
         assert!(throttle.is_locked(&login("ann", b""), now));

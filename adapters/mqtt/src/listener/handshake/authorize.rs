@@ -54,7 +54,7 @@ impl Handshake<'_> {
             ));
         }
         let requested_id = connect.client_id.as_str();
-        let identity = self.authenticate(stream, remote, connect).await?;
+        let identity = self.authenticate(stream, remote, connect, permit).await?;
         let client = auth::client_info(&server.config, remote, requested_id);
         let checked = server.cx.security().check(&identity, client);
         checked.map_err(|revocation| Some(revocation.into()))?;
@@ -179,23 +179,18 @@ impl Handshake<'_> {
                 .evict_anonymous(&server.tenant.slots, frees_a_slot)
     }
 
-    #[cfg_attr(
-        not(feature = "scram"),
-        expect(
-            clippy::needless_pass_by_ref_mut,
-            unused_variables,
-            reason = "only SCRAM exchanges further packets"
-        )
-    )]
     async fn authenticate(
         &mut self,
         stream: &mut Stream,
         remote: ClientAddr,
         connect: &Connect,
+        permit: &Permit,
     ) -> Result<Identity, Option<ConnectRejection>> {
         #[cfg(feature = "scram")]
         if connect.properties.authentication_method.is_some() {
-            return Box::pin(self.authenticate_scram(stream, remote, connect)).await;
+            // The client derives a key, which can take it as long as TLS does.
+            let exchange = Box::pin(self.authenticate_scram(stream, remote, connect));
+            return permit.exchange_keys(exchange).await;
         }
         let server = self.server;
         let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
@@ -207,7 +202,8 @@ impl Handshake<'_> {
             client_id: connect.client_id.as_str(),
         };
         let started_at = Instant::now();
-        let identity = auth::authenticate(server.cx.security(), &server.config, credentials).await;
+        let login = auth::authenticate(server.cx.security(), &server.config, credentials);
+        let identity = permit.check(login, self.client_left(stream)).await;
         server
             .metrics
             .logins

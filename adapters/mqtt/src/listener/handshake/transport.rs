@@ -1,10 +1,11 @@
 //! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::access::auth::{AdmitError, Permit};
 use weida_net::ServerTls;
@@ -42,7 +43,51 @@ pub(super) async fn admit(
     None
 }
 
+/// Waits until the client has sent something, and the listener has room for its handshake.
+pub(super) async fn wait_for_turn(
+    stream: &Stream,
+    permit: &Permit,
+    deadline: Instant,
+    stop: &CancellationToken,
+) -> Result<(), RejectionCause> {
+    let turn = async {
+        match stream {
+            Stream::Plain(socket) => accept::wait_for_turn(socket, permit).await,
+            Stream::Unix(socket) => {
+                permit
+                    .wait_for_turn(socket.readable(), pending::<()>())
+                    .await
+            }
+            Stream::Tls(_) | Stream::WebSocket(_) => true,
+        }
+    };
+    tokio::select! {
+        biased;
+        has_turn = turn => has_turn.then_some(()).ok_or(RejectionCause::RateLimited),
+        () = stop.cancelled() => Err(RejectionCause::Draining),
+        () = sleep_until(deadline) => Err(RejectionCause::Malformed),
+    }
+}
+
 impl Handshake<'_> {
+    /// Waits until the client leaves after its CONNECT. It never does if it has sent further
+    /// packets without waiting for CONNACK, because those must still be handled.
+    pub(super) async fn client_left(&mut self, stream: &mut Stream) {
+        const DISCONNECT: u8 = 0xe0;
+        if self.read.bytes.is_empty() {
+            // The buffer stays empty if the connection has ended or failed.
+            drop(poll_fn(|cx| self.read.poll_fill(stream, cx)).await);
+        }
+        if self
+            .read
+            .bytes
+            .first()
+            .is_some_and(|byte| *byte != DISCONNECT)
+        {
+            pending::<()>().await;
+        }
+    }
+
     /// Performs the TLS and WebSocket handshakes, as configured. For a connection without a permit,
     /// it also returns one of the few slots in which that can get a negative CONNACK.
     pub(super) async fn open(
@@ -63,16 +108,20 @@ impl Handshake<'_> {
         if server.tls.is_some() || server.mqtt().websocket.is_some() {
             stream.enable_quickack();
             // Boxed, because these handshakes need more memory than all other steps.
-            stream = Box::pin(self.upgrade_transport(stream)).await?;
+            stream = Box::pin(self.upgrade_transport(stream, permit.as_ref().ok())).await?;
         }
         Some((stream, rejection_slot))
     }
 
     /// Performs the TLS and WebSocket handshakes, if configured.
-    async fn upgrade_transport(&mut self, mut stream: Stream) -> Option<Stream> {
+    async fn upgrade_transport(
+        &mut self,
+        mut stream: Stream,
+        permit: Option<&Permit>,
+    ) -> Option<Stream> {
         let server = self.server;
         if let Some(tls) = &server.tls {
-            stream = self.accept_tls(tls, stream).await?;
+            stream = self.accept_tls(tls, stream, permit).await?;
         }
         if let Some(rules) = &server.mqtt().websocket {
             let max = server.config.max_packet_bytes();
@@ -87,11 +136,16 @@ impl Handshake<'_> {
         Some(stream)
     }
 
-    async fn accept_tls(&mut self, tls: &ServerTls, stream: Stream) -> Option<Stream> {
+    async fn accept_tls(
+        &mut self,
+        tls: &ServerTls,
+        stream: Stream,
+        permit: Option<&Permit>,
+    ) -> Option<Stream> {
         let Stream::Plain(socket) = stream else {
             return None;
         };
-        match tls.accept(socket).await {
+        match tls.accept_with(socket, permit).await {
             Ok((tls, client)) => {
                 self.tls = Some(Box::new(client));
                 Some(Stream::Tls(Box::new(tls)))

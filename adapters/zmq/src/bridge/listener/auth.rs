@@ -1,6 +1,7 @@
 //! Authenticates one peer during its handshake, and ends its connection when the login is revoked.
 
 use std::any::Any;
+use std::future::{pending, ready};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -164,7 +165,9 @@ impl PeerAuthenticator {
                     user: str::from_utf8(user).or(Err(LoginError::WRONG_PASSWORD))?,
                     password,
                 };
-                self.gate.security.login(&login).await
+                // The handshake drops this future when the peer leaves.
+                let login = self.gate.security.login(&login);
+                self.permit.check(login, pending::<()>()).await
             }
             (Side::Listener(ListenerAuth::Curve { .. }), Credentials::Curve(key)) => {
                 let key = *key;
@@ -267,6 +270,18 @@ impl GatedConnection for PeerAuthenticator {
                 reason = self.end.raised() => reason,
             }
         })
+    }
+
+    fn wait_for_turn<'a>(
+        &'a self,
+        first_bytes: BoxFuture<'a, ()>,
+        closed: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(self.permit.wait_for_turn(first_bytes, closed))
+    }
+
+    fn pace_key_exchange(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.permit.exchange_keys(ready(())))
     }
 
     fn established(&self, routing_id: &[u8]) -> Option<Arc<dyn Any + Send + Sync>> {

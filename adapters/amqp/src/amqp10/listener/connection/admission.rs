@@ -34,7 +34,9 @@ pub(super) enum Interrupt {
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn on_login(&mut self, mechanism: Box<str>, response: Bytes) {
         let client = (self.peer_addr.ip(), self.tls_identity.clone());
-        let login = login::authenticate(Arc::clone(&self.shared), client, mechanism, response);
+        let shared = Arc::clone(&self.shared);
+        let permit = Arc::clone(&self.permit);
+        let login = login::authenticate(shared, permit, client, mechanism, response);
         self.login = Some(Box::pin(login));
     }
 

@@ -1,10 +1,18 @@
 //! Tests of a listener's connection limits.
 
+use std::future::ready;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::time::Instant;
 
+use super::rate::{BURST, FAILURES_PER_SECOND};
+use super::state::MAX_UNPERMITTED_PER_ADDRESS;
 use super::*;
 use crate::access::auth::DEFAULT_MAX_SESSIONS;
+use crate::config::Count;
 
 fn address(last: u8) -> Option<IpAddr> {
     Some([192, 0, 2, last].into())
@@ -45,8 +53,11 @@ async fn explicit_limits_may_give_one_party_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn address_that_keeps_reconnecting_leaves_part_of_the_rate() {
-    let admission = listener(&Limits::default());
+async fn address_that_keeps_reconnecting_leaves_part_of_an_explicit_rate() {
+    let admission = listener(&Limits {
+        new_connections_per_second: Some(Count::new(1000)),
+        ..Limits::default()
+    });
     let reconnect = || (0..20_000).filter_map(|_| log_in(&admission, 1)).count();
     reconnect();
     tokio::time::advance(Duration::from_secs(1)).await;
@@ -75,7 +86,7 @@ async fn flood_evicts_only_its_own_connections_and_delays_no_client() {
     let slow_client = admission.admit(address(1)).unwrap();
     let flood: Vec<_> = (0..5000).map(|_| admission.admit(None).unwrap()).collect();
     let open = || flood.iter().filter(|permit| !permit.is_evicted()).count();
-    assert_eq!(open(), 1023);
+    assert_eq!(open(), 1024);
     assert_eq!(admission.reached_limits(), [LimitReached::Handshakes]);
     flood.iter().for_each(|permit| permit.logged_in(false));
     assert_eq!(open(), MAX_UNPERMITTED_PER_ADDRESS);
@@ -119,27 +130,157 @@ async fn budgets_hold_and_permitted_connections_stay() {
     for _ in 0..20_000 {
         let from = address(rng.random_range(0..20));
         let index = rng.random_range(0..permits.len().max(1));
-        match (rng.random_range(0..8), permits.get_mut(index)) {
+        match (rng.random_range(0..9), permits.get_mut(index)) {
             (0, Some(_)) => drop(permits.swap_remove(index)),
             (1, Some((permit, false))) => drop(permit.set_address(from.unwrap())),
             (2..=4, Some((permit, is_permitted))) => {
                 *is_permitted = rng.random_bool(0.2);
                 permit.logged_in(*is_permitted);
             }
+            (5, Some((permit, false))) => drop(admission.state.lock().request_turn(permit.number)),
             _ => permits.extend(admission.admit(from).ok().map(|permit| (permit, false))),
         }
         permits.retain(|(permit, is_permitted)| {
             assert!(!(*is_permitted && permit.is_evicted()));
             !permit.is_evicted()
         });
-        let state = admission.0.lock();
-        assert!(state.pending.all.len() <= 50);
-        assert!(state.unpermitted.all.len() <= MAX_UNPERMITTED);
+        let state = admission.state.lock();
+        assert!(state.handshaking.len() <= 50);
+        assert!(state.unpermitted.len() <= MAX_UNPERMITTED);
         assert!(state.addresses.values().all(|a| a.connections <= 60));
     }
     drop(permits);
-    let state = admission.0.lock();
-    assert!(state.connections.is_empty() && state.pending.ranking.is_empty());
-    assert!(state.unpermitted.counts.is_empty());
+    let state = admission.state.lock();
+    assert!(state.connections.is_empty() && state.turns.is_empty());
+    assert!(state.unpermitted.victim().is_none() && state.handshaking.victim().is_none());
     assert!(state.addresses.values().all(|a| a.connections == 0));
+}
+
+fn with_places(count: u64) -> Arc<Admission> {
+    listener(&Limits {
+        max_handshakes: Count::new(count),
+        ..Limits::default()
+    })
+}
+
+/// Connects, sends a byte, and waits for the turn.
+async fn start(admission: &Arc<Admission>, from: u8) -> Permit {
+    let permit = admission.admit(address(from)).unwrap();
+    assert!(permit.wait_for_turn(ready(()), pending::<()>()).await);
+    permit
+}
+
+async fn slow_login() -> Result<(), LoginError> {
+    sleep(Duration::from_secs(30)).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn successful_logins_have_no_fixed_pace() {
+    let admission = listener(&Limits::default());
+    assert!((0..20_000).all(|_| log_in(&admission, 1).is_some()));
+    assert_eq!(admission.accept_delay(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explicit_rate_also_holds_for_accepted_connections() {
+    let admission = listener(&Limits {
+        new_connections_per_second: Some(Count::new(10)),
+        ..Limits::default()
+    });
+    let began = Instant::now();
+    join_all((0..71).map(async |from| start(&admission, from).await.logged_in(true))).await;
+    assert_eq!(began.elapsed().as_secs(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_connections_hold_no_place_and_are_evicted() {
+    let admission = with_places(4);
+    let silent = Vec::from_iter((0..100).map(|from| admission.admit(address(from)).unwrap()));
+    let waits = silent
+        .iter()
+        .map(|permit| permit.wait_for_turn(pending::<()>(), pending::<()>()));
+    assert!(start(&admission, 1).now_or_never().is_some());
+    timeout(2 * SILENT_AFTER, join_all(waits))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        silent.iter().filter(|permit| !permit.is_evicted()).count(),
+        4
+    );
+    assert!(start(&admission, 1).now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshake_keeps_its_place_according_to_its_cost() {
+    let admission = with_places(1);
+    let stalled = start(&admission, 1).await;
+    let began = Instant::now();
+    let encrypted = start(&admission, 2).await;
+    assert!(stalled.is_evicted());
+    assert_eq!(began.elapsed(), INITIAL_PROTECTION);
+
+    encrypted.exchange_keys(ready(())).await;
+    let checked = start(&admission, 3).await;
+    assert_eq!(began.elapsed(), INITIAL_PROTECTION + WORK_PROTECTION);
+
+    tokio::join!(start(&admission, 4), async {
+        checked.check(slow_login(), pending::<()>()).await.unwrap();
+        checked.logged_in(true);
+    });
+    assert!(!checked.is_evicted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn address_with_all_places_delays_only_itself() {
+    let admission = with_places(4);
+    let _flood = join_all((0..4).map(|_| start(&admission, 1))).await;
+    let mut more = pin!(join_all((0..20).map(|_| start(&admission, 1))));
+    assert!(more.as_mut().now_or_never().is_none());
+    let slow_client = start(&admission, 2).now_or_never().unwrap();
+    more.await;
+    assert!(!slow_client.is_evicted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_connections_do_not_escape_the_rate_of_failures() {
+    let admission = with_places(1);
+    let guess = async |_| {
+        let permit = admission.admit(address(1)).ok()?;
+        let has_turn = permit.wait_for_turn(ready(()), pending::<()>()).await;
+        has_turn.then_some(())
+    };
+    let _first = start(&admission, 2).await;
+    let checked = join_all((0..2000).map(guess)).await.into_iter().flatten();
+    assert_eq!(checked.count(), 2 * FAILURES_PER_SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_connections_of_all_listeners_leave_open_files() {
+    let limits = Limits {
+        max_sessions: Count::new(100),
+        max_handshakes: Count::new(4),
+        ..Limits::default()
+    };
+    let count = Arc::default();
+    let floods = [50, 100, 100].map(|max_sessions| {
+        let admission = Admission::in_process(&limits, max_sessions, Arc::clone(&count));
+        Vec::from_iter((0..200).map(|from| admission.admit(address(from)).unwrap()))
+    });
+    let open = floods.map(|flood| flood.iter().filter(|permit| !permit.is_evicted()).count());
+    assert_eq!(open, [50, 25, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_input_ends_a_check_only_at_a_busy_listener() {
+    let admission = listener(&Limits::default());
+    let log_in = async |from| {
+        start(&admission, from)
+            .await
+            .check(slow_login(), ready(()))
+            .await
+    };
+    log_in(1).await.unwrap();
+    let checked = join_all((0..100).map(log_in)).await.into_iter().flatten();
+    assert_eq!(checked.count(), BUSY_CHECKS - 1);
 }

@@ -1,0 +1,122 @@
+//! Watches a client's socket without reading it, while the client waits for the listener.
+
+use std::io::{self, IoSlice};
+use std::net::Shutdown;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use socket2::SockRef;
+use tokio::io::{AsyncWrite, Join, join};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use weida_engine::access::auth::Permit;
+
+/// Calls [`Permit::wait_for_turn`] for a TCP connection on which the client sends first.
+pub async fn wait_for_turn(socket: &TcpStream, permit: &Permit) -> bool {
+    permit
+        .wait_for_turn(socket.readable(), input_closed(socket))
+        .await
+}
+
+/// Waits until the peer has closed its half of the connection, even behind unread input.
+#[cfg(target_os = "linux")]
+async fn input_closed(socket: &TcpStream) {
+    // The socket is not registered for priority data, but this interest includes the end of input.
+    drop(socket.ready(tokio::io::Interest::PRIORITY).await);
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn input_closed(socket: &TcpStream) {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+    while let Ok(ready) = socket.ready(tokio::io::Interest::READABLE).await
+        && !ready.is_read_closed()
+    {
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// A handle to a socket that a library reads and writes. It keeps the socket open.
+#[derive(Debug, Clone)]
+pub struct SocketWatch(Arc<OwnedWriteHalf>);
+
+impl SocketWatch {
+    /// Returns the handle, and the stream to use in place of `socket`.
+    #[must_use]
+    pub fn new(socket: TcpStream) -> (Self, Join<OwnedReadHalf, Self>) {
+        let (read, write) = socket.into_split();
+        let watch = Self(Arc::new(write));
+        (watch.clone(), join(read, watch))
+    }
+
+    /// Waits until the peer has closed its half of the connection. This method is cancel safe.
+    pub async fn input_closed(&self) {
+        input_closed(self.socket()).await;
+    }
+
+    fn socket(&self) -> &TcpStream {
+        (*self.0).as_ref()
+    }
+}
+
+impl AsyncWrite for SocketWatch {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.socket().poll_write_ready(cx))?;
+            match self.socket().try_write_vectored(slices) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => return Poll::Ready(written),
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(SockRef::from(self.socket()).shutdown(Shutdown::Write))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+    use weida_testkit::TIMEOUT;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn close_is_seen_behind_unread_input() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (watch, mut stream) = SocketWatch::new(listener.accept().await.unwrap().0);
+        client.write_all(&[1, 2]).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 1);
+        assert!(watch.input_closed().now_or_never().is_none());
+        drop(client);
+        timeout(TIMEOUT, watch.input_closed()).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 2);
+    }
+}
