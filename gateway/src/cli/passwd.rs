@@ -1,6 +1,6 @@
 //! `passwd`: edits a password file. Passwords come from a terminal or stdin, never from arguments.
 
-use std::io::{BufRead as _, IsTerminal as _, Read as _};
+use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -30,6 +30,12 @@ enum Command {
         #[arg(long)]
         scram: bool,
     },
+    /// Give devices new random passwords, which are fast to check. Prints each once, as
+    /// NAME:PASSWORD.
+    Generate {
+        /// User names. Default: one per line from stdin.
+        users: Vec<String>,
+    },
     /// Remove a user.
     Delete {
         /// User name.
@@ -55,6 +61,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             let names: String = file.names().map(|name| format!("{name}\n")).collect();
             Ok(terminal::out_bytes(names.as_bytes()))
         }
+        Command::Generate { users } if users.is_empty() => generate(&path, &read_names()?),
+        Command::Generate { users } => generate(&path, users),
         Command::Delete { user } => edit(&path, |file| {
             if file.delete(user) {
                 Ok(())
@@ -82,6 +90,41 @@ fn set(path: &Path, user: &str, scheme: HashScheme) -> Result<Exit, Exit> {
         let result = file.set(user, &password, scheme);
         result.map_err(|error| terminal::fail(&error))
     })
+}
+
+/// Prints before saving, so that a failed output does not replace passwords with unknown ones.
+fn generate(path: &Path, users: &[String]) -> Result<Exit, Exit> {
+    edit(path, |file| {
+        let passwords = file
+            .generate(users)
+            .map_err(|error| terminal::fail(&error))?;
+        let mut stdout = std::io::stdout().lock();
+        for (user, password) in users.iter().zip(&passwords) {
+            writeln!(stdout, "{user}:{}", password.as_str()).map_err(|error| {
+                terminal::fail_with(format!(
+                    "failed to print the passwords, so none was saved: {error}"
+                ))
+            })?;
+        }
+        Ok(())
+    })
+}
+
+/// Reads one user name per line from stdin, unless that is a terminal.
+fn read_names() -> Result<Vec<String>, Exit> {
+    let mut text = String::new();
+    if !std::io::stdin().is_terminal() {
+        let read = std::io::stdin().read_to_string(&mut text);
+        read.map_err(|error| terminal::fail_with(format!("failed to read the names: {error}")))?;
+    }
+    let names = text.lines().map(str::trim).filter(|name| !name.is_empty());
+    let names = Vec::from_iter(names.map(str::to_owned));
+    if names.is_empty() {
+        return Err(terminal::fail_with(
+            "no user names; pass them as arguments, or one per line on stdin",
+        ));
+    }
+    Ok(names)
 }
 
 /// Reads a password file that must exist.

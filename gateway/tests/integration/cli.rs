@@ -167,6 +167,50 @@ fn passwd_sets_verifies_lists_and_deletes() {
 }
 
 #[test]
+fn passwd_generates_passwords_for_arguments_or_a_list() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = |arguments: &[&str], stdin: &str| {
+        let all = [&["passwd", "--file", "passwd"], arguments].concat();
+        run_gateway(folder.path(), &all, stdin)
+    };
+    let printed = [
+        run(&["generate", "a"], "").stdout,
+        run(&["generate"], "b\r\n\nc\n").stdout,
+    ];
+    let printed = String::from_utf8(printed.concat()).unwrap();
+    let file = std::fs::read_to_string(folder.path().join("passwd")).unwrap();
+    assert_eq!(printed.lines().count(), 3);
+    for line in printed.lines() {
+        let (user, password) = line.split_once(':').unwrap();
+        assert!(run(&["verify", user], password).status.success());
+        assert!(!file.contains(password));
+    }
+    assert_eq!(run(&["generate"], "").status.code(), Some(1));
+}
+
+#[test]
+fn check_estimates_the_logins_of_a_large_file_of_slow_hashes() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "[[listener]]\nname = 'in'\nprotocol = 'mqtt'\nbind = '127.0.0.1:1883'\n\
+                  auth = ['password']\n[[credential]]\nfile = 'passwd'";
+    std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
+    for (command, stdin, is_slow) in [("generate", "", false), ("set", "s3cret", true)] {
+        let file = folder.path().join("passwd");
+        run_gateway(
+            folder.path(),
+            &["passwd", "--file", "passwd", command, "d"],
+            stdin,
+        );
+        let line = std::fs::read_to_string(&file).unwrap();
+        let lines = (0..1000).map(|number| number.to_string() + &line);
+        std::fs::write(&file, String::from_iter(lines)).unwrap();
+        let output = run_gateway(folder.path(), &["-c", "gateway.toml", "check"], "");
+        assert_eq!(text(&output.stderr).contains("1000 slow hashes"), is_slow);
+        std::fs::remove_file(file).unwrap();
+    }
+}
+
+#[test]
 fn passwd_rejects_invalid_names_and_passwords() {
     let folder = tempfile::tempdir().unwrap();
     let set = |user: &str, password: &str| {
