@@ -7,7 +7,8 @@
     reason = "the load runs on its own threads, in real time"
 )]
 
-use std::io::{BufReader, Read as _, Write as _};
+use std::collections::HashSet;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,7 +18,9 @@ use weida_testkit::{Gateway, Process, TIMEOUT, free_port, mosquitto, raw_mqtt};
 
 use crate::bench_gateway;
 
-const MOSQUITTO_SETTINGS: &str = "max_queued_messages 0\nset_tcp_nodelay true\n";
+const MOSQUITTO_SETTINGS: &str = "set_tcp_nodelay true\n";
+/// The silence after which the remaining readings count as lost.
+const LOST_AFTER: Duration = Duration::from_secs(5);
 const TOPICS_PER_DEVICE: usize = 10;
 /// About the size of a meter's JSON reading.
 const PAYLOAD_BYTES: usize = 200;
@@ -48,11 +51,14 @@ pub struct DeviceLoad {
     pub readings: usize,
 }
 
-/// The result of a run in which every reading has arrived.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Measurement {
-    /// The time from a device's write to the subscriber's read, for each reading. Sorted.
+    /// The time from a device's write to the subscriber's read, for each reading that has arrived.
+    /// Sorted.
     pub latencies: Vec<Duration>,
+    /// The time from the first write to the last read.
+    pub duration: Duration,
     /// The CPU time of all brokers and gateways together.
     pub cpu_time: Duration,
 }
@@ -141,7 +147,7 @@ to = {{ broker = "destination" }}
 /// Starts the programs of `setup`, and sends `load` through them.
 ///
 /// # Panics
-/// If a program does not start, or a reading does not arrive.
+/// If a program does not start, or closes a connection.
 pub async fn measure(setup: Setup, load: DeviceLoad) -> Measurement {
     let folder = tempfile::tempdir().unwrap();
     let servers = Servers::start(setup, folder.path()).await;
@@ -170,9 +176,10 @@ pub async fn measure(setup: Setup, load: DeviceLoad) -> Measurement {
         devices
     });
     let _connected_devices = sending.await.unwrap();
-    let latencies = receiving.await.unwrap();
+    let (latencies, duration) = receiving.await.unwrap();
     Measurement {
         latencies,
+        duration,
         cpu_time: servers.cpu_time().saturating_sub(cpu_before),
     }
 }
@@ -231,17 +238,28 @@ impl Subscriber {
         subscriber
     }
 
-    fn latencies(mut self, readings: usize, start: Instant) -> Vec<Duration> {
+    /// Returns the sorted latencies, and the time of the last arrival.
+    fn latencies(mut self, readings: usize, start: Instant) -> (Vec<Duration>, Duration) {
+        self.stream
+            .get_ref()
+            .set_read_timeout(Some(LOST_AFTER))
+            .unwrap();
         let mut latencies = Vec::with_capacity(readings);
-        while latencies.len() < readings {
+        // A duplicate must not hide a loss.
+        let mut seen = HashSet::with_capacity(readings);
+        let mut arrived_at = Duration::ZERO;
+        while latencies.len() < readings && self.stream.fill_buf().is_ok() {
             // A bridge can repeat the probe, which is shorter than a timestamp.
-            if let Some(timestamp) = self.next_payload().first_chunk::<8>() {
+            if let Some(timestamp) = self.next_payload().first_chunk::<8>()
+                && seen.insert(*timestamp)
+            {
                 let sent_at = Duration::from_nanos(u64::from_be_bytes(*timestamp));
-                latencies.push(start.elapsed().saturating_sub(sent_at));
+                arrived_at = start.elapsed();
+                latencies.push(arrived_at.saturating_sub(sent_at));
             }
         }
         latencies.sort_unstable();
-        latencies
+        (latencies, arrived_at)
     }
 
     /// Receives a message. Messages that arrive together are acknowledged in one write.

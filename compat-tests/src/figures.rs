@@ -183,6 +183,48 @@ pub struct Samples {
     pub reference: Vec<f64>,
     /// The third contender's samples, one per round, or none.
     pub third: Vec<f64>,
+    /// For a latency, the lowest share of messages that arrived in any round, in the order above.
+    #[serde(default)]
+    pub arrived: [Option<f64>; 3],
+}
+
+impl Samples {
+    /// Returns the text that follows each contender's result. It is empty except for a latency.
+    fn arrival_notes(&self) -> [String; 3] {
+        // Rounded down, so that a loss never shows as 100 %.
+        let note = |share: f64| format!(", {} % arrived", (share * 1e4).floor() / 100.0);
+        self.arrived
+            .map(|share| share.map_or_else(String::new, note))
+    }
+}
+
+/// The result of one contender in one round.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Sample {
+    /// The result, in the unit of its case.
+    pub value: f64,
+    /// For a latency, the share of messages that arrived, from 0 to 1.
+    pub arrived: Option<f64>,
+}
+
+impl Sample {
+    /// Creates the sample of a run that would have failed if a message had been lost.
+    #[must_use]
+    pub fn lossless(value: f64, is_latency: bool) -> Self {
+        Self {
+            value,
+            arrived: is_latency.then_some(1.0),
+        }
+    }
+}
+
+impl From<f64> for Sample {
+    fn from(value: f64) -> Self {
+        Self {
+            value,
+            arrived: None,
+        }
+    }
 }
 
 /// The median and the range of the per-round ratios.
@@ -249,13 +291,14 @@ impl std::fmt::Display for Figure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let amount =
             |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, format_amount);
+        let [our_note, reference_note, third_note] = self.samples.arrival_notes();
         write!(f, "{}: ", self.name)?;
         if let Some(ratio) = self.ratio() {
             write!(f, "ratio {ratio}, ")?;
         }
         write!(
             f,
-            "ours {} {}, {} {}",
+            "ours {} {}{our_note}, {} {}{reference_note}",
             amount(&self.samples.ours),
             self.unit,
             self.reference,
@@ -265,7 +308,7 @@ impl std::fmt::Display for Figure {
             let theirs = amount(&self.samples.third);
             write!(
                 f,
-                "\n    {} {theirs}: ours is at {of_third} of it",
+                "\n    {} {theirs}{third_note}: ours is at {of_third} of it",
                 third.name
             )?;
         }

@@ -86,7 +86,6 @@ gateway.data_dir = "{port}"
 identity.key_file = {key:?}
 store.min_free_disk = "0B"
 admin.bind = "{admin}"
-limits.new_connections_per_second = 1000000
 
 [cluster]
 name = "bench"

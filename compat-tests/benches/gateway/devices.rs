@@ -1,10 +1,15 @@
 //! The cases of the gateway benchmark in which many devices publish on a schedule.
 
 use weida_compat_tests::device_load::{DeviceLoad, Setup, measure};
+use weida_compat_tests::figures::Sample;
 
-use super::harness::Options;
+use super::harness::{BenchResult, Options};
 
 const DEVICES: usize = 500;
+/// The rate at which the search for the highest one starts.
+const FIRST_RATE: u32 = 4000;
+/// The runs of that search. Up to 32,000 a second, they find the rate to within an eighth.
+const SEARCH_STEPS: usize = 7;
 
 /// What the gateway replaces.
 #[derive(Debug, Clone, Copy)]
@@ -27,24 +32,60 @@ pub(crate) async fn sample(
     rate: u32,
     metric: Metric,
     options: &Options,
-) -> f64 {
+) -> BenchResult<Sample> {
     let setup = match (role, use_gateway) {
         (Role::Listener, true) => Setup::Listener,
         (Role::Listener, false) => Setup::Mosquitto,
         (Role::Bridge, true) => Setup::GatewayBridge,
         (Role::Bridge, false) => Setup::MosquittoBridge,
     };
-    let readings = (options.window.as_secs_f64() * f64::from(rate)).ceil() as usize;
-    let load = DeviceLoad {
+    let load = load(rate, options);
+    let measurement = measure(setup, load).await;
+    let arrived = measurement.latencies.len();
+    if arrived == 0 {
+        return Err("no reading has arrived".into());
+    }
+    let time = match metric {
+        Metric::P50 => measurement.latencies[arrived / 2],
+        Metric::P99 => measurement.latencies[arrived * 99 / 100],
+        Metric::CpuTime => measurement.cpu_time.div_f64(arrived as f64),
+    };
+    Ok(Sample {
+        value: time.as_secs_f64() * 1e6,
+        arrived: Some(arrived as f64 / load.readings as f64),
+    })
+}
+
+/// Doubles the rate until a bridge loses readings or falls behind, and then bisects.
+pub(crate) async fn highest_lossless_rate(use_gateway: bool, options: &Options) -> f64 {
+    let setup = if use_gateway {
+        Setup::GatewayBridge
+    } else {
+        Setup::MosquittoBridge
+    };
+    let steps = if options.is_smoke { 1 } else { SEARCH_STEPS };
+    let mut carried = 0;
+    let mut failed = None;
+    let mut rate = FIRST_RATE;
+    for _ in 0..steps {
+        let load = load(rate, options);
+        let measurement = measure(setup, load).await;
+        // A spool would otherwise pass at any rate, and so would devices that miss their schedule.
+        let kept_up = measurement.duration <= options.window.mul_f64(1.1);
+        if kept_up && measurement.latencies.len() == load.readings {
+            carried = rate;
+        } else {
+            failed = Some(rate);
+        }
+        rate = failed.map_or(2 * rate, |failed| u32::midpoint(carried, failed));
+    }
+    f64::from(carried)
+}
+
+fn load(rate: u32, options: &Options) -> DeviceLoad {
+    DeviceLoad {
         devices: if options.is_smoke { 20 } else { DEVICES },
         rate,
-        readings,
-    };
-    let measurement = measure(setup, load).await;
-    let time = match metric {
-        Metric::P50 => measurement.latencies[readings / 2],
-        Metric::P99 => measurement.latencies[readings * 99 / 100],
-        Metric::CpuTime => measurement.cpu_time.div_f64(readings as f64),
-    };
-    time.as_secs_f64() * 1e6
+        readings: (options.window.as_secs_f64() * f64::from(rate)).ceil() as usize,
+    }
 }

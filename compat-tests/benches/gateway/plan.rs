@@ -1,6 +1,6 @@
 //! The cases of the gateway benchmark and their performance targets.
 
-use weida_compat_tests::figures::{BenchTarget, Better};
+use weida_compat_tests::figures::{BenchTarget, Better, Sample};
 
 use super::devices::{self, Metric, Role};
 use super::harness::{self, Contender, Options};
@@ -33,6 +33,8 @@ pub(crate) enum Workload {
     StartupTime,
     /// Maximum latency during a configuration reload.
     Reload,
+    /// The highest rate of scheduled readings that a bridge carries without loss.
+    LosslessRate,
     /// Many devices that publish on a schedule, at this total rate per second.
     Devices {
         role: Role,
@@ -253,6 +255,14 @@ pub(crate) const CASES: &[Case] = &[
         8000,
         Metric::CpuTime,
     ),
+    case(
+        "devices, bridge: highest rate without loss",
+        "messages/s",
+        Better::Higher,
+        "Mosquitto's bridge",
+        Some(1.0),
+        Workload::LosslessRate,
+    ),
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -260,7 +270,8 @@ pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     options: &Options,
-) -> BenchResult<Option<f64>> {
+) -> BenchResult<Option<Sample>> {
+    let is_latency = matches!(workload, Workload::Latency { .. } | Workload::Reload);
     let length = options.length();
     let use_gateway = match contender {
         Contender::Ours => true,
@@ -286,8 +297,11 @@ pub(crate) async fn run(
         Workload::StartupTime => latency::startup_time(use_gateway).await,
         Workload::Reload => latency::reload(use_gateway, length).await,
         Workload::Devices { role, rate, metric } => {
-            Ok(devices::sample(use_gateway, role, rate, metric, options).await)
+            return devices::sample(use_gateway, role, rate, metric, options)
+                .await
+                .map(Some);
         }
+        Workload::LosslessRate => Ok(devices::highest_lossless_rate(use_gateway, options).await),
     }
-    .map(Some)
+    .map(|value| Some(Sample::lossless(value, is_latency)))
 }

@@ -174,6 +174,13 @@ async fn start(contender: Contender, fleet: &Fleet, dir: &std::path::Path) -> Be
     Ok(builder.spawn().await?)
 }
 
+pub(crate) fn raise_open_files() -> BenchResult {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit)?;
+    Ok(())
+}
+
 /// Runs the scenario once. It fails if a message is lost or a client is disconnected under load.
 pub(crate) async fn run(contender: Contender, options: &Options) -> BenchResult<FleetResult> {
     let (clients, duration) = if options.is_smoke {
@@ -181,9 +188,7 @@ pub(crate) async fn run(contender: Contender, options: &Options) -> BenchResult<
     } else {
         (CLIENTS, DURATION)
     };
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit)?;
+    raise_open_files()?;
     let dir = tempfile::tempdir()?;
     let count = clients as u64;
     let fleet = Arc::new(Fleet {

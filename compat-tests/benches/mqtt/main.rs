@@ -25,6 +25,7 @@ mod into_weida;
 mod plan;
 mod publisher;
 mod rumqttd;
+mod storm;
 
 use harness::{BenchResult, Options};
 

@@ -1,9 +1,10 @@
 //! The cases of the MQTT benchmark and their performance targets.
 
-use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
+use weida_compat_tests::figures::{BenchTarget, Better, Sample, ThirdContender};
 
 use super::fleet::{self, FleetResult};
 use super::harness::{self, Contender, Options};
+use super::storm::{self, Passwords, Transport};
 use super::{bare, broker, exchange, idle, into_weida};
 use crate::harness::BenchResult;
 
@@ -30,9 +31,13 @@ pub(crate) enum Workload {
     IdleCpu,
     /// One result of the run with 19 000 connections.
     Fleet(TakeResult),
+    /// The time until all devices of a fleet have logged in.
+    Storm(Passwords, Transport),
+    /// The rate of slow password checks for a large fleet, compared with a small one.
+    Overload,
 }
 
-type TakeResult = fn(&mut FleetResult) -> Option<f64>;
+type TakeResult = fn(&mut FleetResult) -> Option<Sample>;
 
 /// The run with 19 000 connections of each contender. It is too long to repeat in every round.
 pub(crate) type FleetResults = [Option<FleetResult>; 2];
@@ -153,6 +158,18 @@ const fn fleet(name: &'static str, unit: &'static str, result: TakeResult) -> Ca
     }
 }
 
+const fn storm(name: &'static str, passwords: Passwords, transport: Transport) -> Case {
+    Case {
+        name,
+        unit: "s",
+        better: Better::Lower,
+        reference: MOSQUITTO,
+        third: None,
+        aim: ratio(1.2),
+        workload: Workload::Storm(passwords, transport),
+    }
+}
+
 /// All cases. Payloads are 64 bytes.
 pub(crate) const CASES: &[Case] = &[
     into_weida("MQTT to weida, QoS 0", 0),
@@ -229,14 +246,38 @@ pub(crate) const CASES: &[Case] = &[
         workload: Workload::IdleCpu,
     },
     fleet("19 000 connections: memory", "MiB", |run| {
-        run.memory_mib.take()
+        run.memory_mib.take().map(Sample::from)
     }),
     fleet("19 000 connections: p99 latency", "µs", |run| {
-        run.p99_micros.take()
+        run.p99_micros.take().map(|p99| Sample::lossless(p99, true))
     }),
     fleet("19 000 connections: all back after a restart", "s", |run| {
-        run.reconnect_secs.take()
+        run.reconnect_secs.take().map(Sample::from)
     }),
+    storm(
+        "login storm, Mosquitto's hashes",
+        Passwords::Mosquitto,
+        Transport::Tcp,
+    ),
+    storm(
+        "login storm, generated passwords",
+        Passwords::Generated,
+        Transport::Tcp,
+    ),
+    storm(
+        "login storm, generated passwords, TLS",
+        Passwords::Generated,
+        Transport::Tls,
+    ),
+    Case {
+        name: "login storm, argon2id",
+        unit: "logins/s",
+        better: Better::Higher,
+        reference: "200 devices",
+        third: None,
+        aim: ratio(0.8),
+        workload: Workload::Overload,
+    },
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -245,7 +286,8 @@ pub(crate) async fn run(
     contender: Contender,
     options: &Options,
     fleets: &mut FleetResults,
-) -> BenchResult<Option<f64>> {
+) -> BenchResult<Option<Sample>> {
+    let is_latency = matches!(workload, Workload::Latency { .. });
     let length = options.length();
     match workload {
         Workload::IntoWeida { qos } if contender == Contender::Ours => {
@@ -273,12 +315,16 @@ pub(crate) async fn run(
             }
             return Ok(run.as_mut().and_then(result));
         }
+        Workload::Storm(passwords, transport) => {
+            storm::seconds(contender, passwords, transport, options).await
+        }
+        Workload::Overload => storm::overloaded_rate(contender, options).await,
         Workload::IdleMemory => idle::memory(contender, clients(options)).await,
         Workload::IdleCpu => {
             idle::cpu_percent(contender, options.window * 3, clients(options)).await
         }
     }
-    .map(Some)
+    .map(|value| Some(Sample::lossless(value, is_latency)))
 }
 
 fn clients(options: &Options) -> usize {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_compat_tests::figures::{BenchTarget, Better, Figure, Samples, ThirdContender};
+use weida_compat_tests::figures::{BenchTarget, Better, Figure, Sample, Samples, ThirdContender};
 use weida_testkit::load::{Load, Machine, RunLength, RunResult};
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -121,10 +121,10 @@ impl Options {
 /// given.
 ///
 /// `sample` runs a case once, and returns `None` if the case does not apply to the contender.
-pub(crate) async fn run<W>(
+pub(crate) async fn run<W, S: Into<Sample>>(
     cases: &[Case<W>],
     options: &Options,
-    mut sample: impl AsyncFnMut(&Case<W>, Contender) -> BenchResult<Option<f64>>,
+    mut sample: impl AsyncFnMut(&Case<W>, Contender) -> BenchResult<Option<S>>,
 ) -> BenchResult {
     let name = options.case.as_deref();
     // An exact match takes precedence over substring matches.
@@ -137,6 +137,7 @@ pub(crate) async fn run<W>(
             return Ok(None);
         }
         let result = sample(case, contender).await;
+        let result = result.map(|sample| sample.map(Into::<Sample>::into));
         result.map_err(|error| format!("{}, {}: {error}", case.name, contender.as_str()).into())
     };
     let selected: Vec<_> = cases.iter().filter(is_selected).collect();
@@ -147,13 +148,16 @@ pub(crate) async fn run<W>(
     for (index, case) in selected.iter().enumerate() {
         println!("case {} of {}: {}", index + 1, selected.len(), case.name);
         if let Some(contender) = options.only {
-            if let Some(sample) = take_sample(case, contender).await? {
+            if let Some(Sample { value, arrived }) = take_sample(case, contender).await? {
                 println!(
-                    "{}: {} {sample:.1} {}",
+                    "{}: {} {value:.1} {}",
                     case.name,
                     contender.as_str(),
                     case.unit
                 );
+                if let Some(share) = arrived {
+                    println!("    {:.3} % arrived", 100.0 * share);
+                }
             }
             continue;
         }
@@ -188,7 +192,7 @@ pub(crate) async fn run<W>(
 /// contenders equally.
 async fn run_rounds(
     rounds: usize,
-    mut take_sample: impl AsyncFnMut(Contender) -> BenchResult<Option<f64>>,
+    mut take_sample: impl AsyncFnMut(Contender) -> BenchResult<Option<Sample>>,
 ) -> BenchResult<Samples> {
     let mut samples = Samples::default();
     for round in 0..rounds.max(1) {
@@ -197,10 +201,14 @@ async fn run_rounds(
             let Some(sample) = take_sample(contender).await? else {
                 continue;
             };
+            if let Some(share) = sample.arrived {
+                let lowest = samples.arrived[contender as usize].get_or_insert(share);
+                *lowest = lowest.min(share);
+            }
             match contender {
-                Contender::Ours => samples.ours.push(sample),
-                Contender::Reference => samples.reference.push(sample),
-                Contender::Third => samples.third.push(sample),
+                Contender::Ours => samples.ours.push(sample.value),
+                Contender::Reference => samples.reference.push(sample.value),
+                Contender::Third => samples.third.push(sample.value),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The cases of the ZeroMQ benchmark and their performance targets.
 
-use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
+use weida_compat_tests::figures::{BenchTarget, Better, Sample, ThirdContender};
 
 use super::harness::{self, Contender, Options};
 use super::idle;
@@ -134,7 +134,14 @@ pub(crate) async fn run(
     contender: Contender,
     programs: &Programs,
     options: &Options,
-) -> BenchResult<Option<f64>> {
+) -> BenchResult<Option<Sample>> {
+    let is_latency = matches!(
+        workload,
+        Workload::Tcp {
+            binds: Role::Rep,
+            ..
+        }
+    );
     let params = |bytes| SampleParams {
         contender,
         bytes,
@@ -152,5 +159,5 @@ pub(crate) async fn run(
             idle::memory(programs, params(0), count).await
         }
     }
-    .map(Some)
+    .map(|value| Some(Sample::lossless(value, is_latency)))
 }

@@ -22,7 +22,8 @@ same data with as little work as possible.
 
 Each round runs the programs one after another, in rotating order. Absolute results are medians over
 the rounds. Each ratio is the median of the per-round ratios, so it can differ from the quotient of
-the absolute results. The lowest and highest per-round ratios follow in parentheses.
+the absolute results. The lowest and highest per-round ratios follow in parentheses. A latency comes
+with the share of messages that arrived in the worst round.
 
 Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
 met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
@@ -48,6 +49,10 @@ whereas Mosquitto keeps them in memory. The no-op server sends CONNACK without p
 The cases with 19 000 connections run once. Each client has one subscription, and they receive
 1 000 messages a second in total, at QoS 1, for two minutes. The broker then restarts, and each
 client reconnects within a second. The gateway has its default limits, except `max_sessions`.
+
+In a login storm, 8 000 devices connect at once, each with its own address and login. A device waits
+10 s for an answer, and tries again after a second. Mosquitto always has its own hashes. The argon2id
+case compares the gateway's rate in the first 30 s with its rate for 200 devices.
 ";
 
 const ZMQ: &str = "
@@ -61,7 +66,8 @@ gateway writes messages to disk, whereas Mosquitto queues them in memory.
 
 In the `devices` cases, 500 clients send single QoS 1 readings of 200 B on a schedule. The gateway has
 its default settings, and is either their broker or the bridge between two Mosquittos. The CPU time
-is per reading, for all brokers and gateways together.
+is per reading, for all brokers and gateways together. Mosquitto has its default queue of 1 000
+messages. A rate is without loss if all readings arrive, at most a tenth of the run behind schedule.
 ";
 
 const ROUTES: &str = "
@@ -159,9 +165,14 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
 fn row(page: &mut String, figure: &Figure) {
     let samples = &figure.samples;
     let format_median = |values: &[f64]| median(values.to_vec()).map_or_else(dash, format_amount);
+    let [our_note, reference_note, third_note] = samples.arrival_notes();
     let third = match &figure.third {
         Some(third) if !samples.third.is_empty() => {
-            format!("{} ({})", format_median(&samples.third), third.name)
+            format!(
+                "{} ({}){third_note}",
+                format_median(&samples.third),
+                third.name
+            )
         }
         Some(_) | None => dash(),
     };
@@ -172,7 +183,7 @@ fn row(page: &mut String, figure: &Figure) {
     };
     let _: std::fmt::Result = writeln!(
         page,
-        "| {} | {} | {} | {} | {} {} | {} ({}) | {third} | {verdict} |",
+        "| {} | {} | {} | {} | {} {}{our_note} | {} ({}){reference_note} | {third} | {verdict} |",
         figure.name,
         format_target(figure),
         figure.ratio().map_or_else(dash, |ratio| ratio.to_string()),

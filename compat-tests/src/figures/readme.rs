@@ -81,8 +81,9 @@ pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<Stri
 
 fn row(label: &str, figure: &Figure) -> String {
     let amount = |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, format_amount);
+    let [our_note, reference_note, _] = figure.samples.arrival_notes();
     format!(
-        "| {label} | {} {} | {}: {} | {} |\n",
+        "| {label} | {} {}{our_note} | {}: {}{reference_note} | {} |\n",
         amount(&figure.samples.ours),
         figure.unit,
         figure.reference,

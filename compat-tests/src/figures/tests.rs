@@ -22,6 +22,7 @@ fn samples(ours: &[f64], reference: &[f64], third: &[f64]) -> Samples {
         ours: ours.to_vec(),
         reference: reference.to_vec(),
         third: third.to_vec(),
+        arrived: [None; 3],
     }
 }
 
@@ -240,4 +241,18 @@ fn a_plot_names_every_figure() {
         assert!(name.starts_with("runtime-"), "{name}");
         assert!(svg.contains("push 64 B"), "{name}");
     }
+}
+
+#[test]
+fn latency_row_shows_even_a_small_loss() {
+    let mut rounds = samples(&[1.0], &[2.0], &[]);
+    rounds.arrived = [Some(0.999_999), Some(1.0), None];
+    let page = page(&[(
+        "gateway",
+        vec![figure(Better::Lower, BenchTarget::default(), rounds)],
+    )]);
+    assert!(
+        page.contains(", 99.99 % arrived | 2.00 (published), 100 % arrived |"),
+        "{page}"
+    );
 }
