@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use http::header::{DATE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, StatusCode, Uri};
+use serde_json::Value;
 use weida_engine::{DropCause, Outcome, Refusal, Untrusted};
 use weida_net::BrokerUrl;
 use weida_net::http::URLS;
@@ -19,6 +20,24 @@ const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// The most bytes of a body that an error shows. [`Untrusted`] would cut InfluxDB's report of a
 /// type conflict before the name of the field or its type.
 const MAX_QUOTED_BYTES: usize = 320;
+/// The fields in which servers explain an error, from the summary to the details.
+const MESSAGE_FIELDS: [&str; 15] = [
+    "error",
+    "title",
+    "message",
+    "Message",
+    "msg",
+    "text",
+    "errorMessage",
+    "error_message",
+    "error_description",
+    "description",
+    "reason",
+    "detail",
+    "errors",
+    "caused_by",
+    "data",
+];
 
 /// Returns the outcome of a one-way message. `is_throttled` means that the server has asked for a
 /// [`pause`].
@@ -71,7 +90,7 @@ pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUr
     target.try_into().ok()
 }
 
-/// Describes an unsuccessful response with its status and the start of its body.
+/// Describes an unsuccessful response with its status and the server's explanation.
 pub(crate) fn describe(
     status: StatusCode,
     fields: &HeaderMap,
@@ -80,7 +99,7 @@ pub(crate) fn describe(
 ) -> String {
     let mut text = status.to_string();
     let location = fields.get(LOCATION).and_then(|value| value.to_str().ok());
-    let body = secrets.redact(&String::from_utf8_lossy(body.trim_ascii()));
+    let body = String::from_utf8_lossy(body.trim_ascii());
     // Writing to a string cannot fail.
     let _: std::fmt::Result = match location {
         Some(location) if status.is_redirection() => {
@@ -91,11 +110,85 @@ pub(crate) fn describe(
         }
         // An HTML page only repeats the status.
         _ if body.is_empty() || body.starts_with('<') => Ok(()),
-        _ if body.len() > MAX_QUOTED_BYTES => {
-            let start = &body[..body.floor_char_boundary(MAX_QUOTED_BYTES)];
-            write!(text, ": {start:?}...")
-        }
-        _ => write!(text, ": {body:?}"),
+        _ => write!(text, ": {}", explanation(&body, secrets)),
     };
     text
+}
+
+/// Returns the message of a JSON error, or else the start of `body` in quotes.
+pub(crate) fn explanation(body: &str, secrets: &RequestSecrets) -> String {
+    let json: Value = serde_json::from_str(body).unwrap_or_default();
+    let mut messages = Vec::new();
+    collect_messages(&json, &mut messages);
+    messages.dedup();
+    let message = messages.join(": ");
+    // Secrets are hidden after the JSON is decoded, because the server may have escaped them.
+    let text = secrets.redact(if message.is_empty() { body } else { &message });
+    let start = &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)];
+    let ellipsis = if start.len() < text.len() { "..." } else { "" };
+    if message.is_empty() {
+        return format!("{start:?}{ellipsis}");
+    }
+    let mut escaped = String::new();
+    for symbol in start.chars() {
+        match symbol {
+            '"' | '\'' | '\\' => escaped.push(symbol),
+            _ => escaped.extend(symbol.escape_debug()),
+        }
+    }
+    escaped + ellipsis
+}
+
+/// Appends the texts in the [`MESSAGE_FIELDS`] of `json`. Of a list, it reads the first entry. The
+/// parser has limited the depth.
+fn collect_messages<'a>(json: &'a Value, messages: &mut Vec<&'a str>) {
+    match json {
+        Value::String(text) if !text.trim().is_empty() => messages.push(text.trim()),
+        Value::Array(entries) if !entries.is_empty() => collect_messages(&entries[0], messages),
+        Value::Object(fields) => {
+            for value in MESSAGE_FIELDS.iter().filter_map(|name| fields.get(*name)) {
+                collect_messages(value, messages);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_error_appears_as_its_message() {
+        let secrets = RequestSecrets::new("/", "key=Secret1", &HeaderMap::new());
+        for (body, expected) in [
+            (
+                r#"{"error":"database not found: \"a\""}"#,
+                r#"database not found: "a""#,
+            ),
+            (r#"{"code":"invalid","message":"no field"}"#, "no field"),
+            (
+                r#"{"error":{"reason":"bad","caused_by":{"reason":"NaN"}}}"#,
+                "bad: NaN",
+            ),
+            (
+                r#"{"detail":"no credit","title":"Refused"}"#,
+                "Refused: no credit",
+            ),
+            (
+                r#"{"errors":[{"message":"first"},{"message":"second"}]}"#,
+                "first",
+            ),
+            (
+                r#"{"message":"\u0053ecret1\n\u001b[2J"}"#,
+                r"***\n\u{1b}[2J",
+            ),
+            (r#"{"code":7}"#, r#""{\"code\":7}""#),
+            ("no id", r#""no id""#),
+        ] {
+            assert_eq!(explanation(body, &secrets), expected);
+        }
+        let long = format!(r#"{{"error":"{}"}}"#, "ä".repeat(MAX_QUOTED_BYTES));
+        assert_eq!(explanation(&long, &secrets).len(), MAX_QUOTED_BYTES + 3);
+    }
 }

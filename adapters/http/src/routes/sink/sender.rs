@@ -11,7 +11,7 @@ use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
     Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
-    ResponseStatus, Untrusted,
+    ResponseStatus,
 };
 use weida_net::Disconnect;
 use weida_net::http::{BodyError, HttpError};
@@ -276,9 +276,9 @@ impl Sender {
                 format!("{}, and the message's outcome is {status}", describe())
             }
             Some(result) => format!(
-                "{}, and the message's outcome is {status}: {:?}",
+                "{}, and the message's outcome is {status}: {}",
                 head.status,
-                Untrusted(&secrets.redact(&result.error))
+                response::explanation(&result.error, secrets)
             ),
         };
         let method = &self.encoder.method;
