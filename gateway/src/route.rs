@@ -4,6 +4,7 @@
 //! the route creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its
 //! messages and counters.
 
+pub(crate) mod destination;
 mod orphan;
 mod owned_state;
 pub(crate) mod registry;
@@ -35,11 +36,11 @@ use weida_engine::engine::{
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
-    RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, RouteId,
 };
 use weida_expr::Pipeline;
 
+use self::destination::Destination;
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
@@ -174,7 +175,7 @@ struct RuleFilter {
     /// The weida address to which the route sends, if any.
     weida_address: Option<String>,
     route_tracer: RouteTracer,
-    route: Arc<Route>,
+    destination: Arc<Destination>,
     taps: Arc<RouteTaps>,
     stats: Arc<RouteStats>,
 }
@@ -185,7 +186,7 @@ impl RuleFilter {
         let Some((source, rules)) = &self.deny_rules else {
             return Ok(());
         };
-        let route = &self.route;
+        let route = &self.destination.route;
         if (source.adapter.may_replay)(
             source,
             StoredPublish {
@@ -245,7 +246,7 @@ impl RouteFilter for RuleFilter {
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
         self.stats.received_topics.offer(envelope.topic.as_str());
         let span = self.route_tracer.start_spans(envelope);
-        self.taps.observe(&self.route, envelope, span)
+        self.taps.observe(&self.destination, envelope, span)
     }
 }
 
@@ -316,7 +317,7 @@ impl RouteHandle {
             deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
             weida_address: config.to.section.text("weida").map(str::to_owned),
             route_tracer,
-            route: Arc::new(config.route.clone()),
+            destination: Arc::new(Destination::new(config)),
             taps: Arc::clone(&shared.taps),
             stats: Arc::clone(&shared.stats),
         }));

@@ -45,8 +45,8 @@ use std::future::{Future, ready};
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
     DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, PayloadEncoder,
-    Place, QueryTemplate, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Support,
-    TextTemplate,
+    Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps, Subscriptions,
+    Support, TextTemplate,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,

@@ -12,6 +12,7 @@ use weida_net::percent_encode;
 use super::admin_client::{AdminClient, as_array, report_problem};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
+use super::tap_record::describe_test;
 use super::{Exit, GlobalArgs, terminal};
 use crate::admin::TestMessage;
 use crate::admin::problem::Problem;
@@ -30,6 +31,9 @@ pub(super) struct Arguments {
     /// Test the configuration file even if a gateway is running.
     #[arg(long)]
     offline: bool,
+    /// Print JSON, with the value of each expression.
+    #[arg(long, conflicts_with = "file")]
+    json: bool,
     /// TOML file of inputs and expected outputs to test against the configuration file.
     #[arg(
         long,
@@ -116,7 +120,7 @@ pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<
     let name = percent_encode(arguments.name.as_deref().unwrap_or_default());
     let body = arguments.message()?.to_string();
     let result = client.json(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
-    Ok(print_result(&result))
+    Ok(print_result(&result, arguments.json))
 }
 
 /// Tests one message or a file against the configuration file.
@@ -138,11 +142,16 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
     );
     Ok(print_result(
         &result.map_err(|problem| report_problem(&json!(problem)))?,
+        arguments.json,
     ))
 }
 
-fn print_result(result: &Value) -> Exit {
-    terminal::out(format!("{result:#}"));
+fn print_result(result: &Value, as_json: bool) -> Exit {
+    terminal::out(if as_json {
+        format!("{result:#}")
+    } else {
+        describe_test(result)
+    });
     if result["result"] == "sent" {
         Exit::Success
     } else {

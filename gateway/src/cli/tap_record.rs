@@ -1,5 +1,5 @@
-//! Formats the message records of `tap` and `publish`. Clients control most of their text, so
-//! everything that a terminal could interpret is escaped.
+//! Formats the message records of `tap`, `publish` and `routes test`. Clients control most of their
+//! text, so everything that a terminal could interpret is escaped.
 
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
@@ -32,23 +32,53 @@ pub(super) fn describe(record: &Value) -> String {
     if !sender.is_empty() {
         lines.push(format!("  from   {}", sender.join(", ")));
     }
-    let input = content(&record["input"]);
-    for (label, key) in [("in", "input"), ("out", "output"), ("reply", "reply")] {
-        let sample = &record[key];
-        if sample.is_null() {
-            continue;
-        }
-        let mut content = content(sample);
-        if key == "output" && content == input {
-            content.clear();
-        }
-        let topic = sample["topic"].as_str().map(escape);
-        for (index, line) in topic.into_iter().chain(content).enumerate() {
-            let label = if index == 0 { label } else { "" };
-            lines.push(format!("  {label:6} {line}"));
-        }
+    lines.extend(sample_lines("in", &record["input"], &Value::Null));
+    lines.extend(sample_lines("out", &record["output"], &record["input"]));
+    lines.extend(sample_lines("reply", &record["reply"], &Value::Null));
+    lines.join("\n")
+}
+
+/// Describes the result of a route test in the form of [`describe`], followed by each part.
+pub(super) fn describe_test(result: &Value) -> String {
+    let text = |value: &Value| escape(value.as_str().unwrap_or_default());
+    let parts = as_array(&result["parts"]);
+    let mut outcome = match &*text(&result["result"]) {
+        _ if !parts.is_empty() => "would be split".to_owned(),
+        "sent" => "would be delivered".to_owned(),
+        "no-match" => "would not match".to_owned(),
+        other => format!("would be {other}"),
+    };
+    if parts.is_empty() && result["reason"].is_string() {
+        outcome = format!("{outcome}: {}", text(&result["reason"]));
+    }
+    let mut lines = vec![outcome];
+    lines.extend(sample_lines("in", &result["input"], &Value::Null));
+    lines.extend(sample_lines("out", &result["output"], &Value::Null));
+    lines.extend(labeled("key", result["ordering_key"].as_str().map(escape)));
+    for (number, part) in (1..).zip(parts) {
+        lines.push(format!("#{number} {}", describe_test(part)));
     }
     lines.join("\n")
+}
+
+/// Returns the lines of a message, without its content if `earlier` has the same.
+fn sample_lines(label: &str, sample: &Value, earlier: &Value) -> Vec<String> {
+    if sample.is_null() {
+        return Vec::new();
+    }
+    let text = |key: &str| sample[key].as_str().map(escape);
+    let mut lines = Vec::from_iter(text("request").or_else(|| text("topic")));
+    lines.retain(|name| !name.is_empty());
+    if earlier.is_null() || content(sample) != content(earlier) {
+        lines.extend(content(sample));
+    }
+    [labeled("to", text("destination")), labeled(label, lines)].concat()
+}
+
+/// Indents `lines`, with `label` in front of the first.
+fn labeled(mut label: &str, lines: impl IntoIterator<Item = String>) -> Vec<String> {
+    let indent = |line| format!("  {:6} {line}", std::mem::take(&mut label));
+    lines.into_iter().map(indent).collect()
 }
 
 /// Returns the lines for the content type, the headers and the payload of a message.

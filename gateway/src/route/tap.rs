@@ -19,10 +19,11 @@ use arc_swap::ArcSwap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::engine::{Span, SpanEvent};
-use weida_engine::{Envelope, MessageId, Outcome, Reason, Route};
+use weida_engine::{Envelope, MessageId, Outcome, Reason};
 
-use self::record::{Ending, MessageSample};
-pub(crate) use self::record::{TapOutcome, TapRecord};
+use self::record::Ending;
+pub(crate) use self::record::{MessageSample, TapOutcome, TapRecord};
+use super::destination::Destination;
 
 /// The capacity of a tap's channel. A message takes three updates, and one more per failure.
 const MAX_UPDATES: usize = 512;
@@ -93,20 +94,20 @@ impl RouteTaps {
     #[inline]
     pub(super) fn observe(
         &self,
-        route: &Arc<Route>,
+        destination: &Arc<Destination>,
         envelope: &Envelope,
         span: Option<Box<dyn Span>>,
     ) -> Option<Box<dyn Span>> {
         if self.count.load(Relaxed) == 0 {
             return span;
         }
-        self.sample(route, envelope, span)
+        self.sample(destination, envelope, span)
     }
 
     #[cold]
     fn sample(
         &self,
-        route: &Arc<Route>,
+        destination: &Arc<Destination>,
         envelope: &Envelope,
         mut span: Option<Box<dyn Span>>,
     ) -> Option<Box<dyn Span>> {
@@ -116,7 +117,7 @@ impl RouteTaps {
             };
             let tap_span = TapSpan {
                 number,
-                route: Arc::clone(route),
+                destination: Arc::clone(destination),
                 updates: sampler.updates.clone(),
                 last_failure: None,
                 is_spooled: false,
@@ -154,7 +155,7 @@ impl Sampler {
 #[derive(Debug)]
 struct TapSpan {
     number: u64,
-    route: Arc<Route>,
+    destination: Arc<Destination>,
     updates: mpsc::Sender<(u64, Update)>,
     last_failure: Option<Reason>,
     is_spooled: bool,
@@ -175,7 +176,14 @@ impl Span for TapSpan {
     fn record(&mut self, event: SpanEvent<'_>) {
         match event {
             SpanEvent::Passed(envelope) => {
-                self.send(|| Update::Passed(MessageSample::output(&self.route, envelope).into()));
+                self.send(|| {
+                    let sample = match self.destination.preview(envelope) {
+                        Ok(preview) => MessageSample::output(&self.destination, &preview),
+                        // The sink fails in the same way, and that becomes the outcome.
+                        Err(_) => MessageSample::unnamed(envelope),
+                    };
+                    Update::Passed(sample.into())
+                });
             }
             SpanEvent::Failed(reason) if self.last_failure.as_ref() == Some(reason) => {}
             SpanEvent::Failed(reason) => {
@@ -194,7 +202,7 @@ impl Span for TapSpan {
             let ending = if self.is_spooled {
                 Ending::plain(TapOutcome::Spooled)
             } else {
-                Ending::new(outcome, self.route.is_request)
+                Ending::new(outcome, self.destination.route.is_request)
             };
             Update::Ended(Box::new(Ending { attempts, ..ending }))
         });

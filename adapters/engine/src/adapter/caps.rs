@@ -312,23 +312,45 @@ impl PartialEq for dyn PayloadEncoder {
 
 impl Eq for dyn PayloadEncoder {}
 
-/// The query that follows a destination's name, if it depends on the message.
-pub trait QueryTemplate: Send + Sync + fmt::Debug {
-    /// Returns the query for a message, without its `?`, and with `***` for what may be a secret.
-    ///
-    /// # Errors
-    /// Fails if the message has no value for a placeholder.
-    fn display(&self, route: &Route, envelope: &Envelope) -> Result<String, NameRejected>;
+/// What a destination gets for one message, as `tap` and `routes test` show it. It has neither the
+/// login nor the headers that the gateway adds for itself.
+#[derive(Debug, Clone)]
+pub struct Preview {
+    /// The topic, subject, routing key or path.
+    pub name: String,
+    /// The request that carries the message, such as a method and a URL. It is shown instead of the
+    /// name, and has `***` for what may be a secret.
+    pub request: Option<String>,
+    /// The content type.
+    pub content_type: Option<String>,
+    /// The names and values of the headers.
+    pub headers: Vec<(String, String)>,
+    /// The payload, after the sink's [`PayloadEncoder`].
+    pub payload: Bytes,
 }
 
-/// All queries compare equal, because the sink's configuration determines its query.
-impl PartialEq for dyn QueryTemplate {
+/// Describes how a sink changes messages, apart from its [`PayloadEncoder`].
+pub trait SinkPreview: Send + Sync + fmt::Debug {
+    /// Changes `preview`, which holds the message as the route passes it to the sink.
+    ///
+    /// # Errors
+    /// Fails if the sink would reject the message.
+    fn apply(
+        &self,
+        route: &Route,
+        envelope: &Envelope,
+        preview: &mut Preview,
+    ) -> Result<(), NameRejected>;
+}
+
+/// All previews compare equal, because the sink's configuration determines its preview.
+impl PartialEq for dyn SinkPreview {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for dyn QueryTemplate {}
+impl Eq for dyn SinkPreview {}
 
 /// The capabilities and defaults of a route's sink, which is called the destination in diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -345,11 +367,11 @@ pub struct SinkCaps {
     /// The other templates that the sink renders, with [`Route::render_text`]. The gateway
     /// validates them, and computes their expressions before the payload is transformed.
     pub text_templates: Vec<TextTemplate>,
-    /// The conversion that the sink applies to payloads. `routes test` shows its result. The route
+    /// The conversion that the sink applies to payloads. A [`Preview`] has its result. The route
     /// pins each message's arrival time, so that every attempt gives the same result.
     pub payload_encoder: Option<Arc<dyn PayloadEncoder>>,
-    /// The query that the sink appends to the name. `routes test` shows it.
-    pub query: Option<Arc<dyn QueryTemplate>>,
+    /// The sink's other changes to a message, for its [`Preview`].
+    pub preview: Option<Arc<dyn SinkPreview>>,
     /// The expression that reads outcomes from a response: the key `outcome` of the `to` table, or
     /// its default.
     pub outcome_expression: Option<String>,
@@ -433,7 +455,7 @@ impl SinkCaps {
             node_template: None,
             text_templates: Vec::new(),
             payload_encoder: None,
-            query: None,
+            preview: None,
             outcome_expression: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,

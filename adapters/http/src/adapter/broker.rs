@@ -15,17 +15,17 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, QueryTemplate, SinkCaps,
-    SourceCaps, Support, Task,
+    GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
+    Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 
 use crate::client::connection::{Client, ClientMetrics};
-use crate::codec::query::MaskedQuery;
 use crate::config::broker::{BrokerOptions, Server, SinkConfig};
 use crate::routes::sink::influx::InfluxEncoder;
+use crate::routes::sink::preview::RequestPreview;
 use crate::routes::sink::request::{PATHS, RequestEncoder};
 use crate::routes::sink::{RouteConnector, RouteSink};
 use crate::routes::topic::TOPICS;
@@ -86,13 +86,13 @@ impl Adapter for HttpBroker {
         let template = sink.path_and_query().map_or("/", |(path, _)| path);
         let influx = sink.batch.as_ref();
         let influx = influx.and_then(|batch| InfluxEncoder::new(batch, sink.precision(broker)?));
-        let query = MaskedQuery::new(&sink.query(""));
+        let preview = RequestPreview::new(broker, &cx.instances[0].options, sink);
         SinkCaps {
             template: Some(template.to_owned()),
             template_key: "path",
             text_templates: sink.text_templates(),
             payload_encoder: influx.map(|encoder| Arc::new(encoder) as Arc<dyn PayloadEncoder>),
-            query: query.map(|query| Arc::new(query) as Arc<dyn QueryTemplate>),
+            preview: Some(Arc::new(preview)),
             outcome_expression: sink.outcome(broker),
             fixed_destination: sink.path.as_ref().is_none_or(|path| !path.contains('{')),
             keeps_order: sink.ordered,

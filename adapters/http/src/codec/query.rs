@@ -1,7 +1,6 @@
 //! The query of a route's requests, whose values may have placeholders.
 
 use http::uri::PathAndQuery;
-use weida_engine::adapter::QueryTemplate;
 use weida_engine::config::mask_query;
 use weida_engine::message::names::TEXT;
 use weida_engine::{Envelope, NameRejected, Route, Template};
@@ -95,7 +94,7 @@ impl Query {
     }
 }
 
-/// A query with placeholders, as `routes test` shows it.
+/// A query as `tap` and `routes test` show it.
 #[derive(Debug)]
 pub(crate) struct MaskedQuery {
     sent: Query,
@@ -103,20 +102,27 @@ pub(crate) struct MaskedQuery {
 }
 
 impl MaskedQuery {
-    /// Returns `None` if the query is invalid or has no placeholder.
+    /// Returns `None` if the query is invalid or empty.
     pub(crate) fn new(text: &str) -> Option<Self> {
         let sent = Query::parse(text).ok()?;
-        if sent.as_fixed().is_some() {
+        if text.is_empty() {
             return None;
         }
         let masked = mask_query(&format!("?{text}"));
         let shown = Query::parse(masked.strip_prefix('?')?).ok()?;
         Some(Self { sent, shown })
     }
-}
 
-impl QueryTemplate for MaskedQuery {
-    fn display(&self, route: &Route, envelope: &Envelope) -> Result<String, NameRejected> {
+    pub(crate) fn has_placeholders(&self) -> bool {
+        self.sent.as_fixed().is_none()
+    }
+
+    /// Returns the query for one message, with `***` for fixed text that may be a secret.
+    pub(crate) fn display(
+        &self,
+        route: &Route,
+        envelope: &Envelope,
+    ) -> Result<String, NameRejected> {
         // A placeholder in a masked parameter can fail too.
         self.sent.render(route, envelope)?;
         self.shown.render(route, envelope)

@@ -2,6 +2,7 @@
 
 pub(crate) mod influx;
 mod outbox;
+pub(crate) mod preview;
 pub(crate) mod request;
 mod sender;
 

@@ -106,7 +106,10 @@ bind = "127.0.0.1:{port}"
         (&["routes", "pause", "up"][..], "up paused"),
         (&["routes", "resume", "up"], "up idle"),
         (&["routes", "list"], "up idle"),
-        (&["routes", "test", "up", "--topic", "plant/a"], "\"sent\""),
+        (
+            &["routes", "test", "up", "--topic", "plant/a"],
+            "would be delivered",
+        ),
         (&["status"], "route     up idle"),
     ] {
         let arguments = [&["-c", &configuration], arguments].concat();

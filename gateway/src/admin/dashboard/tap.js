@@ -115,7 +115,12 @@ function payloadText(sample) {
 
 function sampleView(title, sample) {
   if (!sample) return null;
-  const facts = [sample.content_type, bytes(sample.payload_bytes), sample.truncated && "truncated"];
+  const facts = [
+    sample.destination,
+    sample.content_type,
+    bytes(sample.payload_bytes),
+    sample.truncated && "truncated",
+  ];
   return h(
     "div",
     { class: "sample" },
@@ -123,7 +128,7 @@ function sampleView(title, sample) {
       "p",
       {},
       h("b", {}, title),
-      code(sample.topic),
+      code(sample.request ?? sample.topic),
       h("small", {}, visible(facts.filter(Boolean).join(" · "))),
     ),
     sample.headers.map(([name, value]) => h("p", {}, code(`${name}: ${value}`))),
@@ -183,24 +188,10 @@ const stepView = ({ key, expression, value, error }) =>
   );
 
 const TRIAL_LABELS = {
-  sent: ["flowing", "would be sent"],
+  sent: ["flowing", "would be delivered"],
   filtered: ["idle", "would be filtered"],
   "no-match": ["idle", "no match"],
 };
-
-function trialOutput(trial) {
-  const isUnchanged = trial.payload === null && trial.payload_hex === null;
-  const sample = { ...trial, payload: trial.payload ?? undefined };
-  return h(
-    "div",
-    { class: "sample" },
-    h("p", {}, h("b", {}, "Output"), code(trial.name)),
-    trial.meta.map(([name, value]) => h("p", {}, code(`${name}: ${value}`))),
-    isUnchanged
-      ? h("small", {}, "The payload is unchanged.")
-      : h("pre", { tabindex: "0" }, payloadText(sample)),
-  );
-}
 
 /** Shows what the route would do with a message, or with the part that has this `title`. */
 function trialView(trial, title) {
@@ -213,7 +204,7 @@ function trialView(trial, title) {
     h("p", { class: "choices" }, title, h("span", { class: `outcome ${color}` }, label)),
     trial.steps.map(stepView),
     trial.reason && !isExplained && h("p", {}, visible(trial.reason)),
-    trial.name !== null && trialOutput(trial),
+    sampleView("Output", trial.output),
     parts.slice(0, MAX_PARTS).map((part, index) => trialView(part, h("b", {}, `Part ${index + 1}`))),
     parts.length > MAX_PARTS && h("small", {}, `and ${plural(parts.length - MAX_PARTS, "more part")}`),
   );

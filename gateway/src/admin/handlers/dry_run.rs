@@ -18,7 +18,9 @@ use weida_expr::{Pipeline, Step};
 use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
+use crate::route::destination::{Destination, NoOutput};
 use crate::route::rules::RouteRules;
+use crate::route::tap::MessageSample;
 
 /// Maximum payload size of a test message.
 const MAX_PAYLOAD: usize = 256 << 20;
@@ -69,6 +71,10 @@ pub(crate) struct TestResult {
     payload: Option<String>,
     /// Payload at the destination in hexadecimal, if the route transforms it to other bytes.
     payload_hex: Option<String>,
+    /// The test message, as a tap shows it. Absent for a part.
+    input: Option<MessageSample>,
+    /// What the destination would get, as a tap shows it.
+    output: Option<MessageSample>,
     /// The result for each part, if the route splits the message. `result` is then that of the
     /// first part that is not sent, if any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -121,44 +127,25 @@ impl TestResult {
         Self::not_sent(result, reason.to_owned())
     }
 
-    fn sent(config: &RouteConfig, envelope: &Envelope) -> Self {
-        let mut name = match config
-            .route
-            .destination_name(envelope, &config.sink.reserved)
-        {
-            Ok(name) => name,
-            Err(rejected) => return Self::not_sent("refused", rejected.reason),
-        };
-        if let Some(query) = &config.sink.query {
-            match query.display(&config.route, envelope) {
-                Ok(query) => name.extend(["?", &query]),
-                Err(rejected) => {
-                    return Self::stopped(
-                        config,
-                        &Outcome::Dropped(rejected.cause),
-                        &rejected.reason,
-                    );
-                }
+    fn sent(config: &RouteConfig, destination: &Destination, envelope: &Envelope) -> Self {
+        let preview = match destination.preview(envelope) {
+            Ok(preview) => preview,
+            Err(NoOutput::Name(rejected)) => return Self::not_sent("refused", rejected.reason),
+            Err(NoOutput::Rejected(rejected)) => {
+                return Self::stopped(config, &Outcome::Dropped(rejected.cause), &rejected.reason);
             }
-        }
+            Err(NoOutput::Empty) => {
+                return Self::stopped(config, &Outcome::Filtered, "the message has no values");
+            }
+        };
         let headers = envelope.headers.iter();
         let ordering_key = envelope
             .ordering_key
             .as_deref()
             .map(String::from_utf8_lossy);
-        let is_new = config.transforms() || envelope.is_part;
-        let encoder = config.sink.payload_encoder.as_ref();
-        let payload = match encoder.map(|encoder| encoder.encode(&config.route, envelope)) {
-            None => is_new.then(|| envelope.payload.clone()),
-            Some(Ok(Some(encoded))) => Some(encoded),
-            Some(Ok(None)) => {
-                return Self::stopped(config, &Outcome::Filtered, "the message has no values");
-            }
-            Some(Err(rejected)) => {
-                return Self::stopped(config, &Outcome::Dropped(rejected.cause), &rejected.reason);
-            }
-        };
-        let payload = payload.as_ref();
+        let is_new =
+            config.transforms() || envelope.is_part || config.sink.payload_encoder.is_some();
+        let payload = is_new.then_some(&preview.payload);
         let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
         let payload_hex = match (payload, text) {
             (Some(binary), None) => Some(HEX.encode(binary)),
@@ -166,7 +153,8 @@ impl TestResult {
         };
         Self {
             result: "sent".to_owned(),
-            name: Some(name),
+            output: Some(MessageSample::output(destination, &preview)),
+            name: Some(preview.name),
             content_type: envelope.content_type.as_deref().map(str::to_owned),
             meta: headers
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -222,10 +210,6 @@ impl TestMessage {
         let payload = self.take_payload(config)?;
         let syntax = config.route.source_syntax;
         let (topic, query) = config.split_query(&self.topic);
-        if !config.subscribes_to(topic) {
-            let reason = format!("the route reads {}", subscriptions(&config.source));
-            return Ok(TestResult::not_sent("no-match", reason));
-        }
         let now = Instant::now();
         let mut envelope = Envelope::new(Topic::new(syntax, topic), payload, now);
         envelope.content_type = self.content_type.map(Into::into);
@@ -255,12 +239,21 @@ impl TestMessage {
                 address: None,
             })
         });
+        let input = Some(MessageSample::input(&envelope));
+        if !config.subscribes_to(envelope.topic.as_str()) {
+            let reason = format!("the route reads {}", subscriptions(&config.source));
+            return Ok(TestResult {
+                input,
+                ..TestResult::not_sent("no-match", reason)
+            });
+        }
+        let destination = Destination::new(config);
         // A test message has no loop-detection headers, so the list of other routes can be empty.
         let rules = RouteRules::new(config, &[], GatewayId([0; 8]), Arc::default());
         let apply = |mut envelope: Envelope| {
             let mut steps = Vec::new();
             let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
-                Ok(()) => TestResult::sent(config, &envelope),
+                Ok(()) => TestResult::sent(config, &destination, &envelope),
                 Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
             };
             let steps = steps.into_iter().map(Into::into).collect();
@@ -268,7 +261,10 @@ impl TestMessage {
         };
         let mut steps = Vec::new();
         let Some(parts) = rules.split(&envelope, false, Some(&mut steps)) else {
-            return Ok(apply(envelope));
+            return Ok(TestResult {
+                input,
+                ..apply(envelope)
+            });
         };
         // Each part repeats the headers.
         if parts
@@ -294,6 +290,7 @@ impl TestMessage {
             result: failed.map_or("sent", |part| &part.result).to_owned(),
             reason: failed.and_then(|part| part.reason.clone()),
             steps: steps.into_iter().map(Into::into).collect(),
+            input,
             parts,
             ..TestResult::default()
         })

@@ -6,8 +6,11 @@ use data_encoding::HEXLOWER;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_engine::adapter::Preview;
 use weida_engine::config::is_secret;
-use weida_engine::{DropCause, Envelope, Headers, Outcome, ReservedNames, Route};
+use weida_engine::{DropCause, Envelope, Outcome};
+
+use crate::route::destination::Destination;
 
 /// The number of payload bytes in a sample.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 4096;
@@ -32,8 +35,7 @@ pub(crate) struct TapRecord {
     client_id: Option<String>,
     /// The message as the source delivered it.
     input: MessageSample,
-    /// The message as the route passes it to the destination. Absent if the route's rules stopped
-    /// it.
+    /// The message as the destination gets it. Absent if the route's rules stopped it.
     pub(super) output: Option<MessageSample>,
     /// The reply to a request.
     reply: Option<MessageSample>,
@@ -79,8 +81,14 @@ pub(crate) enum TapOutcome {
 }
 
 /// The start of a message: up to 16 headers and 4 KiB of payload.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct MessageSample {
+    /// The broker or listener that gets an output, and the queue or other object there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    destination: Option<String>,
+    /// The request that carries an output, with `***` for what may be a secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request: Option<String>,
     /// Topic, subject or routing key. Absent for a reply, or if it cannot be built.
     topic: Option<String>,
     content_type: Option<String>,
@@ -121,7 +129,7 @@ impl TapRecord {
             received_at: Instant::now(),
             principal: principal.or_else(|| envelope.peer_text().map(Into::into)),
             client_id: session.map(|session| shorten(&session.client_id)),
-            input: MessageSample::of(Some(envelope.topic.as_str()), envelope),
+            input: MessageSample::input(envelope),
             output: None,
             reply: None,
             outcome: TapOutcome::Waiting,
@@ -181,7 +189,7 @@ impl Ending {
             | Outcome::Published { copies: 1.., .. } => delivered(None),
             Outcome::Reply(reply) => delivered(Some(MessageSample::new(
                 reply.content_type.as_deref(),
-                &reply.headers,
+                reply.headers.iter(),
                 &reply.payload,
             ))),
             Outcome::Published { dropped: 1.., .. } => {
@@ -202,23 +210,43 @@ impl Ending {
 }
 
 impl MessageSample {
-    /// Samples a message that has passed the rules of `route`.
-    pub(super) fn output(route: &Route, envelope: &Envelope) -> Self {
-        // The sink checks for reserved names, and its rejection becomes the outcome.
-        let topic = route.destination_name(envelope, &ReservedNames::NONE);
-        Self::of(topic.ok().as_deref(), envelope)
-    }
-
-    fn of(topic: Option<&str>, envelope: &Envelope) -> Self {
-        let content_type = envelope.content_type.as_deref();
-        let sample = Self::new(content_type, &envelope.headers, &envelope.payload);
+    /// Samples a message as its source delivered it.
+    pub(crate) fn input(envelope: &Envelope) -> Self {
         Self {
-            topic: topic.map(shorten),
-            ..sample
+            topic: Some(shorten(envelope.topic.as_str())),
+            ..Self::unnamed(envelope)
         }
     }
 
-    fn new(content_type: Option<&str>, headers: &Headers, payload: &[u8]) -> Self {
+    /// Samples what `destination` gets.
+    pub(crate) fn output(destination: &Destination, preview: &Preview) -> Self {
+        let headers = preview
+            .headers
+            .iter()
+            .map(|(name, value)| (&**name, &**value));
+        // Only `request` hides the secrets that a query's placeholders can hold.
+        let topic = match (&preview.request, preview.name.split_once('?')) {
+            (Some(_), Some((path, _))) => path,
+            _ => &preview.name,
+        };
+        Self {
+            destination: Some(destination.label.clone()),
+            request: preview.request.as_deref().map(shorten),
+            topic: Some(shorten(topic)),
+            ..Self::new(preview.content_type.as_deref(), headers, &preview.payload)
+        }
+    }
+
+    pub(super) fn unnamed(envelope: &Envelope) -> Self {
+        let content_type = envelope.content_type.as_deref();
+        Self::new(content_type, envelope.headers.iter(), &envelope.payload)
+    }
+
+    fn new<'a>(
+        content_type: Option<&str>,
+        mut headers: impl Iterator<Item = (&'a str, &'a str)>,
+        payload: &[u8],
+    ) -> Self {
         let start = &payload[..payload.len().min(MAX_PAYLOAD_BYTES)];
         let is_cut = start.len() < payload.len();
         let text = match std::str::from_utf8(start) {
@@ -234,13 +262,15 @@ impl MessageSample {
             [name, value]
         };
         Self {
+            destination: None,
+            request: None,
             topic: None,
             content_type: content_type.map(shorten),
-            headers: headers.iter().take(MAX_HEADERS).map(header).collect(),
+            headers: headers.by_ref().take(MAX_HEADERS).map(header).collect(),
             payload_bytes: payload.len(),
             payload: text.map(str::to_owned),
             payload_hex: text.is_none().then(|| HEXLOWER.encode(start)),
-            truncated: is_cut || headers.len() > MAX_HEADERS,
+            truncated: is_cut || headers.next().is_some(),
         }
     }
 }

@@ -5,8 +5,11 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use serde_json::{Value, json};
+use weida_engine::adapter::{PayloadEncoder, SinkCaps};
 use weida_engine::engine::{RouteFilter, RouteSettings};
-use weida_engine::{Engine, Refusal, SinkHandle, SourceHandle, Template, Topic, WEIDA};
+use weida_engine::{
+    Engine, NameRejected, Refusal, Route, SinkHandle, SourceHandle, Template, Topic, WEIDA,
+};
 
 use super::record::MAX_PAYLOAD_BYTES;
 use super::*;
@@ -15,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Excludes the topic `skip`, and replaces the payload of the topic `shout`.
 #[derive(Debug)]
-struct Filter(Arc<RouteTaps>, Arc<Route>);
+struct Filter(Arc<RouteTaps>, Arc<Destination>);
 
 impl RouteFilter for Filter {
     fn apply(
@@ -45,10 +48,18 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::with_sink(SinkCaps::new(&WEIDA))
+    }
+
+    fn with_sink(sink: SinkCaps) -> Self {
         let taps = Arc::<RouteTaps>::default();
-        let route = Route::new("r".into(), Template::identity(&WEIDA));
+        let destination = Destination {
+            route: Route::new("r".into(), Template::identity(&WEIDA)),
+            sink,
+            label: "broker b".to_owned(),
+        };
         let engine = Engine::new("r".into(), None);
-        engine.set_filter(Arc::new(Filter(Arc::clone(&taps), route.into())));
+        engine.set_filter(Arc::new(Filter(Arc::clone(&taps), destination.into())));
         let ends = engine.prepare(RouteSettings::default());
         ends.activate();
         Self {
@@ -113,6 +124,28 @@ async fn records_show_input_output_and_outcome() {
     assert_eq!(record["outcome"], "rejected");
     assert_eq!(record["cause"], "too_large");
     assert_eq!(record["reason"], "the limit is 0 bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn output_is_in_the_format_of_the_destination() {
+    #[derive(Debug)]
+    struct Field;
+
+    impl PayloadEncoder for Field {
+        fn encode(&self, _: &Route, envelope: &Envelope) -> Result<Option<Bytes>, NameRejected> {
+            Ok(Some([&b"value="[..], &envelope.payload].concat().into()))
+        }
+    }
+
+    let mut route = Fixture::with_sink(SinkCaps {
+        payload_encoder: Some(Arc::new(Field)),
+        ..SinkCaps::new(&WEIDA)
+    });
+    let mut tap = route.taps.open(Selector::All, 10);
+    route.send(message("shout", "on"));
+    let record = next(&mut tap).await;
+    assert_eq!(record["output"]["payload"], "value=ON");
+    assert_eq!(record["output"]["destination"], "broker b");
 }
 
 #[tokio::test(start_paused = true)]

@@ -41,7 +41,7 @@ const FILE: [&str; 2] = ["--file", "tests.toml"];
 
 #[test]
 fn message_is_tested_against_the_file_if_no_gateway_runs() {
-    let (code, printed) = routes_test("", &["by-site", "-t", "sensors/8", "-m", "{}"]);
+    let (code, printed) = routes_test("", &["by-site", "-t", "sensors/8", "-m", "{}", "--json"]);
     assert_eq!(code, Some(0), "{printed}");
     let result: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(result["payload"], r#"{"site":"linz"}"#);
@@ -113,6 +113,7 @@ fn test_recipe(title: &str, route: &str, topic: &str, payload: &[u8]) -> Value {
         "routes",
         "test",
         "--offline",
+        "--json",
         route,
         "-t",
         topic,
@@ -187,7 +188,7 @@ fn http_query_is_shown_without_its_fixed_text() {
         to = { broker = 'out', path = '/set?key=secret&id={1}&to={json.to}&n=n{meta.n}' }";
     std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
     let test = |header: &str| {
-        let command = r#"routes test --offline r -t lamps/7 -m {"to":"a&b"} --header"#;
+        let command = r#"routes test --offline --json r -t lamps/7 -m {"to":"a&b"} --header"#;
         let arguments = Vec::from_iter(command.split(' ').chain([header]));
         let output = run_gateway(folder.path(), &arguments, "");
         serde_json::from_slice::<Value>(&output.stdout)

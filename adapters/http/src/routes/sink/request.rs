@@ -104,6 +104,45 @@ fn without_final_line_break(payload: &[u8]) -> &[u8] {
     &payload[..end.map_or(0, |last| last + 1)]
 }
 
+pub(super) const fn http_method(method: Method) -> http::Method {
+    match method {
+        Method::Get => http::Method::GET,
+        Method::Post => http::Method::POST,
+        Method::Put => http::Method::PUT,
+        Method::Patch => http::Method::PATCH,
+    }
+}
+
+/// Checks that a batch of this format can hold `payload`.
+pub(super) fn check_payload(
+    format: Option<BatchFormat>,
+    payload: &[u8],
+) -> Result<(), EncodeError> {
+    let payload = without_final_line_break(payload);
+    match format {
+        Some(BatchFormat::JsonArray) if !is_json(payload) => Err(EncodeError::NotJson),
+        Some(BatchFormat::Lines) if payload.iter().any(is_line_break) && !is_json(payload) => {
+            Err(EncodeError::SeveralLines)
+        }
+        Some(BatchFormat::Elasticsearch) if !is_json(payload) => Err(EncodeError::NotDocument),
+        Some(_) | None => Ok(()),
+    }
+}
+
+pub(super) fn message_content_type(envelope: &Envelope) -> HeaderValue {
+    let unusual = headers::unusual_content_type(&envelope.headers);
+    let declared = envelope.content_type.as_deref().or(unusual.as_deref());
+    headers::content_type_for(declared, &envelope.payload)
+}
+
+pub(super) const fn batch_content_type(format: BatchFormat) -> HeaderValue {
+    HeaderValue::from_static(match format {
+        BatchFormat::JsonArray => "application/json",
+        BatchFormat::Lines | BatchFormat::Elasticsearch => "application/x-ndjson",
+        BatchFormat::Influx => "text/plain; charset=utf-8",
+    })
+}
+
 /// Builds the requests of one route.
 #[derive(Debug)]
 pub(crate) struct RequestEncoder {
@@ -127,12 +166,7 @@ impl RequestEncoder {
         let batch = config.batch.as_ref();
         let influx = batch.and_then(|batch| InfluxEncoder::new(batch, precision(&query)?));
         let mut encoder = Self {
-            method: match config.method {
-                Method::Get => http::Method::GET,
-                Method::Post => http::Method::POST,
-                Method::Put => http::Method::PUT,
-                Method::Patch => http::Method::PATCH,
-            },
+            method: http_method(config.method),
             server: Arc::clone(server),
             // `check` has rejected an invalid query.
             query: Query::parse(&query).unwrap_or_default(),
@@ -157,17 +191,7 @@ impl RequestEncoder {
     /// Validates a message, converts its payload to the batch format, and returns its path and
     /// query. Returns `None` if the message has nothing to send.
     pub(crate) fn prepare(&self, envelope: &mut Arc<Envelope>) -> Result<Option<Uri>, EncodeError> {
-        let payload = without_final_line_break(&envelope.payload);
-        match self.format {
-            Some(BatchFormat::JsonArray) if !is_json(payload) => return Err(EncodeError::NotJson),
-            Some(BatchFormat::Lines) if payload.iter().any(is_line_break) && !is_json(payload) => {
-                return Err(EncodeError::SeveralLines);
-            }
-            Some(BatchFormat::Elasticsearch) if !is_json(payload) => {
-                return Err(EncodeError::NotDocument);
-            }
-            Some(_) | None => {}
-        }
+        check_payload(self.format, &envelope.payload)?;
         let target = self.target(envelope)?;
         if let Some(influx) = &self.influx {
             let Some(lines) = influx.encode(&self.route, envelope)? else {
@@ -266,10 +290,7 @@ impl RequestEncoder {
         if self.method == http::Method::GET {
             return Ok(Bytes::new());
         }
-        let unusual = headers::unusual_content_type(&envelope.headers);
-        let declared = envelope.content_type.as_deref().or(unusual.as_deref());
-        let content_type = headers::content_type_for(declared, &envelope.payload);
-        fields.insert(CONTENT_TYPE, content_type);
+        fields.insert(CONTENT_TYPE, message_content_type(envelope));
         Ok(envelope.payload.clone())
     }
 
@@ -309,12 +330,7 @@ impl RequestEncoder {
             }
         }
         body.extend((format == BatchFormat::JsonArray).then_some(b']'));
-        let content_type = match format {
-            BatchFormat::JsonArray => "application/json",
-            BatchFormat::Lines | BatchFormat::Elasticsearch => "application/x-ndjson",
-            BatchFormat::Influx => "text/plain; charset=utf-8",
-        };
-        fields.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        fields.insert(CONTENT_TYPE, batch_content_type(format));
         fields.insert(IDEMPOTENCY_KEY, ascii(&hex(Sha256::new_with_prefix(&keys))));
         fields.insert(MESSAGE_KEYS, ascii(&keys));
         body.into()
