@@ -58,6 +58,10 @@ const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
 const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
 /// The default data directory of `quickstart`.
 const QUICKSTART_DATA_DIR: &str = "weida-gateway-data";
+/// The heading in `--help` of the options that every command has.
+const GLOBAL_OPTIONS: &str = "Global options";
+/// The heading in `--help` of the options that select a running gateway.
+const CONNECTION_OPTIONS: &str = "Connection options";
 
 #[derive(Debug, Parser)]
 #[command(
@@ -83,18 +87,20 @@ struct GlobalArgs {
         long,
         short,
         global = true,
+        help_heading = GLOBAL_OPTIONS,
         value_name = "FILE",
         env = "WEIDA_GATEWAY_CONFIG"
     )]
     config: Option<PathBuf>,
     /// Log level (error, warn, info, debug, trace) or per-target filter. Overrides the
     /// configuration.
-    #[arg(long, global = true, value_name = "LEVEL")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "LEVEL")]
     log: Option<String>,
     /// Log format (text, json). Overrides the configuration.
     #[arg(
         long,
         global = true,
+        help_heading = GLOBAL_OPTIONS,
         value_name = "FORMAT",
         hide_possible_values = true
     )]

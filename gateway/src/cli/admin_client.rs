@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
-use super::{Exit, GlobalArgs, config_input, serving, terminal};
+use super::{CONNECTION_OPTIONS, Exit, GlobalArgs, config_input, serving, terminal};
 use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
@@ -24,11 +24,13 @@ pub(super) struct AdminArgs {
     /// Admin API URL: http://HOST:PORT or https://HOST:PORT. Default: the admin socket or address
     /// in the configuration.
     #[arg(long, global = true, value_name = "URL")]
+    #[arg(help_heading = CONNECTION_OPTIONS)]
     url: Option<String>,
     /// File that contains the admin token. Default: the token in the configuration.
     #[arg(
         long,
         global = true,
+        help_heading = CONNECTION_OPTIONS,
         value_name = "FILE",
         env = "WEIDA_GATEWAY_TOKEN_FILE"
     )]

@@ -15,6 +15,8 @@ use weida_net::http::{
     self, HttpClient, HttpEndpoint, HttpOptions, HttpProxy, HttpTls, ResponseBody, URLS, full_body,
 };
 
+use super::CONNECTION_OPTIONS;
+
 /// The time limit of a request that only reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit of other requests. A reload responds only when it has finished.
@@ -46,12 +48,15 @@ pub(super) enum HttpError {
 pub(super) struct TlsFiles {
     /// CA certificates (PEM) that verify the gateway's certificate. Required for an https URL.
     #[arg(long, global = true, value_name = "FILE")]
+    #[arg(help_heading = CONNECTION_OPTIONS)]
     ca_file: Option<PathBuf>,
     /// Client certificate (PEM) to authenticate with instead of a token.
     #[arg(long, global = true, value_name = "FILE", requires = "key_file")]
+    #[arg(help_heading = CONNECTION_OPTIONS)]
     cert_file: Option<PathBuf>,
     /// Private key (PEM) of the client certificate.
     #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
+    #[arg(help_heading = CONNECTION_OPTIONS)]
     key_file: Option<PathBuf>,
 }
 

@@ -755,6 +755,19 @@ fn assert_up_to_date(page: &str, expected: &str) {
     );
 }
 
+/// Splits a help text into the section with this heading, and the rest.
+fn split_section(help: &str, heading: &str) -> (String, String) {
+    let mut is_inside = false;
+    let (section, rest): (Vec<_>, Vec<_>) = help.lines().partition(|line| {
+        if !line.is_empty() && !line.starts_with(' ') {
+            is_inside = *line == heading;
+        }
+        is_inside
+    });
+    let join = |lines: Vec<&str>| lines.join("\n").trim_end().to_owned();
+    (join(section), join(rest))
+}
+
 #[test]
 fn commands_page_is_up_to_date() {
     let folder = tempfile::tempdir().unwrap();
@@ -773,20 +786,29 @@ fn commands_page_is_up_to_date() {
         let words = words.filter(|word| !word.is_empty() && *word != "help");
         words.map(str::to_owned).collect()
     };
+    let entry = |words: &[&str]| {
+        let (global, rest) = split_section(&help(words), "Global options:");
+        assert!(global.contains("--config"), "{words:?}");
+        let (_, own) = split_section(&rest, "Connection options:");
+        let level = "#".repeat(words.len() + 1);
+        format!("\n{level} `{}`\n\n```text\n{own}\n```\n", words.join(" "))
+    };
     let whole = help(&[]);
+    let (connection, _) = split_section(&help(&["status"]), "Connection options:");
     let mut page = format!(
         "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n\
          [Operating the gateway](../operations/operating.md) for when to use each one.\n\n\
-         ```text\n{whole}\n```\n"
+         ```text\n{whole}\n```\n\n\
+         Every command has the global options. Those that manage a running gateway also have \
+         these:\n\n```text\n{connection}\n```\n"
     );
     for command in commands(&whole) {
-        let command_help = help(&[&command]);
-        page += &format!("\n## `{command}`\n\n```text\n{command_help}\n```\n");
-        for inner in commands(&command_help) {
-            let subcommand_help = help(&[&command, &inner]);
-            page += &format!("\n### `{command} {inner}`\n\n```text\n{subcommand_help}\n```\n");
+        page += &entry(&[&command]);
+        for inner in commands(&help(&[&command])) {
+            page += &entry(&[&command, &inner]);
         }
     }
+    assert_eq!(page.matches("--log-format <").count(), 1);
     assert_up_to_date("commands.md", &page);
 }
 
