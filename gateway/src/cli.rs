@@ -27,6 +27,7 @@ mod retire;
 mod route_test;
 mod routes;
 mod run;
+mod screen;
 mod serving;
 mod sessions;
 mod spool;

@@ -51,8 +51,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     Ok(terminal::out(match &arguments.command {
         None => match client.all_pages(PATH, "")? {
             bans if arguments.json => json!({ "schema": 1, "bans": bans }).to_string(),
-            bans if bans.is_empty() => "no bans".to_owned(),
-            bans => Vec::from_iter(bans.iter().map(describe)).join("\n"),
+            bans => {
+                let header = ["CLIENTS", "UNTIL", "REASON"];
+                return Ok(terminal::list("bans", header, bans.iter().map(row)));
+            }
         },
         Some(Command::Add {
             clients,
@@ -70,14 +72,26 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     }))
 }
 
+fn row(ban: &Value) -> [String; 3] {
+    let until = ban["until"].as_u64().filter(|at| *at < END_OF_CALENDAR);
+    let until = until.map(|at| {
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at)).to_string()
+    });
+    [
+        sanitize(&ban["clients"]),
+        until.unwrap_or_default(),
+        sanitize(&ban["reason"]),
+    ]
+}
+
 fn describe(ban: &Value) -> String {
-    let mut line = format!("{} is banned", sanitize(&ban["clients"]));
-    if let Some(until) = ban["until"].as_u64().filter(|at| *at < END_OF_CALENDAR) {
-        let until = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(until));
-        line = format!("{line} until {until}");
+    let [clients, until, reason] = row(ban);
+    let mut line = format!("{clients} is banned");
+    if !until.is_empty() {
+        line.extend([" until ", &until]);
     }
-    match sanitize(&ban["reason"]) {
-        reason if reason.is_empty() => line,
-        reason => format!("{line}: {reason}"),
+    if !reason.is_empty() {
+        line.extend([": ", &reason]);
     }
+    line
 }

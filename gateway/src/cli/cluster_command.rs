@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
+use super::screen::Screen;
 use super::store::{self, fail, progress};
 use super::{Exit, GlobalArgs, terminal};
 use crate::cluster::Cluster;
@@ -137,10 +138,9 @@ fn back_up(cluster: &Cluster, folder: &Path) -> Result<Exit, Exit> {
 
 fn describe(cluster: &Value) -> String {
     let keys = ["name", "gateway", "role", "active", "problem"].into_iter();
-    let keys = keys.filter(|key| !cluster[key].is_null());
-    let summary = Vec::from_iter(keys.map(|key| {
+    let summary = Screen::stdout().fields(keys.map(|key| {
         let label = if key == "name" { "cluster" } else { key };
-        format!("{label:<9} {}", sanitize(&cluster[key]))
+        (label, sanitize(&cluster[key]))
     }));
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),
@@ -157,7 +157,7 @@ fn describe(cluster: &Value) -> String {
         ],
         gateways.map(|gateway| keys.map(|key| cell(&gateway[key]))),
     );
-    [summary.join("\n"), gateways].join("\n\n")
+    [summary, gateways].join("\n\n")
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<Exit, Exit> {

@@ -6,6 +6,8 @@ use weida_net::percent_encode;
 
 use super::admin_client::{AdminClient, sanitize};
 use super::http::Method;
+use super::screen::{BOLD, Screen, merge_names};
+use super::tap_record::escape;
 use super::{Exit, terminal};
 
 #[derive(Debug, Subcommand)]
@@ -102,19 +104,27 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exi
         let all = json!({ "schema": 1, "deadletters": dead_letters });
         return Ok(terminal::out(all));
     }
-    let lines = dead_letters.iter().map(|dead_letter| {
-        let count = |key: &str| dead_letter[key].as_u64().unwrap_or_default();
-        terminal::out(format!(
-            "{} {} after {} attempts ({}), {:?}, {} bytes",
-            sanitize(&dead_letter["id"]),
-            sanitize(&dead_letter["cause"]),
-            count("attempts"),
-            sanitize(&dead_letter["error"]),
-            sanitize(&dead_letter["topic"]),
-            count("payload_bytes"),
-        ))
+    let rows = dead_letters.iter().map(|letter| {
+        [
+            sanitize(&letter["id"]),
+            escape(letter["topic"].as_str().unwrap_or_default()),
+            letter["payload_bytes"].to_string(),
+            sanitize(&letter["cause"]),
+            letter["attempts"].to_string(),
+        ]
     });
-    Ok(lines.max().unwrap_or(Exit::Success))
+    let header = ["ID", "TOPIC", "BYTES", "CAUSE", "ATTEMPTS"];
+    let mut code = terminal::list("dead letters", header, rows);
+    // Errors are long and mostly the same, so each is printed once.
+    let errors = dead_letters
+        .iter()
+        .map(|letter| (sanitize(&letter["id"]), sanitize(&letter["error"])));
+    let screen = Screen::stdout();
+    for (ids, error) in merge_names(errors) {
+        let text = screen.paragraph(BOLD, "error", &format!("of {ids}: {error}"), 2);
+        code = code.max(terminal::out(format!("\n{text}")));
+    }
+    Ok(code)
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! `queues`: lists and purges the queues and durable subscriptions of a running gateway.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient, sanitize};
 use super::http::Method;
+use super::screen::short_duration;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
 
 #[derive(Debug, Args)]
@@ -61,28 +60,22 @@ fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "queues": queues })));
     }
-    if queues.is_empty() {
-        return Ok(terminal::out("no queues"));
-    }
     let header = [
         "PATH",
         "MESSAGES",
-        "UNACKNOWLEDGED",
+        "UNACKED",
         "BYTES",
         "OLDEST",
         "CONSUMERS",
         "SUBSCRIPTION",
     ];
-    Ok(terminal::out(terminal::table(
-        header,
-        queues.iter().map(row),
-    )))
+    Ok(terminal::list("queues", header, queues.iter().map(row)))
 }
 
 fn row(queue: &Value) -> [String; 7] {
     let oldest = queue["oldest_age_seconds"]
         .as_f64()
-        .map(|seconds| humantime::format_duration(Duration::from_secs(seconds as u64)).to_string());
+        .map(|seconds| short_duration(seconds as u64));
     let subscription = queue["name"].is_string().then(|| {
         let [name, peer, parent] = ["name", "peer", "parent"].map(|key| sanitize(&queue[key]));
         format!("{name} of {peer} at {parent}")
@@ -92,7 +85,7 @@ fn row(queue: &Value) -> [String; 7] {
         queue["messages"].to_string(),
         queue["unacknowledged"].to_string(),
         queue["bytes"].to_string(),
-        oldest.unwrap_or_else(|| "-".to_owned()),
+        oldest.unwrap_or_default(),
         queue["consumers"].to_string(),
         subscription.unwrap_or_default(),
     ]

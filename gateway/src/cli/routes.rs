@@ -6,7 +6,8 @@ use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient, sanitize};
 use super::http::Method;
-use super::{Exit, GlobalArgs, dead_letter, route_test, terminal};
+use super::screen::Screen;
+use super::{Exit, GlobalArgs, dead_letter, route_test, status, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -88,29 +89,29 @@ fn list_all(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }
-    let lines = routes.iter().map(|route| terminal::out(line(route)));
-    let code = lines.max().unwrap_or(Exit::Success);
-    let hints = routes.iter().filter_map(super::status::unmatched_hint);
-    hints.for_each(terminal::note);
+    let rows = routes.iter().map(status::route_row);
+    let mut code = terminal::list("routes", status::ROUTE_HEADER, rows);
+    let screen = Screen::stdout();
+    let routes = json!({ "routes": routes });
+    for text in [
+        status::problems(screen, &routes),
+        status::hints(screen, &routes),
+    ] {
+        if !text.is_empty() {
+            code = code.max(terminal::out(format!("\n{text}")));
+        }
+    }
     Ok(code)
 }
 
+/// Describes a route after an action.
 fn line(route: &Value) -> String {
-    let count = |key: &str| route[key].as_u64().unwrap_or_default();
-    let dropped = route["dropped"].as_object();
-    let dropped: u64 = dropped.map_or(0, |causes| causes.values().filter_map(Value::as_u64).sum());
-    let reason = super::status::route_reason(route);
-    format!(
-        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped \
-         {dropped}{}",
-        sanitize(&route["name"]),
-        sanitize(&route["state"]),
-        count("received"),
-        count("delivered"),
-        count("dead_lettered"),
-        count("queued"),
-        super::status::stored_messages(route),
-    )
+    let [name, state, reason] = ["name", "state", "reason"].map(|key| sanitize(&route[key]));
+    if reason.is_empty() {
+        format!("{name} {state}")
+    } else {
+        format!("{name} {state}: {reason}")
+    }
 }
 
 #[cfg(test)]

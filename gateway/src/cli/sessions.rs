@@ -1,13 +1,12 @@
 //! `sessions`: lists and ends the client sessions of a running gateway.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient, sanitize};
 use super::http::Method;
+use super::screen::short_duration;
 use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
@@ -74,10 +73,8 @@ fn list(client: &AdminClient, arguments: &Arguments) -> Result<Exit, Exit> {
     let sessions = client.all_pages("/api/v1/sessions", &filter)?;
     Ok(if arguments.json || arguments.format == Format::Json {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
-    } else if sessions.is_empty() {
-        terminal::out("no sessions")
     } else {
-        terminal::out(table(&sessions))
+        terminal::list("sessions", HEADER, sessions.iter().map(row))
     })
 }
 
@@ -92,19 +89,16 @@ fn end(client: &AdminClient, number: u64, purge: bool) -> Result<Exit, Exit> {
     }))
 }
 
-fn table(sessions: &[Value]) -> String {
-    let header = [
-        "NUMBER",
-        "LISTENER",
-        "CLIENT ID",
-        "PRINCIPAL",
-        "ADDRESS",
-        "CONNECTED",
-        "SUBSCRIPTIONS",
-        "QUEUED",
-    ];
-    terminal::table(header, sessions.iter().map(row))
-}
+const HEADER: [&str; 8] = [
+    "NUMBER",
+    "LISTENER",
+    "CLIENT ID",
+    "PRINCIPAL",
+    "ADDRESS",
+    "ONLINE",
+    "SUBS",
+    "QUEUED",
+];
 
 fn row(session: &Value) -> [String; 8] {
     let connected = match (
@@ -113,7 +107,7 @@ fn row(session: &Value) -> [String; 8] {
     ) {
         (false, _) => "no".to_owned(),
         (true, None) => "yes".to_owned(),
-        (true, Some(age)) => humantime::format_duration(Duration::from_secs(age)).to_string(),
+        (true, Some(age)) => short_duration(age),
     };
     [
         session["number"].to_string(),
@@ -125,29 +119,4 @@ fn row(session: &Value) -> [String; 8] {
         session["filters"].to_string(),
         session["queued"].to_string(),
     ]
-    .map(|cell| {
-        if cell.is_empty() {
-            "-".to_owned()
-        } else {
-            cell
-        }
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_table_is_aligned_and_has_no_control_characters() {
-        let session = json!({
-            "number": 7, "listener": "devices", "unproved_id": "sensor\u{1b}-1",
-            "principal": "user:ann", "address": null, "connected": false, "filters": 2, "queued": 5,
-        });
-        assert_eq!(
-            table(&[session]),
-            "NUMBER  LISTENER  CLIENT ID  PRINCIPAL  ADDRESS  CONNECTED  SUBSCRIPTIONS  QUEUED\n\
-             7       devices   sensor-1   user:ann   -        no         2              5"
-        );
-    }
 }

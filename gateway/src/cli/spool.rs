@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 
 use clap::{Args, Subcommand};
+use serde_json::json;
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
@@ -20,7 +21,11 @@ pub(super) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List the routes that are not running but have state, in the store or at a broker.
-    List,
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
     /// Print the spooled messages and dead letters of such a route as JSON lines.
     Export {
         /// Route ID, as printed by `list`.
@@ -56,7 +61,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         }
     })?;
     match &arguments.command {
-        Command::List => list(&client),
+        Command::List { json } => list(&client, *json),
         Command::Export { name } => export(&client, name),
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
@@ -76,21 +81,25 @@ fn spool_path(name: &str) -> String {
     format!("/api/v1/spools/{}", percent_encode(name))
 }
 
-fn list(client: &AdminClient) -> Result<Exit, Exit> {
+fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     let spools = client.all_pages("/api/v1/spools", "")?;
-    if spools.is_empty() {
-        terminal::note("all stored messages belong to running routes");
+    if as_json {
+        return Ok(terminal::out(json!({ "schema": 1, "spools": spools })));
     }
-    let lines = spools.iter().map(|spool| {
-        let route = sanitize(&spool["route"]);
-        let messages = &spool["messages"];
-        let mut line = format!("{route}: {messages} messages");
-        for state in as_array(&spool["source_state"]) {
-            line += &format!(", {}", sanitize(state));
-        }
-        terminal::out(line)
+    let rows = spools.iter().map(|spool| {
+        let states = Vec::from_iter(as_array(&spool["source_state"]).iter().map(sanitize));
+        [
+            sanitize(&spool["route"]),
+            spool["messages"].to_string(),
+            states.join(", "),
+        ]
     });
-    Ok(lines.max().unwrap_or(Exit::Success))
+    let header = ["ID", "MESSAGES", "AT THE SOURCE"];
+    Ok(terminal::list(
+        "state of removed or disabled routes",
+        header,
+        rows,
+    ))
 }
 
 /// Prints one page at a time, because a spool can be larger than memory.

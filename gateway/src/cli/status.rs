@@ -1,6 +1,8 @@
 //! `status`: shows the state of a running gateway.
 
-use std::fmt::Write as _;
+mod problems;
+mod tables;
+
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -8,10 +10,13 @@ use clap::Args;
 use serde::Deserialize as _;
 use serde_json::Value;
 
+pub(super) use self::problems::{hints, problems};
+pub(super) use self::tables::{ROUTE_HEADER, route_row};
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::{HttpError, HttpResponse};
+use super::screen::{Screen, short_duration, state_style};
 use super::{Exit, GlobalArgs, terminal};
-use crate::monitor::{FillLevel, approximate_size};
+use crate::monitor::FillLevel;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -89,17 +94,13 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
             "detail": detail,
         }));
     } else {
-        let yes_or_no = |response: &HttpResponse| if response.status == 200 { "yes" } else { "no" };
-        terminal::out(format!(
-            "admin     {}\nalive     {}\nready     {}",
-            client.endpoint(),
-            yes_or_no(&live),
-            yes_or_no(&ready)
-        ));
-        match &detail {
-            Value::String(text) => terminal::out(text),
-            detail => terminal::out_bytes(render(detail).as_bytes()),
+        let probed_state = match (live.status, ready.status) {
+            (200, 200) => "ready",
+            (200, _) => "unready",
+            _ => "not alive",
         };
+        let endpoint = client.endpoint().to_string();
+        terminal::out(render(Screen::stdout(), &detail, probed_state, endpoint));
     }
     let code = if ready.status == 200 {
         Exit::Success
@@ -120,248 +121,73 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
 
 /// Formats the responses of `/readyz?verbose` and `/api/v1/status`. It skips missing fields,
 /// because a caller without a token gets only the first response.
-fn render(detail: &Value) -> String {
-    let mut out = String::new();
-    let mut line = |key: &str, value: &str| {
-        if !value.is_empty() {
-            // Writing to a string cannot fail.
-            let _: std::fmt::Result = writeln!(out, "{key:<9} {value}");
-        }
-    };
-    for reason in as_array(&detail["reasons"]) {
-        line("not ready", &sanitize(reason));
-    }
+fn render(screen: Screen, detail: &Value, probed_state: &str, endpoint: String) -> String {
     let status = &detail["status"];
-    line("name", &sanitize(&status["name"]));
-    line("state", &sanitize(&status["state"]));
-    line("cluster", &sanitize(&status["cluster"]["name"]));
-    line("problem", &sanitize(&status["cluster"]["problem"]));
-    line("version", &sanitize(&status["version"]));
+    let mut sections = vec![
+        headline(screen, detail, probed_state),
+        problems(screen, status),
+    ];
+    sections.extend(tables::all(screen, status));
+    sections.push(hints(screen, status));
+    let mut facts = facts(status);
+    facts.push(("admin", endpoint));
+    sections.push(screen.fields(facts));
+    sections.retain(|section| !section.is_empty());
+    sections.join("\n\n")
+}
+
+/// Formats the gateway's state, and the reasons why it is not ready.
+fn headline(screen: Screen, detail: &Value, probed_state: &str) -> String {
+    let status = &detail["status"];
+    let state = match sanitize(&status["state"]) {
+        state if state.is_empty() || probed_state == "not alive" => probed_state.to_owned(),
+        state => state,
+    };
+    let mut text = match sanitize(&status["name"]) {
+        name if name.is_empty() => "only the probes are available".to_owned(),
+        name => name,
+    };
     if let Some(seconds) = status["uptime_seconds"].as_u64() {
-        line(
-            "up",
-            &humantime::format_duration(Duration::from_secs(seconds)).to_string(),
-        );
+        text.extend([", up ", &short_duration(seconds)]);
     }
-    line("key", &sanitize(&status["fingerprint"]));
-    if let Some(generation) = status["generation"].as_u64() {
-        let hash = sanitize(&status["config_hash"]);
-        line("config", &format!("{generation} ({hash})"));
+    // A response that is not JSON is itself the reason.
+    let reasons = as_array(&detail["reasons"]).iter().chain([detail]);
+    for reason in reasons.map(sanitize).filter(|reason| !reason.is_empty()) {
+        text.extend(["; ", &reason]);
     }
-    for alarm in as_array(&status["alarms"]) {
-        let subject = sanitize(&alarm["subject"]);
-        let message = sanitize(&alarm["message"]);
-        line("alarm", &format!("{subject}: {message}"));
+    screen.paragraph(state_style(&state).bold(), &format!("{state}:"), &text, 2)
+}
+
+/// Returns the names and values of the lines below the tables.
+fn facts(status: &Value) -> Vec<(&'static str, String)> {
+    let mut facts = Vec::new();
+    if status["site_count"].as_u64() > Some(0) {
+        let online = &status["sites_online"];
+        facts.push((
+            "sites",
+            format!("{online} of {} online", status["site_count"]),
+        ));
     }
     for usage in as_array(&status["store_usage"]) {
         let Ok(level) = FillLevel::deserialize(usage) else {
             continue;
         };
-        let part = match &*level.kind {
-            "store" => "total".to_owned(),
-            kind => format!("{} {}", kind.replace('_', " "), level.name),
+        let text = match &*level.kind {
+            "store" => level.to_string(),
+            // Every route has such a part, and most are nearly empty.
+            _ if usage["fill_ratio"].as_f64() < Some(0.01) => continue,
+            kind => format!("{} {}: {level}", kind.replace('_', " "), level.name),
         };
-        let text = format!("{part}: {level}");
-        line("store", &sanitize(&text.into()));
+        facts.push(("store", sanitize(&text.into())));
     }
-    for listener in as_array(&status["listeners"]) {
-        let name = sanitize(&listener["name"]);
-        let protocol = sanitize(&listener["protocol"]);
-        line(
-            "listener",
-            &format!("{name} ({protocol}) {}", sanitize(&listener["address"])),
-        );
+    facts.push(("cluster", sanitize(&status["cluster"]["name"])));
+    if let Some(generation) = status["generation"].as_u64() {
+        let [version, hash] = ["version", "config_hash"].map(|key| sanitize(&status[key]));
+        facts.push((
+            "version",
+            format!("{version}, configuration {generation} ({hash})"),
+        ));
     }
-    for broker in as_array(&status["brokers"]) {
-        let reason = match sanitize(&broker["reason"]) {
-            reason if reason.is_empty() => reason,
-            reason => format!(" ({reason})"),
-        };
-        let name = sanitize(&broker["name"]);
-        let state = sanitize(&broker["state"]);
-        let address = match sanitize(&broker["address"]) {
-            address if address.is_empty() => address,
-            address => format!(" at {address}"),
-        };
-        line("broker", &format!("{name} {state}{address}{reason}"));
-    }
-    render_links(status, &mut line);
-    for route in as_array(&status["routes"]) {
-        let reason = route_reason(route);
-        let dropped: u64 = route["dropped"]
-            .as_object()
-            .map_or(0, |causes| causes.values().filter_map(Value::as_u64).sum());
-        let counts: String = [
-            "received",
-            "delivered",
-            "filtered",
-            "expired",
-            "requeued",
-            "dead_lettered",
-            "queued",
-            "in_flight",
-            "lag",
-        ]
-        .iter()
-        .filter_map(|key| Some((key, route[*key].as_u64()?)))
-        .filter(|(key, count)| **key != "requeued" || *count > 0)
-        .map(|(key, count)| format!(", {} {count}", key.replace('_', " ")))
-        .collect();
-        let stored = stored_messages(route);
-        let rate = route["delivered_per_second"].as_f64();
-        let rate = rate.filter(|rate| *rate > 0.0);
-        let rate = rate.map_or_else(String::new, |rate| format!(", {rate:.1}/s"));
-        let name = sanitize(&route["name"]);
-        let state = sanitize(&route["state"]);
-        line(
-            "route",
-            &format!("{name} {state}{reason}{counts}, dropped {dropped}{stored}{rate}"),
-        );
-        line("hint", &unmatched_hint(route).unwrap_or_default());
-    }
-    out
-}
-
-fn render_links(status: &Value, mut line: impl FnMut(&str, &str)) {
-    let connection = |peer: &Value| {
-        let millis = peer["rtt_seconds"].as_f64().unwrap_or_default() * 1000.0;
-        format!(
-            "over {}, round trip {millis:.0} ms",
-            sanitize(&peer["transport"])
-        )
-    };
-    for hub in as_array(&status["hubs"]) {
-        line(
-            "hub",
-            &format!("{} {}", sanitize(&hub["address"]), connection(hub)),
-        );
-    }
-    if status["site_count"].as_u64() > Some(0) {
-        line(
-            "sites",
-            &format!(
-                "{} of {} online",
-                status["sites_online"], status["site_count"]
-            ),
-        );
-    }
-    for site in as_array(&status["sites"]) {
-        let state = match site["last_seen_seconds"].as_u64() {
-            _ if site["online"] == true => format!("online {}", connection(site)),
-            Some(seconds) => format!(
-                "offline, last seen {} ago",
-                humantime::format_duration(Duration::from_secs(seconds))
-            ),
-            None => "never seen".to_owned(),
-        };
-        // The backlog of a site that is offline has grown since its last report.
-        let there = if site["online"] == true {
-            format!("{} there and ", site["site_backlog"])
-        } else {
-            String::new()
-        };
-        let size = |key: &str| approximate_size(site[key].as_u64().unwrap_or_default());
-        line(
-            "site",
-            &format!(
-                "{} {state}, received {}, sent {}, backlog {there}{} here",
-                sanitize(&site["name"]),
-                size("bytes_received"),
-                size("bytes_sent"),
-                site["hub_backlog"]
-            ),
-        );
-    }
-    for denied in as_array(&status["denied_peers"]) {
-        line(
-            "denied",
-            &format!(
-                "peer:{} has no ACL rule with {} = [\"{}\"], by key or by the `groups` of a \
-                 [[peer]]",
-                sanitize(&denied["key"]),
-                sanitize(&denied["operation"]),
-                sanitize(&denied["path"])
-            ),
-        );
-    }
-}
-
-/// Formats the size of the spool and the number of stored dead letters, unless they are zero.
-/// Unlike the counters, they include messages from before a restart.
-pub(super) fn stored_messages(route: &Value) -> String {
-    let count = |key: &str| route[key].as_u64().filter(|count| *count > 0);
-    let parts = [
-        count("spooled_bytes").map(|bytes| format!(", spool {}", approximate_size(bytes))),
-        count("dead_letters").map(|count| format!(", stored dead letters {count}")),
-    ];
-    parts.into_iter().flatten().collect()
-}
-
-/// Formats the hint for a route that has matched nothing.
-pub(super) fn unmatched_hint(route: &Value) -> Option<String> {
-    let name = sanitize(&route["name"]);
-    let hint = &route["unmatched"];
-    let topics = as_array(&hint["similar_topics"]).iter();
-    let similar = match &*Vec::from_iter(topics.map(sanitize)).join("`, `") {
-        "" => String::new(),
-        topics => format!("; similar topics seen: `{topics}`"),
-    };
-    let message = sanitize(hint.get("message")?);
-    Some(format!("route {name} {message}{similar}"))
-}
-
-/// Formats the reason why a route is waiting, and for how long. Returns an empty string for a
-/// healthy route.
-pub(super) fn route_reason(route: &Value) -> String {
-    let reason = sanitize(&route["reason"]);
-    match route["waiting_seconds"].as_f64() {
-        _ if reason.is_empty() => reason,
-        Some(seconds) if seconds >= 1.0 => format!(" ({reason}; for {seconds:.0} s)"),
-        Some(_) | None => format!(" ({reason})"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn output_shows_counters_reasons_and_stored_dead_letters() {
-        let detail = serde_json::json!({
-            "ready": false,
-            "reasons": ["draining"],
-            "status": {
-                "name": "plant-7", "state": "draining", "version": "0.2.0", "uptime_seconds": 3661,
-                "fingerprint": "sha256:ab",
-                "listeners": [
-                    { "name": "peers", "protocol": "weida", "address": "127.0.0.1:7443" },
-                ],
-                "routes": [{
-                    "name": "in", "state": "retrying", "reason": "not\u{1b}connected",
-                    "received": 5,
-                    "delivered": 2, "dead_lettered": 3, "dead_letters": 4, "queued": 1,
-                    "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
-                }],
-            },
-        });
-        assert_eq!(
-            render(&detail),
-            "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\n\
-             up        1h 1m 1s\n\
-             key       sha256:ab\nlistener  peers (weida) 127.0.0.1:7443\n\
-             route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, \
-             queued 1, in flight 0, dropped 2, stored dead letters 4\n"
-        );
-    }
-
-    #[test]
-    fn missing_fields_are_skipped() {
-        for detail in [
-            serde_json::json!({}),
-            serde_json::json!([]),
-            serde_json::json!({ "status": 7 }),
-        ] {
-            assert_eq!(render(&detail), "");
-        }
-    }
+    facts.push(("key", sanitize(&status["fingerprint"])));
+    facts
 }

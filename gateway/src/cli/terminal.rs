@@ -6,6 +6,7 @@ use std::io::Write as _;
 use weida_engine::config::Diagnostics;
 
 use super::Exit;
+use super::screen::Screen;
 use crate::telemetry::logging::use_color;
 
 /// Prints one line of a result.
@@ -95,24 +96,23 @@ pub(super) fn format_counts(errors: usize, warnings: usize) -> String {
     }
 }
 
-/// Formats rows as aligned columns below a header.
+/// Formats rows as aligned columns below a header, for stdout.
 pub(super) fn table<const N: usize>(
     header: [&str; N],
     body: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let mut rows = vec![header.map(str::to_owned)];
-    rows.extend(body);
-    let width = |column: usize| {
-        let widths = rows.iter().map(|row| row[column].chars().count());
-        widths.max().unwrap_or_default()
-    };
-    let widths: Vec<_> = (0..header.len()).map(width).collect();
-    let lines = rows.iter().map(|row| {
-        let cells = row.iter().zip(&widths);
-        let line: String = cells
-            .map(|(cell, width)| format!("{cell:width$}  "))
-            .collect();
-        line.trim_end().to_owned()
-    });
-    lines.collect::<Vec<_>>().join("\n")
+    Screen::stdout().table(header, body)
+}
+
+/// Prints a [`table`] of `items`, such as `sessions`, or a note that there are none.
+pub(super) fn list<const N: usize>(
+    items: &str,
+    header: [&str; N],
+    body: impl ExactSizeIterator<Item = [String; N]>,
+) -> Exit {
+    if body.len() == 0 {
+        note(format!("no {items}"));
+        return Exit::Success;
+    }
+    out(table(header, body))
 }

@@ -7,7 +7,7 @@ mod panics;
 mod rate_limit;
 mod sink;
 
-use std::io::IsTerminal as _;
+use std::io::IsTerminal;
 
 use tracing::Subscriber;
 use tracing_subscriber::EnvFilter;
@@ -110,9 +110,14 @@ pub fn take_suppressed() -> Vec<(String, u64)> {
     rate_limit::take_summary()
 }
 
-/// Returns whether to use colors: only on a terminal, and never with `NO_COLOR`.
+/// Returns whether to use colors on stderr.
 #[must_use]
 pub fn use_color() -> bool {
+    shows_color(&std::io::stderr())
+}
+
+/// Returns whether to use colors on `stream`: only on a terminal, and never with `NO_COLOR`.
+pub(crate) fn shows_color(stream: &impl IsTerminal) -> bool {
     let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    std::io::stderr().is_terminal() && !is_disabled
+    stream.is_terminal() && !is_disabled
 }

@@ -138,7 +138,7 @@ async fn reload_prints_the_changes_or_the_errors() {
     ] {
         assert!(text.contains(phrase), "{text}");
     }
-    gateway.assert_output("routes list", 0, "up idle");
+    gateway.assert_output("routes list", 0, "up     idle");
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
     assert_eq!(definition["on_unroutable"], "dead-letter");
     gateway.configure(&format!("{ROUTE}enabled = false"));
     gateway.assert_output("reload", 0, "route.up.enabled");
-    gateway.assert_output("routes list", 0, "up disabled");
+    gateway.assert_output("routes list", 0, "up     disabled");
     gateway.assert_output("routes pause up", 1, "route is disabled");
 }
 
@@ -327,7 +327,7 @@ async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
         [0x40, 2, 0, 1],
     );
     gateway.restart().await;
-    gateway.assert_output("status", 0, "dead lettered 0");
+    assert!(!gateway.run("status").1.contains("dead lettered"));
     gateway.assert_output("status", 0, "stored dead letters 1");
     gateway.assert_output(
         "routes dead discard other --id up.0",

@@ -4,6 +4,7 @@ mod bridge;
 mod import;
 mod init;
 mod route_test;
+mod snapshots;
 
 use std::io::Write as _;
 use std::path::Path;
@@ -570,7 +571,7 @@ fn identity_show_rejects_a_world_readable_key() {
 /// Starts an HTTP server that sends `responses` in order. Returns its URL and a handle that yields
 /// the requests.
 fn fake_admin_server(
-    responses: Vec<(u16, &'static str)>,
+    responses: Vec<(u16, impl std::fmt::Display + Send + 'static)>,
 ) -> (String, std::thread::JoinHandle<Vec<String>>) {
     use std::io::Read as _;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -615,7 +616,7 @@ fn status_handles_missing_and_wrong_tokens() {
     let (url, server) = fake_admin_server(responses((401, "{}")));
     let output = run_status(&url, &[]);
     assert_eq!(output.status.code(), Some(0), "readiness needs no token");
-    assert!(text(&output.stdout).contains("ready     yes"));
+    assert!(text(&output.stdout).starts_with("ready: "));
     assert!(
         text(&output.stderr).contains("--token-file"),
         "{}",

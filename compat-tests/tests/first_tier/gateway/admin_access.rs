@@ -105,12 +105,12 @@ bind = "127.0.0.1:{port}"
     for (arguments, expected) in [
         (&["routes", "pause", "up"][..], "up paused"),
         (&["routes", "resume", "up"], "up idle"),
-        (&["routes", "list"], "up idle"),
+        (&["routes", "list"], "up     idle"),
         (
             &["routes", "test", "up", "--topic", "plant/a"],
             "would be delivered",
         ),
-        (&["status"], "route     up idle"),
+        (&["status"], "up     idle"),
     ] {
         let arguments = [&["-c", &configuration], arguments].concat();
         let (code, out, error) = run_command(gateway, &arguments, b"").await;

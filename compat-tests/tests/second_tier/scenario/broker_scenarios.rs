@@ -221,10 +221,7 @@ dead_letter = {{ to = "store" }}"#
         out
     };
     let listed = dead_letter_command("list").await;
-    assert!(
-        listed.contains("refused_by_destination after 1 attempt"),
-        "{listed}"
-    );
+    assert!(listed.contains("refused_by_destination  1\n"), "{listed}");
     peer.rejects_poison.store(false, Ordering::SeqCst);
     dead_letter_command("replay").await;
     assert!(

@@ -161,7 +161,7 @@ async fn poison_message_blocks_nothing_and_is_replayed() {
     let (code, listed, stderr) = routes(&["list", "readings"]).await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        listed.starts_with("readings.0 refused_by_destination after 1 attempt"),
+        listed.contains("\nreadings.0 ") && listed.contains("refused_by_destination  1\n"),
         "{listed}"
     );
     let (_, details, _) = routes(&["show", "readings.0"]).await;

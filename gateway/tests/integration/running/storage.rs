@@ -165,7 +165,10 @@ fn with_orphaned_spool() -> (BlockingGateway, TcpListener) {
             .status
             .success()
     });
-    assert_eq!(gateway.stdout_of("spool list"), "out: 4 messages\n");
+    assert_eq!(
+        gateway.stdout_of("spool list"),
+        "ID   MESSAGES  AT THE SOURCE\nout  4         -\n"
+    );
     (gateway, socket)
 }
 
@@ -242,11 +245,7 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
     for command in ["status", "routes list"] {
         let output = gateway.command(command).output().unwrap();
         let output = String::from_utf8(output.stdout).unwrap();
-        for part in [
-            "out failing",
-            "received 10, delivered 0",
-            "dead lettered 10",
-        ] {
+        for part in ["out    failing  10        0 ", "dead lettered 10"] {
             assert!(output.contains(part), "{output}");
         }
     }

@@ -48,7 +48,7 @@ fn nearly_full_spool_is_shown_and_a_reload_changes_the_limit() {
     assert_eq!(gateway.metric("store_limit_bytes{"), 1_048_576.0);
     assert!((0.87..1.0).contains(&gateway.metric("store_fill_ratio{")));
     let status = gateway.stdout_of("status");
-    for expected in ["store     total: ", " of 1.0 MiB;", ", spool "] {
+    for expected in ["\nstore  ", " of 1.0 MiB;", " spool "] {
         assert!(status.contains(expected), "{expected}: {status}");
     }
 

@@ -44,10 +44,10 @@ fn status_watch_runs_until_the_gateway_stops() {
         .lines()
         .map(Result::unwrap)
         .take(300);
-    assert!(lines.any(|line| line == "state     ready"));
+    assert!(lines.any(|line| line.starts_with("ready: ")));
     gateway.write("gateway.toml", "nonsense");
     assert_eq!(gateway.request("POST", "reload")["code"], "rejected");
-    assert!(lines.any(|line| line.starts_with("alarm     configuration")));
+    assert!(lines.any(|line| line.contains("[reload_rejected] configuration")));
     gateway.stop();
     assert_eq!(watch.wait().unwrap().code(), Some(7));
 }

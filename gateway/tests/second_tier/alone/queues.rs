@@ -35,7 +35,11 @@ async fn removed_queue_keeps_its_messages_until_it_returns_or_is_purged() {
         producer.send(payload).await.unwrap();
     }
     hub.gateway.reload_with(JOBS, "# removed");
-    wait_until(|| hub.gateway.stdout_of("spool list") == "queue:/jobs: 2 messages\n");
+    wait_until(|| {
+        hub.gateway
+            .stdout_of("spool list")
+            .contains("\nqueue:/jobs  2 ")
+    });
     let exported = hub.gateway.stdout_of("spool export queue:/jobs");
     assert_eq!(exported.lines().count(), 2);
 

@@ -83,14 +83,16 @@ bind = "127.0.0.1:{admin}"
             let (code, output, _) =
                 run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
             assert_eq!(code, Some(0), "readiness does not depend on peers");
-            let expected = format!("{route} {state}{reason}");
-            assert!(output.contains(&expected), "{expected} is not in {output}");
+            let is_row = |line: &str| line.split_whitespace().take(2).eq([route, state]);
+            assert!(output.lines().any(is_row), "{route} {state}: {output}");
+            let has_reason = |line: &str| line.contains(route) && line.contains(reason);
+            assert!(output.lines().any(has_reason), "{route}: {output}");
         }
     };
-    expect_both_routes("idle", ",").await;
+    expect_both_routes("idle", "").await;
     sink.kill().unwrap();
     source.kill().unwrap();
-    expect_both_routes("retrying", " (the ").await;
+    expect_both_routes("retrying", ": the ").await;
     assert_eq!(
         gateway
             .metric("weida_gateway_peer_connections{direction=\"dialled\"}")
@@ -99,7 +101,7 @@ bind = "127.0.0.1:{admin}"
     );
     let _sink = serve(folder.path(), "--sink", &sink_url).await;
     let _source = serve(folder.path(), "--pub", &source_url).await;
-    expect_both_routes("idle", ",").await;
+    expect_both_routes("idle", "").await;
     for route in ["push", "subscribe"] {
         let series = format!("weida_gateway_route_redials_total{{route=\"{route}\"}}");
         gateway.wait_for_metric(&series, 1.0).await;

@@ -31,7 +31,9 @@ async fn site_that_is_gone_raises_an_alarm_and_an_event_after_a_restart_of_the_h
     assert!(hub.has_alarm("site_offline", "s7").await);
     assert!(!hub.has_alarm("site_offline", "absent").await);
     let status = hub.command("status").output().unwrap().stdout;
-    assert!(String::from_utf8_lossy(&status).contains("backlog 0 here"));
+    let status = String::from_utf8_lossy(&status);
+    let row = status.lines().find(|line| line.starts_with("s7 ")).unwrap();
+    assert!(row.split_whitespace().rev().take(2).eq(["0", "-"]), "{row}");
     let mut events = subscriber(&hub, "presence/#").await;
     while !events
         .acknowledge_next("presence/s7")

@@ -228,7 +228,7 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     let (is_ok, output) = second.command(&["sessions"]).await;
     assert!(!is_ok && output.contains("is a standby"), "{output}");
     let (_, output) = first.command(&["cluster", "status"]).await;
-    assert!(output.contains("role      active"), "{output}");
+    assert!(output.contains("role     active"), "{output}");
     // A standby takes over with the configuration of its last reload.
     let extra = free_port();
     let listener = format!("name = 'extra'\nprotocol = 'mqtt'\nbind = '127.0.0.1:{extra}'");
