@@ -91,15 +91,23 @@ async function main() {
   const { edges } = await api("topology");
   assert.equal(edges.length, 200);
   const left = async (locator) => (await locator.boundingBox()).x;
-  const bridge = page.locator(".bridge", { has: page.locator("[data-route=commands]") });
-  const order = [await left(bridge.locator('[data-node="weida:"]')), await left(bridge.locator(".route")), await left(bridge.locator('[data-node="broker:mosquitto"]'))];
+  const order = [await left(page.locator('.from[data-node="weida:"]')), await left(page.locator("[data-route=commands]")), await left(page.locator('.to[data-node="broker:mosquitto"]'))];
   assert.deepEqual(order, order.toSorted((a, b) => a - b));
   passed("source, route and destination run from left to right");
 
+  for (const side of ["from", "to"]) {
+    const ids = await page.locator(`.node.${side}`).evaluateAll((nodes) => nodes.map((node) => node.dataset.node));
+    assert.deepEqual(ids, [...new Set(ids)]);
+  }
+  await page.locator('.node.down[data-node="broker:market-feed"]', { hasText: "disconnected" }).waitFor();
+  await page.locator(".line[data-key=ticks] .wire.from.cut").waitFor();
+  assert.equal(await page.locator(".cut").count(), 1);
+  passed("each node is drawn once per side, and only a dead connection is cut");
+
   const problems = page.locator("main > :first-child");
   await problems.locator("li", { hasText: "Broker market-feed" }).filter({ hasText: "affects 1 route" }).waitFor();
-  await problems.locator("li", { hasText: "Route to-archive" }).waitFor();
-  passed("problems come first");
+  await problems.locator("li", { hasText: "Route to-archive" }).locator(".remedy").first().waitFor();
+  passed("problems come first, with their remedies");
 
   assert.equal(await page.locator(".diagram .tiles a, .diagram [data-route]").count(), 200);
   const diagram = await page.locator(".diagram").boundingBox();
@@ -225,6 +233,18 @@ async function main() {
   await page.getByRole("region", { name: "Dead letters by reason" }).getByRole("button", { name: "Replay 1" }).click();
   await page.getByText("Messages queued for replay: 1.").waitFor();
   passed("a dead letter is viewed and replayed, alone and with its group");
+
+  await page.locator("tr[data-key='reports.2']").waitFor();
+  const [{ error }] = (await api("deadletters")).items;
+  await page.locator("main").getByText(error).waitFor();
+  assert.equal(await page.locator("main").getByText(error).count(), 1);
+  for (const answer of ["Cancel", "Discard"]) {
+    await page.getByRole("button", { name: "Discard 1" }).click();
+    assert.equal((await api("deadletters")).items.length, 1);
+    await page.getByRole("dialog").getByRole("button", { name: answer }).click();
+  }
+  await page.getByText("Messages discarded: 1.").waitFor();
+  passed("a group shows its error once, and is discarded after a confirmation");
 
   await page.goto(`${base}/#routes/jobs`);
   await page.getByLabel("Topic at the source").fill("print");

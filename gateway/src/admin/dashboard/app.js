@@ -1,7 +1,7 @@
 // Entry point of the dashboard: header, navigation, dialogs, actions and keyboard shortcuts.
 
 import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
-import { patchChildren, h, time } from "./dom.js";
+import { patchChildren, h, plural, time } from "./dom.js";
 import { chartOptions, overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
@@ -305,6 +305,17 @@ const ACTIONS = {
     await request(`/api/v1/deadletters/${encode(id)}`, "DELETE");
     return "Message discarded.";
   },
+  async "discard-group"(route, group) {
+    const { messages, newest } = store.lists.reasons.items.find(
+      (item) => item.id === group && item.newest.route === route,
+    );
+    const title = `Discard ${plural(messages, "dead letter")} of ${route}?`;
+    const text = `This cannot be undone. It deletes all with this error: ${visible(newest.error)}`;
+    if (!(await confirmAction(title, text, "Discard"))) return null;
+    const query = new URLSearchParams({ route, group });
+    const done = await request(`/api/v1/deadletters:discard?${query}`, "POST");
+    return `Messages discarded: ${done.messages}.`;
+  },
   async purge(path) {
     const text = "This deletes the messages that wait for a consumer, and cannot be undone.";
     if (!(await confirmAction("Purge this queue?", text, "Purge"))) return null;
@@ -327,6 +338,7 @@ const ACTIONS = {
     await dialog(
       visible(deadLetter.topic),
       [
+        h("p", { class: "error" }, visible(deadLetter.error)),
         h("pre", { tabindex: "0" }, visible(text.slice(0, 65_536))),
         deadLetter.meta.length > 0 && details(deadLetter.meta.map((pair) => pair.map(visible))),
       ],

@@ -1,7 +1,7 @@
 // Draws routes from left to right: source, route, destination. Routes with the same source and
 // destination form a group. While there are many routes, each group takes a single line.
 
-import { h, compact, count, plural, rate } from "./dom.js";
+import { h, s, compact, count, plural, rate } from "./dom.js";
 import {
   condition,
   findNode,
@@ -45,6 +45,7 @@ const NAME_KEYS = [
   "stream",
   "bucket",
   "address",
+  "table",
   "path",
   "events",
   "weida",
@@ -74,9 +75,14 @@ function describeNode({ id, kind, label, protocol, state }) {
       name: peer ?? "weida",
       protocol: "weida",
       text: peer ? "weida peer" : "local endpoints",
+      isPeer: Boolean(peer),
     };
   }
   if (kind === "route") return { id, name: label, protocol, text: "dead letters" };
+  if (["connecting", "broken"].includes(state))
+    return { id, name: label, protocol, text: "disconnected", isDown: true };
+  if (store.status.alarms.some(({ code, subject }) => code === "component_down" && subject === label))
+    return { id, name: label, protocol, text: "unavailable", isDown: true };
   if (state && state !== "running")
     return { id, name: label, protocol, text: state, icon: brokerIcon(state) };
   return { id, name: label, protocol, text: `${protocolName(protocol)} ${kind}` };
@@ -87,32 +93,13 @@ function groupsOf(all) {
   for (const route of all) {
     const [from, to] = [routeEnd(route, "from"), routeEnd(route, "to")];
     const key = `${from.id} ${to.id}`;
-    if (!groups.has(key)) groups.set(key, { key, from, to, routes: [] });
+    if (!groups.has(key)) groups.set(key, { key, routes: [] });
     groups.get(key).routes.push(route);
   }
   return [...groups.values()];
 }
 
-const nodeBox = (end) =>
-  h(
-    "a",
-    {
-      class: `node ${protocolClass(end.protocol)}`,
-      href: "#connections",
-      "data-node": end.id,
-      title: `${end.name}: ${end.text}`,
-    },
-    h("strong", {}, end.name),
-    h("small", {}, end.icon && stateIcon(end.icon), end.text),
-  );
-
-const wire = (label, perSecond) =>
-  h(
-    "span",
-    { class: perSecond > 0 ? "wire moving" : "wire" },
-    label && h("code", { title: label }, label),
-  );
-
+/** Returns the line of one route. */
 function routeLine(route) {
   const state = condition(route);
   const lost = route.edge?.lost_lately ?? 0;
@@ -122,12 +109,11 @@ function routeLine(route) {
       : route.unmatched
         ? "no match yet"
         : route.state;
-  const label = (side) => endName(route.definition[side]).replace(/^[a-z+]+:\/\/[^/]+/, "");
-  return h(
-    "div",
-    { class: `line ${state}`, "data-key": route.name },
-    wire(label("from"), route.received_per_second),
-    h(
+  return {
+    key: route.name,
+    routes: [route],
+    state,
+    box: h(
       "a",
       {
         class: "route",
@@ -147,11 +133,10 @@ function routeLine(route) {
         ),
       h("small", {}, text),
     ),
-    wire(label("to"), route.delivered_per_second),
-  );
+  };
 }
 
-/** Draws a whole group as one line, with a tile for each route. */
+/** Returns one line for a whole group, with a tile for each route. */
 function groupLine({ key, routes: members }) {
   const total = (name) => sum(members.map((route) => route[name]));
   const problems = members.filter(isProblem).length;
@@ -176,44 +161,132 @@ function groupLine({ key, routes: members }) {
     problems > 0 && h("span", { class: "problem-count" }, plural(problems, "problem")),
     h("small", {}, `${rate(total("delivered_per_second"))} msg/s`),
   ];
-  return h(
-    "div",
-    { class: `line collapsed ${state}`, "data-key": "collapsed" },
-    wire("", total("received_per_second")),
-    h(
+  return {
+    key,
+    routes: members,
+    state,
+    box: h(
       "div",
       { class: "route group" },
       button("select", "group", summary, { "data-value": key }),
       h("div", { class: "tiles", "aria-hidden": "true" }, members.slice(0, MAX_TILES).map(tile)),
     ),
-    wire("", total("delivered_per_second")),
+  };
+}
+
+const lineEnd = (line, side) => routeEnd(line.routes[0], side);
+
+/** Returns whether no running route of a line is connected at one side. */
+function isCut(line, side) {
+  const edges = line.routes.map((route) => route.edge).filter(Boolean);
+  const isConnected = edges.length === 0 || edges.some((edge) => edge[`${side}_connected`]);
+  return !isConnected || Boolean(lineEnd(line, side).isDown);
+}
+
+/** Splits lines into one list for each source or destination, in the order of first appearance. */
+function byEnd(lines, side) {
+  const id = (line) => lineEnd(line, side).id;
+  return [...new Set(lines.map(id))].map((end) => lines.filter((line) => id(line) === end));
+}
+
+/** Orders the lines at both sides, so that those of one node are adjacent and few of them cross. */
+function arrange(lines) {
+  const sources = byEnd(lines, "from");
+  const position = (nodes, line) => nodes.findIndex((node) => node.includes(line));
+  const center = (node) => sum(node.map((line) => position(sources, line))) / node.length;
+  const destinations = byEnd(sources.flat(), "to").sort((a, b) => center(a) - center(b));
+  for (const node of sources)
+    node.sort((a, b) => position(destinations, a) - position(destinations, b));
+  return { from: sources, to: destinations };
+}
+
+// Below the captions, each line takes two rows of the grid, so that a bend can end at its middle.
+const middle = (row) => 2 * row + 3;
+const gridRows = (row, length = 1) => `${middle(row) - 1} / span ${2 * length}`;
+
+function nodeBox(lines, side, row) {
+  const end = lineEnd(lines[0], side);
+  if (end.isPeer && lines.every((line) => isCut(line, side)))
+    Object.assign(end, { text: "unavailable", isDown: true });
+  const icon = end.isDown ? "broken" : end.icon;
+  return h(
+    "a",
+    {
+      class: `node ${side} ${end.isDown ? "down" : protocolClass(end.protocol)}`,
+      style: { "grid-row": gridRows(row, lines.length) },
+      href: "#connections",
+      "data-key": `${side} ${end.id}`,
+      "data-node": end.id,
+      title: `${end.name}: ${end.text}`,
+    },
+    h("strong", {}, end.name),
+    h("small", {}, icon && stateIcon(icon), end.text),
   );
 }
 
-const bridge = (group, lines) =>
-  h(
+/** Draws a line in `row`. It bends if it meets its destination in another `endRow`. */
+function drawLine(line, row, endRow) {
+  const look = (side) => {
+    if (isCut(line, side)) return "cut";
+    const key = side === "from" ? "received_per_second" : "delivered_per_second";
+    return line.routes.some((route) => route[key] > 0) ? "moving" : "";
+  };
+  const wire = (side) => {
+    const name = line.routes.length === 1 ? endName(line.routes[0].definition[side]) : "";
+    const label = name.replace(/^[a-z+]+:\/\/[^/]+/, "");
+    const text = label && h("code", { title: label }, label);
+    return h("span", { class: `wire ${side} ${look(side)}` }, text);
+  };
+  const bend = row !== endRow && [
+    s(
+      "svg",
+      {
+        class: `bend ${look("to")}`,
+        style: { "grid-row": `${middle(row)} / ${middle(endRow)}` },
+        viewBox: "0 0 2 2",
+        preserveAspectRatio: "none",
+        "aria-hidden": "true",
+      },
+      s("path", { d: row < endRow ? "M0 0C1 0 1 2 2 2" : "M0 2C1 2 1 0 2 0" }),
+    ),
+    h("span", { class: `wire tip ${look("to")}`, style: { "grid-row": gridRows(endRow) } }),
+  ];
+  return h(
     "div",
-    { class: "bridge", "data-key": group.key },
-    nodeBox(group.from),
-    h("div", { class: "lines" }, lines),
-    nodeBox(group.to),
+    {
+      class: `line ${line.state}${bend ? " bent" : ""}`,
+      style: { "--rows": gridRows(row) },
+      "data-key": line.key,
+    },
+    wire("from"),
+    line.box,
+    wire("to"),
+    bend,
   );
+}
 
-const diagram = (bridges) =>
-  h(
+/** Draws lines between their sources and destinations, each of which appears once per side. */
+function diagram(lines) {
+  const nodes = arrange(lines);
+  const row = (side, line) => nodes[side].flat().indexOf(line);
+  const boxes = (side) => nodes[side].map((node) => nodeBox(node, side, row(side, node[0])));
+  const hasGroups = lines.some((line) => line.routes.length > 1);
+  return h(
     "div",
-    { class: "diagram", "data-key": "diagram" },
+    { class: hasGroups ? "diagram grouped" : "diagram", "data-key": "diagram" },
     h(
       "div",
-      { class: "bridge captions", "aria-hidden": "true" },
+      { class: "captions", "aria-hidden": "true" },
       ["Source", "Route", "Destination"].map((text) => h("small", {}, text)),
     ),
-    bridges,
+    boxes("from"),
+    nodes.from.flat().map((line, index) => drawLine(line, index, row("to", line))),
+    boxes("to"),
   );
+}
 
 /** Draws each of the routes on a line of its own. */
-export const routeDiagram = (all) =>
-  diagram(groupsOf(all).map((group) => bridge(group, group.routes.map(routeLine))));
+export const routeDiagram = (all) => diagram(all.map(routeLine));
 
 const STATE_FILTERS = {
   all: ["All", () => true],
@@ -286,10 +359,5 @@ export function routesPanel() {
   const [shown, pager] = paged("groups", groups, GROUPS_PER_PAGE);
   const line = (group) =>
     group.routes.length === 1 ? routeLine(group.routes[0]) : groupLine(group);
-  return panel(
-    "Routes",
-    controls,
-    diagram(shown.map((group) => bridge(group, line(group)))),
-    pager,
-  );
+  return panel("Routes", controls, diagram(shown.map(line)), pager);
 }

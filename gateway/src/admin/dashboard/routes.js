@@ -3,7 +3,7 @@
 import { chartPoints, mirroredChart } from "./chart.js";
 import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.js";
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
-import { routeProblem } from "./problems.js";
+import { routeProblem, routeRemedies } from "./problems.js";
 import { condition, droppedTotal, fillLevel, isProblem, routes, store, unmatchedHint } from "./store.js";
 import { tapPanel, testPanel } from "./tap.js";
 import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
@@ -113,6 +113,7 @@ function summary(route) {
       h("dt", {}, "Last error"),
       h("dd", {}, lastError),
     ),
+    routeRemedies(route),
   );
 }
 

@@ -94,7 +94,7 @@ export function connections() {
         [
           ["Principal", (peer) => fingerprint(peer.peer)],
           ["Inbound connections", (peer) => count(peer.accepted)],
-          ["Outbound connections", (peer) => count(peer.dialled)],
+          ["Outbound connections", (peer) => count(peer.dialed)],
           ["Connected for", (peer) => time(peer.for_seconds)],
           ["Received", (peer) => bytes(peer.bytes_received)],
           ["Sent", (peer) => bytes(peer.bytes_sent)],
@@ -295,6 +295,10 @@ function deadLetterReasons() {
             actions(
               button("replay-all", newest.route, `Replay ${compact(messages)}`, { "data-value": id }),
               button("payload", newest.id, "View newest"),
+              button("discard-group", newest.route, `Discard ${compact(messages)}`, {
+                "data-value": id,
+                class: "danger",
+              }),
             ),
         ],
       ],
@@ -353,7 +357,6 @@ export function deadLetters(name) {
           ["Route", (letter) => routeLink(letter.route)],
           ["Topic", (letter) => code(letter.topic)],
           ["Cause", (letter) => humanize(letter.cause)],
-          ["Last error", (letter) => visible(letter.error), "text"],
           ["Attempts", (letter) => count(letter.attempts)],
           ["Size", (letter) => bytes(letter.payload_bytes)],
           [

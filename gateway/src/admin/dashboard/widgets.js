@@ -164,6 +164,7 @@ const SHAPES = {
   disabled: "M4 8h8",
   dropping: "M8 3v9M4 8.5l4 4 4-4",
   failing: "M8 3v6M8 12v1",
+  warning: "M8 3l5.5 10h-11Z",
   broken: "M4 4l8 8M12 4l-8 8",
 };
 

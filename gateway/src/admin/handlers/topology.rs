@@ -8,7 +8,9 @@ use axum::extract::State;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_engine::ConnectionState;
 use weida_engine::adapter::AnyEnd;
+use weida_engine::engine::End;
 
 use crate::monitor::GatewayState;
 
@@ -32,6 +34,10 @@ pub(crate) struct Edge {
     from: String,
     to: String,
     route: String,
+    /// Whether the route is connected to its source.
+    from_connected: bool,
+    /// Whether the route is connected to its destination.
+    to_connected: bool,
     /// Messages delivered in the last second.
     rate: f64,
     /// Messages dropped in the last second.
@@ -105,10 +111,13 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
             (None, origin_route) => node("route", origin_route.unwrap_or_default(), "weida", None),
         };
         let rate = state.monitor().rate(route.id());
+        let is_connected = |end| route.ends().state(end) == ConnectionState::Connected;
         edges.push(Edge {
             from,
             to,
             route: route.name().as_str().to_owned(),
+            from_connected: is_connected(End::Source),
+            to_connected: is_connected(End::Sink),
             rate: rate.delivered,
             drop_rate: rate.dropped,
             lost_lately: state.monitor().dropped_last_minute(route.id()),
