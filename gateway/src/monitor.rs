@@ -43,7 +43,7 @@ use crate::telemetry::traces::Tracer;
 
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
-pub use self::alarms::{Alarm, RaisedAlarm};
+pub use self::alarms::{Alarm, RaisedAlarm, Severity};
 #[cfg(feature = "cluster")]
 pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
@@ -385,8 +385,12 @@ impl GatewayState {
     /// Returns whether the event loop has ticked recently.
     #[must_use]
     pub fn is_alive(&self) -> bool {
+        self.since_last_tick() <= LIVENESS_TIMEOUT
+    }
+
+    fn since_last_tick(&self) -> Duration {
         let last_tick = Duration::from_millis(self.last_tick.load(Ordering::Relaxed));
-        self.uptime().saturating_sub(last_tick) <= LIVENESS_TIMEOUT
+        self.uptime().saturating_sub(last_tick)
     }
 
     /// Marks the end of startup.

@@ -1,8 +1,12 @@
 //! Conditions that need an operator's attention. They are evaluated once a second, and logged when
 //! they are raised and cleared.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+mod causes;
+mod routes;
+mod table;
+mod timers;
+
+use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
@@ -10,25 +14,21 @@ use serde_json::json;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use utoipa::ToSchema;
-use weida_engine::RouteId;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{Incident, SiteInfo};
 use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
+use self::routes::SlowestClients;
+pub use self::table::Severity;
+use self::timers::{Delays, EventCounts, has_elapsed, is_recent};
 use super::GatewayState;
 use crate::telemetry::process_metrics::near_file_limit;
 
-/// How long a route may be stuck, or a broker disconnected, without an alarm.
-pub(super) const ALARM_DELAY: Duration = Duration::from_secs(60);
+/// How long a message may wait, or a broker be disconnected, without an alarm.
+const ALARM_DELAY: Duration = Duration::from_secs(60);
 /// The smallest jump of the system clock that raises an alarm.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
-/// How long the alarm stays active after a jump of the system clock.
-const CLOCK_STEP_ALARM_DURATION: Duration = Duration::from_mins(10);
-/// How long the alarm stays active after dead letters were evicted.
-const EVICTION_ALARM_DURATION: Duration = Duration::from_secs(3600);
-/// How long the alarm stays active after a component reported an incident.
-const INCIDENT_ALARM_DURATION: Duration = Duration::from_mins(10);
 /// The number of past alarms that are kept.
 const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
@@ -49,10 +49,30 @@ pub(super) const SESSIONS_NOT_PERSISTED: &str =
 pub struct Alarm {
     /// The kind of alarm, such as `broker_down`. `docs/operations/alarms.md` lists them.
     pub code: String,
+    /// The urgency.
+    pub severity: Severity,
     /// The affected broker, route or listener.
     pub subject: String,
     /// Description of the problem.
     pub message: String,
+    /// What to do about it.
+    pub remedy: String,
+}
+
+impl Alarm {
+    /// Replaces the remedy, in which `NAME` stands for the subject.
+    pub(super) fn with_remedy(mut self, remedy: &str) -> Self {
+        self.remedy = remedy.replace("NAME", &self.subject);
+        self
+    }
+
+    /// Replaces the remedy if the message names a well-known cause.
+    fn with_remedy_for_cause(self) -> Self {
+        match causes::remedy(&self.message) {
+            Some(remedy) => self.with_remedy(remedy),
+            None => self,
+        }
+    }
 }
 
 /// An alarm with its start and end times.
@@ -75,52 +95,49 @@ pub(super) struct Alarms {
     clocks: Option<(Instant, SystemTime)>,
     /// When the wall clock last stepped, and how far.
     step: Option<(Instant, Duration)>,
-    /// The count of each incident by code and subject, and when it last changed.
-    incidents: BTreeMap<(&'static str, Arc<str>), (u64, Instant)>,
+    counts: EventCounts,
+    delays: Delays,
+    slowest: SlowestClients,
 }
 
 impl Alarms {
-    pub(super) fn evaluate(
-        &mut self,
-        state: &GatewayState,
-        stuck: &[(RouteId, String)],
-        now: Instant,
-    ) {
-        let mut current = topology_alarms(state, stuck, now);
+    pub(super) fn evaluate(&mut self, state: &GatewayState, now: Instant) {
+        let mut current = process_alarms(state, now);
+        current.extend(topology_alarms(state, now));
         current.extend(pause_alarms(state, now));
         current.extend(state.sample_fill_levels(now));
-        current.extend(state.store_full_alarms());
-        let components = state.components();
-        let incidents = components
-            .iter()
-            .flat_map(|component| component.handle.incidents());
-        current.extend(self.recent_incidents(incidents.collect(), now));
-        current.splice(..0, process_alarms(state, now));
+        let refused = state.metrics.value(&STORE_ERRORS, &[("kind", "full")]);
+        let refused = refused.unwrap_or_default() as u64;
+        let refused = self.counts.sample("store_full", "store", refused, now);
+        current.extend(state.store_full_alarms(refused.is_some()));
+        for route in state.routes().iter() {
+            current.extend(routes::failure(route, now));
+            current.extend(routes::waits(route, now));
+            current.extend(routes::losses(route, &mut self.counts, now));
+        }
+        for component in state.components().iter() {
+            for Incident {
+                code,
+                subject,
+                message,
+                count,
+            } in component.handle.incidents()
+            {
+                if self.counts.sample(code, &subject, count, now).is_some() {
+                    current.push(alarm(code, &subject, message.into()));
+                }
+            }
+        }
         // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
         // would report a jump.
         current.extend(self.clock_step(Instant::now(), SystemTime::now()));
-        self.update(state, current);
-    }
-
-    fn recent_incidents(&mut self, incidents: Vec<Incident>, now: Instant) -> Vec<Alarm> {
-        let previous = std::mem::take(&mut self.incidents);
-        let mut alarms = Vec::new();
-        for incident in incidents.into_iter().filter(|incident| incident.count > 0) {
-            let key = (incident.code, Arc::clone(&incident.subject));
-            let unchanged = previous
-                .get(&key)
-                .filter(|(count, _)| *count == incident.count);
-            let changed_at = unchanged.map_or(now, |(_, changed_at)| *changed_at);
-            self.incidents.insert(key, (incident.count, changed_at));
-            if now < changed_at + INCIDENT_ALARM_DURATION {
-                alarms.push(alarm(
-                    incident.code,
-                    &incident.subject,
-                    incident.message.to_owned(),
-                ));
-            }
+        self.counts.retain_sampled(now);
+        self.delays.retain_due(&mut current, now);
+        remove_implied(&mut current);
+        for alarm in &mut current {
+            self.slowest.name_in(alarm, state, now);
         }
-        alarms
+        self.update(state, current);
     }
 
     fn clock_step(&mut self, now: Instant, wall: SystemTime) -> Option<Alarm> {
@@ -132,7 +149,7 @@ impl Alarms {
         }
         let (_, offset) = self
             .step
-            .filter(|(at, _)| now < *at + CLOCK_STEP_ALARM_DURATION)?;
+            .filter(|(at, _)| is_recent("clock_step", *at, now))?;
         let message = format!("the system clock jumped by {} s", offset.as_secs());
         Some(alarm("clock_step", "process", message))
     }
@@ -161,6 +178,7 @@ impl Alarms {
                 code = "ALM001",
                 alarm = new.code,
                 subject = new.subject,
+                remedy = new.remedy,
                 "{}",
                 new.message
             );
@@ -200,24 +218,78 @@ pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(at).to_string()
 }
 
+/// Creates an alarm with the severity and the remedy that the table has for `code`.
 pub(crate) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
-    Alarm {
+    let kind = table::kind(code);
+    let alarm = Alarm {
         code: code.to_owned(),
+        severity: kind.severity,
         subject: subject.to_owned(),
         message,
+        remedy: String::new(),
+    };
+    alarm.with_remedy(kind.remedy)
+}
+
+/// Removes the alarm for waiting messages of each route that is stuck.
+fn remove_implied(alarms: &mut Vec<Alarm>) {
+    let stuck = alarms.iter().filter(|alarm| alarm.code == "route_stuck");
+    let stuck: HashSet<_> = stuck.map(|alarm| alarm.subject.clone()).collect();
+    alarms.retain(|alarm| alarm.code != "messages_waiting" || !stuck.contains(&alarm.subject));
+}
+
+impl GatewayState {
+    /// Returns the active alarms, the most severe first. Every view of the gateway's health is
+    /// derived from them.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<Alarm> {
+        let now = Instant::now();
+        let mut alarms = self.monitor().alarms();
+        // A failing route shows at once, not at the next sample.
+        alarms.retain(|alarm| alarm.code != "route_failing");
+        alarms.extend(
+            self.routes()
+                .iter()
+                .filter_map(|route| routes::failure(route, now)),
+        );
+        // No sample can report that samples are not being taken.
+        if self.since_last_tick() > table::kind("not_ready").delay && !self.is_draining() {
+            let message = "startup is not complete, or the main loop is unresponsive";
+            alarms.push(alarm("not_ready", "process", message.to_owned()));
+        }
+        alarms.sort_by_cached_key(|alarm| table::rank(&alarm.code));
+        alarms
+    }
+
+    /// Returns the name of the gateway's state, given its [`alarms`](Self::alarms).
+    #[must_use]
+    pub fn overall_state(&self, alarms: &[Alarm]) -> &'static str {
+        let is_degraded = alarms.iter().any(|alarm| alarm.severity > Severity::Info);
+        if self.is_draining() {
+            "draining"
+        } else if self.is_retiring() {
+            "retiring"
+        } else if self.is_standby() {
+            "standby"
+        } else if self.is_ready() {
+            if is_degraded { "degraded" } else { "ready" }
+        } else if self.is_started() {
+            "unready"
+        } else {
+            "starting"
+        }
     }
 }
 
 /// Returns the alarms of the routes and components.
-fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Instant) -> Vec<Alarm> {
-    let mut current: Vec<_> = stuck
-        .iter()
-        .map(|(id, message)| alarm("route_stuck", id.as_str(), message.clone()))
-        .collect();
+fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
+    let mut current = Vec::new();
     for broker in state.brokers() {
-        if !broker.is_running() && now >= broker.since + ALARM_DELAY {
+        if !broker.is_running() && has_elapsed(ALARM_DELAY, broker.since, now) {
             let reason = broker.reason.as_deref().unwrap_or("not connected");
-            current.push(alarm("broker_down", &broker.name, reason.to_owned()));
+            current.push(
+                alarm("broker_down", &broker.name, reason.to_owned()).with_remedy_for_cause(),
+            );
         }
     }
     let clock = SystemTime::now();
@@ -227,16 +299,16 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)
         {
-            current.push(alarm(
-                CERTIFICATE_EXPIRY_CODE,
-                subject,
-                (*message).to_owned(),
-            ));
+            let mut ends = alarm(CERTIFICATE_EXPIRY_CODE, subject, (*message).to_owned());
+            if **subject == *"identity" {
+                ends = ends.with_remedy("Renew the certificate, and restart the gateway.");
+            }
+            current.push(ends);
         }
     }
     let starts = configured.certificate_starts.iter();
     for (subject, _) in starts.filter(|(_, start)| *start > clock) {
-        let message = "certificate is not valid yet; check the system clock";
+        let message = "certificate is not valid yet";
         current.push(alarm("certificate_early", subject, message.to_owned()));
     }
     for lack in configured
@@ -248,10 +320,14 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
     }
     for component in state.components().iter() {
         let failure = component.failure.get().cloned();
-        current.extend(failure.map(|cause| alarm("component_down", &component.name, cause)));
+        current.extend(
+            failure.map(|cause| {
+                alarm("component_down", &component.name, cause).with_remedy_for_cause()
+            }),
+        );
     }
     for (name, cause) in state.bind_retries().waiting() {
-        current.push(alarm("component_down", &name, cause));
+        current.push(alarm("component_down", &name, cause).with_remedy_for_cause());
     }
     if let Some(cause) = state.audit().failure() {
         current.push(alarm("unavailable", "telemetry.audit", cause));
@@ -266,19 +342,16 @@ fn topology_alarms(state: &GatewayState, stuck: &[(RouteId, String)], now: Insta
     for route in state.routes().iter() {
         let name = route.name().as_str();
         if let Some(gaps) = route.engine().gaps()
-            && now < gaps.found_at + INCIDENT_ALARM_DURATION
+            && is_recent("source_gap", gaps.found_at, now)
         {
             current.push(alarm("source_gap", name, gaps.reason.into_owned()));
         }
         if let Some(denial) = route.engine().denial() {
-            let message = format!(
-                "{denial}, so messages wait in the spool. Allow the topic at the destination, then \
-                 run `routes dead replay {name}`"
-            );
+            let message = format!("{denial}, so messages wait in the spool");
             current.push(alarm("topic_denied", name, message));
         }
         let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
-        if evicted.is_some_and(|at| now < at + EVICTION_ALARM_DURATION) {
+        if evicted.is_some_and(|at| is_recent("dead_letters_evicted", at, now)) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";
             current.push(alarm("dead_letters_evicted", name, message.to_owned()));
         }
@@ -299,10 +372,7 @@ fn pause_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     for route in state.routes().iter() {
         if registry.pauses().needs_reminder(route.id(), now) {
             let name = route.name().as_str();
-            let message = format!(
-                "an operator paused the route more than an hour ago; to deliver its messages, run \
-                 `weida-gateway routes resume {name}`"
-            );
+            let message = "an operator paused the route more than an hour ago".to_owned();
             alarms.push(alarm("route_paused", name, message));
         }
     }
@@ -335,6 +405,11 @@ fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
 fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     let membership = state.membership();
     let mut current = membership.map_or_else(Vec::new, |membership| membership.sample(now));
+    if !(state.is_standby() || state.is_retiring() || state.is_draining()) {
+        let mut checks = state.readiness_checks().into_iter();
+        let problem = checks.find_map(|(_, problem)| problem);
+        current.extend(problem.map(|problem| alarm("not_ready", "process", problem)));
+    }
     if !state.reloads().last_succeeded() {
         let message = "the last reload was rejected; the previous configuration remains active";
         current.push(alarm(
@@ -353,8 +428,7 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         current.push(alarm("store_repaired", "store", message.to_owned()));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "missing")]) > Some(0.0) {
-        let message = "files of the store were deleted, moved or replaced; STO009, STO010 or STO011 \
-                       in the log says what to do";
+        let message = "files of the store were deleted, moved or replaced";
         current.push(alarm("store_missing", "store", message.to_owned()));
     }
     if let Some(registry) = state.started_registry() {
@@ -392,6 +466,8 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::monitor::active_config::ActiveConfig;
 
@@ -421,21 +497,23 @@ mod tests {
     }
 
     #[test]
-    fn incident_alarm_lasts_ten_minutes() {
-        let mut alarms = Alarms::default();
-        let start = Instant::now();
-        for (count, minutes, expected) in [(0, 0, 0), (3, 1, 1), (3, 10, 1), (3, 11, 0), (4, 12, 1)]
-        {
-            let incident = Incident {
-                code: "subscriber_queue_full",
-                subject: "devices".into(),
-                message: "a subscriber missed messages",
-                count,
-            };
-            let current =
-                alarms.recent_incidents(vec![incident], start + Duration::from_mins(minutes));
-            assert_eq!(current.len(), expected, "{count} after {minutes} minutes");
-        }
+    fn lowest_severity_does_not_change_the_state() {
+        let state = GatewayState::new("test".into(), None, Default::default());
+        state.set_components(Vec::new());
+        state.set_started();
+        let with = |code| state.overall_state(&[alarm(code, "a", String::new())]);
+        assert_eq!(
+            ["clients_banned", "topic_denied", "disk_full"].map(with),
+            ["ready", "degraded", "degraded"]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn start_that_hangs_raises_an_alarm_without_a_sample() {
+        let state = GatewayState::new("test".into(), None, Default::default());
+        assert_eq!(state.alarms(), []);
+        tokio::time::sleep(Duration::from_mins(3)).await;
+        assert_eq!(state.alarms()[0].code, "not_ready");
     }
 
     #[test]
@@ -460,8 +538,8 @@ mod tests {
             );
             assert_eq!(
                 alarms.clock_step(
-                    now + CLOCK_STEP_ALARM_DURATION,
-                    stepped + CLOCK_STEP_ALARM_DURATION
+                    now + Duration::from_mins(10),
+                    stepped + Duration::from_mins(10)
                 ),
                 None
             );

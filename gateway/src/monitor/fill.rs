@@ -13,6 +13,7 @@ use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
 use super::alarms::{Alarm, alarm};
+use super::store_full::remedy;
 use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
 
@@ -20,6 +21,11 @@ use crate::storage::{RouteStorage, StoreLimit};
 const RAISE_AT: f64 = 0.8;
 /// The fill ratio below which the alarm clears.
 const CLEAR_BELOW: f64 = 0.75;
+/// From this fill ratio on, a forecast below [`SOON`] raises the alarm if it holds for
+/// [`FORECAST_DELAY`].
+const FORECAST_FROM: f64 = 0.5;
+const SOON: Duration = Duration::from_hours(1);
+const FORECAST_DELAY: Duration = Duration::from_mins(1);
 /// Growth is measured over one to two such periods. A longer one would follow a burst for too long.
 const GROWTH_PERIOD: Duration = Duration::from_secs(15);
 /// Growth has ended after a pause of this length, or of twice the previous pause if that is longer.
@@ -38,10 +44,14 @@ pub(crate) struct FillLevel {
     bytes: u64,
     /// The configured limit for `bytes`.
     pub(super) max_bytes: u64,
-    /// The used share of the nearest limit. 1 is full, and a lowered limit can make it more.
+    /// The used share of the nearest limit. Backlogs stop at 0.92 of the store, and at 1 otherwise.
     pub(super) fill_ratio: f64,
     /// The key of the nearest limit, such as `store.max_bytes` or `store.min_free_disk`.
     limit: String,
+    /// The number of messages, if that is the nearest limit.
+    messages: Option<u64>,
+    /// The limit for `messages`.
+    max_messages: Option<u64>,
     /// Time until full at the rate of the last 15 to 30 seconds. Absent unless usage is growing.
     pub(super) full_in_seconds: Option<f64>,
     /// Whether a write was refused. A large one can be refused well below the limit.
@@ -58,6 +68,8 @@ impl FillLevel {
             max_bytes,
             fill_ratio: ratio(bytes, max_bytes),
             limit: limit.to_owned(),
+            messages: None,
+            max_messages: None,
             full_in_seconds: None,
             refuses_writes: false,
         }
@@ -70,6 +82,15 @@ impl FillLevel {
             self.limit = limit.to_owned();
         }
         self
+    }
+
+    fn with_message_limit(self, limit: &str, messages: u64, max: u64) -> Self {
+        let mut level = self.with_limit(limit, messages, max);
+        if level.limit == limit {
+            level.messages = Some(messages);
+            level.max_messages = Some(max);
+        }
+        level
     }
 
     fn of_store(space: StoreSpace) -> Self {
@@ -85,7 +106,7 @@ impl FillLevel {
         let is_limited = |info: &&QueueInfo| info.kind != QueueKind::Subscriptions;
         let levels = infos.iter().filter(is_limited).map(|info| {
             let level = Self::new("queue", path, "max_bytes", info.bytes, info.max_bytes);
-            level.with_limit("max_messages", info.messages, info.max_messages)
+            level.with_message_limit("max_messages", info.messages, info.max_messages)
         });
         levels.max_by(|a, b| a.fill_ratio.total_cmp(&b.fill_ratio))
     }
@@ -109,8 +130,11 @@ impl fmt::Display for FillLevel {
         let [bytes, max] = [self.bytes, self.max_bytes].map(approximate_size);
         let percent = self.fill_ratio * 100.0;
         let limit = &self.limit;
-        let size = format!("{bytes} of {max}; limited by `{limit}`");
-        write!(f, "{percent:.0}% full ({size})")?;
+        let size = match self.messages.zip(self.max_messages) {
+            Some((messages, max)) => format!("{messages} of {max} messages"),
+            None => format!("{bytes} of {max}"),
+        };
+        write!(f, "{percent:.0}% full ({size}; limited by `{limit}`)")?;
         match self.full_in_seconds {
             None => Ok(()),
             Some(seconds @ ..120.0) => write!(f, ", full in {seconds:.0} s"),
@@ -152,6 +176,8 @@ pub(super) struct FillTrend {
     increases: [Option<Instant>; 2],
     full_in_seconds: Option<f64>,
     is_nearly_full: bool,
+    /// Since when the level has been expected to fill soon.
+    filling_since: Option<Instant>,
 }
 
 impl FillTrend {
@@ -163,6 +189,7 @@ impl FillTrend {
             increases: [None; 2],
             full_in_seconds: None,
             is_nearly_full: false,
+            filling_since: None,
         }
     }
 
@@ -190,6 +217,18 @@ impl FillTrend {
             (is_growing && seconds <= MAX_FORECAST.as_secs_f64()).then(|| seconds.round().max(1.0));
         self.last_ratio = fill;
         self.is_nearly_full = fill >= RAISE_AT || self.is_nearly_full && fill >= CLEAR_BELOW;
+        if is_growing && fill >= FORECAST_FROM && seconds < SOON.as_secs_f64() {
+            self.filling_since.get_or_insert(now);
+        } else {
+            self.filling_since = None;
+        }
+    }
+
+    fn raises_alarm(&self, now: Instant) -> bool {
+        self.is_nearly_full
+            || self
+                .filling_since
+                .is_some_and(|since| now >= since + FORECAST_DELAY)
     }
 }
 
@@ -227,7 +266,7 @@ impl GatewayState {
                 let max_count = max.max_messages as u64;
                 let limit = "dead_letter.max_bytes";
                 let level = FillLevel::new("dead_letters", name, limit, bytes, max.max_bytes);
-                levels.push(level.with_limit("dead_letter.max_messages", count, max_count));
+                levels.push(level.with_message_limit("dead_letter.max_messages", count, max_count));
             }
         }
         let queues = self.queues().all().into_iter();
@@ -254,9 +293,13 @@ impl GatewayState {
             let mut trend = trend.unwrap_or_else(|| FillTrend::new(&level, now));
             trend.update(&level, now);
             level.full_in_seconds = trend.full_in_seconds;
-            if trend.is_nearly_full {
+            if trend.raises_alarm(now) {
                 let code = format!("{}_nearly_full", level.kind);
-                alarms.push(alarm(&code, &level.name, level.to_string()));
+                let mut nearly_full = alarm(&code, &level.name, level.to_string());
+                if level.limit == "store.min_free_disk" {
+                    nearly_full = nearly_full.with_remedy(remedy(StoreLimit::Disk));
+                }
+                alarms.push(nearly_full);
             }
             trends.insert(level.key(), trend);
         }
@@ -319,6 +362,13 @@ mod tests {
         assert!(!trend_after([800, 740]).is_nearly_full);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn steady_growth_raises_the_alarm_early() {
+        let raises =
+            |end| trend_after(1..=end).raises_alarm(Instant::now() + Duration::from_secs(end));
+        assert_eq!([499, 559, 560].map(raises), [false, false, true]);
+    }
+
     #[test]
     fn store_is_limited_by_its_disk() {
         let level = |available_disk_bytes| {
@@ -351,5 +401,6 @@ mod tests {
         ]);
         let level = level.unwrap();
         assert_eq!((&*level.name, level.fill_ratio), ("/events", 0.9));
+        assert!(level.to_string().contains("(9 of 10 messages;"));
     }
 }

@@ -15,7 +15,7 @@ use weida_engine::metrics::RouteState;
 use weida_engine::{Counters, RouteId};
 
 use super::GatewayState;
-use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
+use super::alarms::{Alarm, Alarms, RaisedAlarm, format_time};
 use super::fill::FillTrends;
 use super::history::{HistoryRange, TrafficHistory, TrafficRate, TrafficSeries};
 use super::unmatched::MatchWatches;
@@ -53,7 +53,6 @@ struct BrokerSample {
 #[derive(Debug)]
 struct RouteSample {
     state: RouteState,
-    since: Instant,
     rate: TrafficRate,
     history: TrafficHistory,
     counters: Counters,
@@ -99,7 +98,7 @@ impl Monitor {
         sample.map_or(0, |sample| sample.history.dropped_within(60))
     }
 
-    /// Returns the active alarms.
+    /// Returns the alarms of the last sample. See also [`GatewayState::alarms`].
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.alarms.lock().active.clone()
@@ -136,7 +135,6 @@ impl Monitor {
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
         let all = state.routes();
         let mut rates = Vec::new();
-        let mut stuck = Vec::new();
         let mut routes = self.routes.lock();
         // A reload may have removed routes.
         routes.retain(|id, _| all.iter().any(|route| route.id() == id));
@@ -147,7 +145,6 @@ impl Monitor {
                 .entry(route.id().clone())
                 .or_insert_with(|| RouteSample {
                     state: route_state,
-                    since: now,
                     rate: TrafficRate::default(),
                     history: TrafficHistory::new(counters, now),
                     counters,
@@ -170,18 +167,10 @@ impl Monitor {
                 }
 
                 sample.state = route_state;
-                sample.since = now;
                 let name = route.name().as_str();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
                 state.events().push("state", event);
-            }
-            if is_stuck(route_state) && now >= sample.since + ALARM_DELAY {
-                let mut message = format!("{} for more than a minute", route_state.as_str());
-                if let Some(reason) = &reason {
-                    message = format!("{message}: {reason}");
-                }
-                stuck.push((route.name().clone(), message));
             }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
@@ -206,7 +195,7 @@ impl Monitor {
         }
         self.sample_brokers(state);
         state.sample_topics(now);
-        self.alarms.lock().evaluate(state, &stuck, now);
+        self.alarms.lock().evaluate(state, now);
     }
 
     fn sample_brokers(&self, state: &GatewayState) {

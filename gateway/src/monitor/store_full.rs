@@ -1,17 +1,22 @@
-//! The alarm for routes and queues that have used their share of the store.
+//! The alarms for a full disk or store, and for routes and queues that have used their share of the store.
 
 use weida_engine::engine::Overflow;
+use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
 use super::alarms::{Alarm, alarm};
 use crate::config::RouteConfig;
+use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
 
 /// The most other routes that an alarm names.
 const MAX_NAMED: usize = 10;
+/// A backlog stops just short of the headroom.
+const FULL_PERCENT: u64 = 99 - HEADROOM_PERCENT;
 
 impl GatewayState {
-    pub(super) fn store_full_alarms(&self) -> Vec<Alarm> {
+    /// `has_refused` is whether the store has recently refused a write for lack of room.
+    pub(super) fn store_full_alarms(&self, has_refused: bool) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         let routes = self.routes();
         for route in routes.iter() {
@@ -23,18 +28,44 @@ impl GatewayState {
             });
             let others: Vec<_> = others.map(|other| format!("`{}`", other.name())).collect();
             let name = route.name().as_str();
-            let message = describe(&format!("route `{name}`"), limit, others);
-            alarms.push(alarm("store_full", name, message));
+            let message = describe(&format!("route `{name}`"), others);
+            alarms.push(alarm("store_full", name, message).with_remedy(remedy(limit)));
         }
         let registry = self.started_registry();
         if let Some(persistence) = registry.as_ref().and_then(|routes| routes.persistence()) {
             for (name, limit) in persistence.full_queues() {
-                let message = describe(&format!("`{name}`"), limit, Vec::new());
-                alarms.push(alarm("store_full", name.as_str(), message));
+                let message = describe(&format!("`{name}`"), Vec::new());
+                alarms.push(alarm("store_full", name.as_str(), message).with_remedy(remedy(limit)));
             }
+            // The alarm of a route or queue already names the limit.
+            let space = persistence.store().space();
+            let of_store = space.and_then(|space| store_alarm(space, has_refused));
+            let is_first = alarms.is_empty();
+            alarms.extend(of_store.filter(|alarm| is_first || alarm.code == "disk_full"));
         }
         alarms
     }
+}
+
+fn store_alarm(space: StoreSpace, has_refused: bool) -> Option<Alarm> {
+    if space.available_disk_bytes == 0 {
+        let message = "the disk is full down to `store.min_free_disk`, so the store cannot grow";
+        return Some(alarm("disk_full", "store", message.to_owned()));
+    }
+    let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
+    let (limit, max_bytes) = if on_disk < space.max_bytes {
+        (StoreLimit::Disk, on_disk)
+    } else {
+        (StoreLimit::Size, space.max_bytes)
+    };
+    let message = if space.bytes >= max_bytes / 100 * FULL_PERCENT {
+        "the store has no room for more backlog"
+    } else if has_refused {
+        "the store has refused a write for lack of room"
+    } else {
+        return None;
+    };
+    Some(alarm("store_full", "store", message.to_owned()).with_remedy(remedy(limit)))
 }
 
 /// Returns whether one session, which is acknowledged in order, can feed both routes.
@@ -48,12 +79,17 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     route.source.needs_prompt_acks && from.instance == other_from.instance && !is_separate
 }
 
-fn describe(subject: &str, limit: StoreLimit, mut others: Vec<String>) -> String {
-    let remedy = match limit {
-        StoreLimit::Size => "raise `store.max_bytes` and reload",
-        StoreLimit::Disk => "free disk space (`store.min_free_disk` stays unused)",
-        StoreLimit::Tenant => "raise the tenant's `store_bytes` and restart",
-    };
+pub(super) const fn remedy(limit: StoreLimit) -> &'static str {
+    match limit {
+        StoreLimit::Size => "Let the backlog drain, or raise `store.max_bytes` and reload.",
+        StoreLimit::Disk => "Free disk space. The store leaves `store.min_free_disk` unused.",
+        StoreLimit::Tenant => {
+            "Let the backlog drain, or raise the tenant's `store_bytes` and restart."
+        }
+    }
+}
+
+fn describe(subject: &str, mut others: Vec<String>) -> String {
     if others.len() > MAX_NAMED {
         let unnamed = others.split_off(MAX_NAMED).len();
         others.push(format!("{unnamed} more"));
@@ -68,6 +104,6 @@ fn describe(subject: &str, limit: StoreLimit, mut others: Vec<String>) -> String
     };
     format!(
         "{subject} has used its share of the store and waits, so the source may be discarding \
-         messages.{others} Let the backlog drain, or {remedy}"
+         messages.{others}"
     )
 }

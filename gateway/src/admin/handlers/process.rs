@@ -44,8 +44,8 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
-    /// `starting`, `standby`, `ready`, `degraded` (ready, but a route is failing or broken, or a
-    /// site is gone), `unready` (see `/readyz` for the reason), `retiring` or `draining`.
+    /// `starting`, `standby`, `ready`, `degraded` (ready, but with an alarm above the severity
+    /// `info`), `unready` (see `/readyz` for the reason), `retiring` or `draining`.
     state: String,
     /// `gateway.name`.
     name: String,
@@ -58,7 +58,7 @@ pub(crate) struct Status {
     /// Hash of the active configuration.
     config_hash: String,
     uptime_seconds: u64,
-    /// Active alarms.
+    /// Active alarms, the most severe first.
     alarms: Vec<Alarm>,
     /// The last 100 alarms, newest first.
     recent_alarms: Vec<RaisedAlarm>,
@@ -89,37 +89,22 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) fn new(state: &GatewayState) -> Self {
         let now = Instant::now();
-        let routes = state.routes();
         let links = state.peers().links();
         let mut sites: Vec<&SiteInfo> = links.sites.iter().collect();
         sites.sort_by_key(|site| (!site.gone, site.online));
-        let is_degraded = routes.iter().any(|route| route.engine().is_degraded(now))
-            || sites.iter().any(|site| site.gone);
-        let state_name = if state.is_draining() {
-            "draining"
-        } else if state.is_retiring() {
-            "retiring"
-        } else if state.is_ready() {
-            if is_degraded { "degraded" } else { "ready" }
-        } else if state.is_standby() {
-            "standby"
-        } else if state.is_started() {
-            "unready"
-        } else {
-            "starting"
-        };
+        let alarms = state.alarms();
         let mut recent_alarms = state.monitor().recent_alarms();
         recent_alarms.sort_by(|a, b| b.since.cmp(&a.since));
         Self {
             schema: 1,
-            state: state_name.to_owned(),
+            state: state.overall_state(&alarms).to_owned(),
             name: state.name().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             fingerprint: state.fingerprint_text(),
             generation: state.reloads().generation(),
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
-            alarms: state.monitor().alarms(),
+            alarms,
             recent_alarms,
             memory_bytes: resident_bytes(),
             memory_pressure: state.pressure() as u8,

@@ -26,7 +26,7 @@ const TOLERANCE: (usize, usize) = (RENAMES / 2, RENAMES * 512);
 /// At least the capacity of the admin API's buffer of events.
 const EVENTS: usize = 4096;
 /// The strings of a cleared alarm.
-const ALLOCATIONS_PER_ALARM: usize = 5;
+const ALLOCATIONS_PER_ALARM: usize = 6;
 
 /// Returns the number and the size of the live allocations, once `linger` has passed and they have
 /// stopped falling.

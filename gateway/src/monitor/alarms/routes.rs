@@ -1,0 +1,138 @@
+//! The alarms that follow from the state and the counters of a route.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_engine::engine::CauseCounts;
+use weida_engine::metrics::RouteState;
+use weida_engine::{DropCause, Untrusted};
+
+use super::causes::is_slow_subscriber;
+use super::timers::{EventCounts, has_elapsed};
+use super::{ALARM_DELAY, Alarm, alarm};
+use crate::monitor::GatewayState;
+use crate::route::RouteHandle;
+
+/// How often the slowest subscribers are looked up, which visits every session.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns the alarm of a route that is failing or broken.
+pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
+    if !route.engine().is_degraded(now) {
+        return None;
+    }
+    let reason = route.state(now).1?;
+    Some(alarm("route_failing", route.name().as_str(), reason.into_owned()).with_remedy_for_cause())
+}
+
+/// Returns the alarms for messages that do not move.
+pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
+    let name = route.name().as_str();
+    let (state, reason) = route.state(now);
+    let mut alarms = Vec::new();
+    if matches!(state, RouteState::Blocked | RouteState::Retrying) {
+        let reason = reason.as_deref().unwrap_or_default();
+        let message = format!("{} for more than a minute: {reason}", state.as_str());
+        alarms.push(alarm("route_stuck", name, message).with_remedy_for_cause());
+    }
+    if let Some(oldest) = route.engine().oldest()
+        && has_elapsed(ALARM_DELAY, oldest, now)
+    {
+        let age = humantime::format_duration(Duration::from_secs((now - oldest).as_secs()));
+        let cause = reason
+            .as_deref()
+            .unwrap_or("the destination has not caught up");
+        let mut waiting = alarm(
+            "messages_waiting",
+            name,
+            format!("a message has waited for {age}: {cause}"),
+        );
+        if reason.is_some() {
+            waiting = waiting.with_remedy("Check that the destination runs and accepts messages.");
+        }
+        alarms.push(waiting.with_remedy_for_cause());
+    }
+    alarms
+}
+
+/// Returns the alarms for messages that the route has given up.
+pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant) -> Vec<Alarm> {
+    let name = route.name().as_str();
+    let counters = route.engine().counters();
+    let mut recent = |code, totals: CauseCounts| -> Vec<(DropCause, u64)> {
+        let totals = totals.iter().filter(|(_, total)| *total > 0);
+        let increases = totals.filter_map(|(cause, total)| {
+            let counter = format!("{} {cause}", route.id());
+            Some((cause, counts.sample(code, &counter, total, now)?))
+        });
+        increases.collect()
+    };
+    let mut alarms = Vec::new();
+    let mut dropped = recent("messages_dropped", counters.dropped);
+    dropped.retain(|(cause, _)| *cause != DropCause::NoSubscriber);
+    if !dropped.is_empty() {
+        let message = format!("dropped messages: {}", list(&dropped));
+        alarms.push(alarm("messages_dropped", name, message));
+    }
+    let dead = recent("dead_letters_new", counters.dead_lettered);
+    if !dead.is_empty() {
+        let message = format!("new dead letters: {}", list(&dead));
+        alarms.push(alarm("dead_letters_new", name, message));
+    }
+    if counters.difference() != 0 {
+        let message = format!("{} messages are unaccounted for", counters.difference());
+        alarms.push(alarm("accounts_differ", name, message));
+    }
+    alarms
+}
+
+fn list(counts: &[(DropCause, u64)]) -> String {
+    let parts = counts
+        .iter()
+        .map(|(cause, count)| format!("{count} ({cause})"));
+    Vec::from_iter(parts).join(", ")
+}
+
+/// The client with the longest queue in each protocol.
+#[derive(Debug, Default)]
+pub(super) struct SlowestClients {
+    by_protocol: HashMap<String, String>,
+    looked_up_at: Option<Instant>,
+}
+
+impl SlowestClients {
+    /// Adds the client's name to the alarm of a route that waits for a subscriber.
+    pub(super) fn name_in(&mut self, alarm: &mut Alarm, state: &GatewayState, now: Instant) {
+        if !is_slow_subscriber(&alarm.message) {
+            return;
+        }
+        if self
+            .looked_up_at
+            .is_none_or(|at| now >= at + LOOKUP_INTERVAL)
+        {
+            self.looked_up_at = Some(now);
+            self.look_up(state);
+        }
+        let routes = state.routes();
+        if let Some(route) = routes
+            .iter()
+            .find(|route| route.name().as_str() == alarm.subject)
+            && let Some(client) = self.by_protocol.get(route.config().to.adapter.protocol)
+        {
+            alarm.message += &format!("; {client} has the longest queue");
+        }
+    }
+
+    fn look_up(&mut self, state: &GatewayState) {
+        let mut sessions = state.sessions();
+        sessions.retain(|session| session.queued > 0);
+        sessions.sort_by_key(|session| session.queued_bytes);
+        self.by_protocol.clear();
+        for session in sessions {
+            let place = session.address.as_deref().unwrap_or("offline");
+            let client = format!("client {:?} ({place})", Untrusted(&session.unproved_id));
+            self.by_protocol.insert(session.protocol, client);
+        }
+    }
+}

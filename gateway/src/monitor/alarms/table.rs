@@ -1,0 +1,431 @@
+//! The table of all alarms, from which `docs/operations/alarms.md` is generated.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The urgency of an alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = AlarmSeverity)]
+pub enum Severity {
+    /// It neither changes the gateway's state nor fires an alert.
+    Info,
+    /// An operator has to act.
+    Warning,
+    /// A part of the gateway is out of service, or stored messages are lost.
+    Critical,
+}
+
+impl Severity {
+    /// Returns the name in the admin API and the metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// A row of the table.
+#[derive(Debug)]
+pub(super) struct AlarmKind {
+    code: &'static str,
+    pub(super) severity: Severity,
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the reference shows it"))]
+    condition: &'static str,
+    /// The remedy, unless the cause has its own. `NAME` stands for the alarm's subject.
+    pub(super) remedy: &'static str,
+    /// How long the condition must hold before the alarm is raised.
+    pub(super) delay: Duration,
+    /// How long an alarm for events stays after the last one.
+    pub(super) duration: Duration,
+}
+
+impl AlarmKind {
+    const fn after(mut self, seconds: u64) -> Self {
+        self.delay = Duration::from_secs(seconds);
+        self
+    }
+
+    const fn lasting(mut self, seconds: u64) -> Self {
+        self.duration = Duration::from_secs(seconds);
+        self
+    }
+}
+
+const fn warning(code: &'static str, condition: &'static str, remedy: &'static str) -> AlarmKind {
+    AlarmKind {
+        code,
+        severity: Severity::Warning,
+        condition,
+        remedy,
+        delay: Duration::ZERO,
+        duration: Duration::ZERO,
+    }
+}
+
+const fn critical(code: &'static str, condition: &'static str, remedy: &'static str) -> AlarmKind {
+    AlarmKind {
+        severity: Severity::Critical,
+        ..warning(code, condition, remedy)
+    }
+}
+
+const fn info(code: &'static str, condition: &'static str, remedy: &'static str) -> AlarmKind {
+    AlarmKind {
+        severity: Severity::Info,
+        ..warning(code, condition, remedy)
+    }
+}
+
+/// Returns the position of an alarm in the table.
+pub(super) fn rank(code: &str) -> usize {
+    let position = TABLE.iter().position(|kind| kind.code == code);
+    position.unwrap_or(TABLE.len())
+}
+
+pub(super) fn kind(code: &str) -> &'static AlarmKind {
+    TABLE.get(rank(code)).unwrap_or(&UNLISTED)
+}
+
+/// The incident of an adapter from outside this repository.
+const UNLISTED: AlarmKind = warning("", "", "Read the gateway's log.").lasting(10 * 60);
+
+/// The alarms in the order in which they are shown: by severity, and causes before their effects.
+/// The alarm for an [`Incident`](weida_engine::adapter::Incident) needs a duration.
+const TABLE: &[AlarmKind] = &[
+    critical(
+        "cluster_log_lost",
+        "The cluster's stream has [lost acknowledged records](cluster.md#recover-a-lost-stream).",
+        "Run `weida-gateway cluster recover` on the gateway with the latest copy.",
+    ),
+    critical(
+        "cluster_log_unavailable",
+        "A gateway cannot use the cluster's streams for ten seconds.",
+        "Check that the gateway reaches the cluster's servers, and that most of them run.",
+    ),
+    critical(
+        "no_active_gateway",
+        "The [cluster](cluster.md) has no active gateway for ten seconds.",
+        "Run `weida-gateway cluster status`, and read the logs of the standbys.",
+    ),
+    critical(
+        "disk_full",
+        "The store's disk has no more than `store.min_free_disk` left.",
+        "Free disk space, or enlarge the volume.",
+    ),
+    critical(
+        "store_failing",
+        "Writes to the store fail.",
+        "Check whether the disk is read-only or failing.",
+    ),
+    critical(
+        "store_full",
+        "The store is full, or a route or queue has used [its \
+         share](store.md#how-the-store-is-divided). Sources may be discarding messages.",
+        "Let the backlog drain, or raise `store.max_bytes` and reload.",
+    )
+    .lasting(60),
+    critical(
+        "store_missing",
+        "Files of the store were deleted, moved or replaced.",
+        "Follow STO009, STO010 or STO011 in the log, then restart.",
+    ),
+    critical(
+        "store_repaired",
+        "Records in the store were [damaged](store.md#what-damage-costs).",
+        "Check the disk, and have the senders repeat the messages. A clean restart ends this \
+         alarm.",
+    ),
+    critical(
+        "sessions_not_kept",
+        "Session changes cannot be written, so their acknowledgements wait.",
+        "Make room in the store, or repair its disk.",
+    ),
+    critical(
+        "unavailable",
+        "A file or variable was [unusable at startup](store.md#starting-without-an-operator).",
+        "Restore the file, which the gateway then loads. A variable needs a restart.",
+    ),
+    critical(
+        "component_down",
+        "A listener, a broker or the admin API could not open.",
+        "Remove the cause. The gateway keeps trying.",
+    ),
+    critical(
+        "broker_down",
+        "A broker is disconnected, or blocks publishing, for a minute.",
+        "Check that the broker runs and that its `url` is right. `weida-gateway check --connect` \
+         tests it.",
+    ),
+    critical(
+        "source_gap",
+        "A source has [lost messages, its session or its \
+         position](../guides/delivery.md#losses-at-the-source).",
+        "Have the senders repeat the messages, and let the broker keep them longer than an outage \
+         lasts.",
+    )
+    .lasting(10 * 60),
+    critical(
+        "dead_letters_evicted",
+        "A full dead-letter queue has evicted messages.",
+        "Fix the cause that `weida-gateway routes dead list NAME` shows, then replay or delete \
+         the dead letters.",
+    )
+    .lasting(60 * 60),
+    critical(
+        "not_ready",
+        "`/readyz` fails, except on a standby or a retiring gateway.",
+        "Resolve the other alarms. If there are none, read the log.",
+    )
+    .after(2 * 60),
+    critical(
+        "accounts_differ",
+        "A route's counters do not add up.",
+        "Report this bug with the output of `weida-gateway status --json`.",
+    )
+    .after(5 * 60),
+    warning(
+        "site_key_shared",
+        "Two running gateways have the key of one site.",
+        "Give each gateway a key and a `[[peer]]` entry of its own.",
+    )
+    .lasting(60),
+    warning(
+        "site_offline",
+        "A [site](../guides/sites.md#watch-the-sites) that has connected before is gone. More \
+         than five share one alarm.",
+        "Check the site's power, its uplink and its gateway. If it is gone for good, remove its \
+         `[[peer]]` entry.",
+    ),
+    warning(
+        "subscriber_queue_full",
+        "A subscriber has missed messages because its queue was full.",
+        "Make the subscriber read faster or subscribe to less. If it is gone for good, delete its \
+         session.",
+    )
+    .lasting(10 * 60),
+    warning(
+        "subscription_full",
+        "A full [durable subscription](../guides/queues.md#limits) without an active consumer has \
+         dead-lettered messages.",
+        "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
+    )
+    .lasting(10 * 60),
+    warning(
+        "topic_denied",
+        "The destination denies a topic, whose messages [wait in the \
+         spool](../guides/delivery.md#6-isolation).",
+        "Allow the topic at the destination, then run `weida-gateway routes dead replay NAME`.",
+    ),
+    warning(
+        "route_failing",
+        "A route is `failing` or `broken`.",
+        "Correct the route or its broker. `weida-gateway tap NAME` shows what happens to each \
+         message.",
+    ),
+    warning(
+        "route_stuck",
+        "A route is `blocked` or `retrying`.",
+        "Check that the route's source and destination run. `weida-gateway check --connect` tests \
+         them.",
+    )
+    .after(60),
+    warning(
+        "shared_session_stalled",
+        "Routes share a session at a broker, and all wait because one can neither deliver nor \
+         spool.",
+        "Bring that route's destination back, or make room in the store.",
+    )
+    .lasting(60),
+    warning(
+        "messages_dropped",
+        "A route has [dropped messages](troubleshooting.md#a-message-does-not-arrive), other than \
+         for lack of a subscriber.",
+        "Run `weida-gateway tap NAME` to see the error. To keep such messages, set `overflow = \
+         \"spill\"` on the route.",
+    )
+    .lasting(5 * 60),
+    warning(
+        "dead_letters_new",
+        "A route has dead-lettered messages.",
+        "Fix the cause that `weida-gateway routes dead list NAME` shows, then run `weida-gateway \
+         routes dead replay NAME`.",
+    )
+    .lasting(60),
+    warning(
+        "messages_waiting",
+        "A message is older than a minute, in a route that is not stuck.",
+        "Speed up the destination or the line to it, or send less.",
+    ),
+    warning(
+        "route_paused",
+        "A route has been paused for an hour, counted across restarts.",
+        "Run `weida-gateway routes resume NAME`, or disable the route.",
+    ),
+    warning(
+        "store_nearly_full",
+        "The store is 80% full, or half full and will fill within an hour. It clears below 75%.",
+        "Let the backlog drain, or raise `store.max_bytes` and reload.",
+    ),
+    warning(
+        "tenant_store_nearly_full",
+        "The same, for a tenant's quota.",
+        "Let the backlog drain, or raise the tenant's `store_bytes` and restart.",
+    ),
+    warning(
+        "queue_nearly_full",
+        "The same, for a queue.",
+        "Start a consumer, or raise the limit and reload.",
+    ),
+    warning(
+        "dead_letters_nearly_full",
+        "The same, for a route's dead letters.",
+        "Replay or delete the dead letters, or raise the limit and reload.",
+    ),
+    warning(
+        "spool_orphaned",
+        "A removed, disabled or edited route has [left state \
+         behind](operating.md#rename-or-remove-a-route).",
+        "Take the state back or delete it, as the message describes.",
+    ),
+    warning(
+        "certificate_ends",
+        "A certificate or authority expires within 14 days. It is raised again at 7 days, at 1 \
+         day and at expiry.",
+        "Renew the certificate. The gateway loads the new file by itself.",
+    ),
+    warning(
+        "certificate_early",
+        "A certificate is not valid yet.",
+        "Correct the system clock.",
+    ),
+    warning(
+        "reload_rejected",
+        "The last configuration was rejected.",
+        "Fix the error that the log shows, and run `weida-gateway reload`.",
+    ),
+    warning(
+        "files_rejected",
+        "A changed certificate or password file is invalid.",
+        "Repair the file that the log names.",
+    ),
+    warning(
+        "configuration_differs",
+        "Another gateway of the cluster has a different configuration for ten seconds.",
+        "Give all gateways the same configuration, and reload them.",
+    ),
+    warning(
+        "token_keys",
+        "A [token issuer's](../guides/logins.md#log-in-with-a-json-web-token) keys cannot be \
+         fetched or used.",
+        "Check the issuer's address, and that it publishes a signing key.",
+    ),
+    warning(
+        "limit_reached",
+        "A listener has refused a connection, subscription or retained message at a \
+         [limit](../reference/configuration/limits.md).",
+        "Raise the limit that the message names, or stop the clients that use it up.",
+    )
+    .lasting(60),
+    warning(
+        "memory_high",
+        "Memory use is above `limits.memory_high`.",
+        "Give the gateway more memory, or lower the routes' `buffer`.",
+    ),
+    warning(
+        "open_files",
+        "90% of the open-file limit is in use.",
+        "Raise the limit (`ulimit -n`, or `LimitNOFILE` with systemd), and restart.",
+    ),
+    info(
+        "clients_banned",
+        "A banned client was rejected in the last minute.",
+        "If the client is yours, correct its login. `weida-gateway bans list` shows the bans.",
+    ),
+    info(
+        "clock_step",
+        "The system clock jumped by more than a minute.",
+        "If this repeats, check the time synchronization.",
+    )
+    .lasting(10 * 60),
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use humantime::format_duration;
+
+    use super::*;
+
+    const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+    fn reference_row(kind: &AlarmKind) -> String {
+        let mut condition = kind.condition.to_owned();
+        if !kind.delay.is_zero() {
+            condition += &format!(" Raised after {}.", format_duration(kind.delay));
+        }
+        if !kind.duration.is_zero() {
+            condition += &format!(" Stays for {}.", format_duration(kind.duration));
+        }
+        let severity = kind.severity.as_str();
+        let remedy = kind.remedy.replace("weida-gateway ", "");
+        format!(
+            "| `{}` | {severity} | {condition} | {remedy} |\n",
+            kind.code
+        )
+    }
+
+    #[test]
+    fn reference_is_up_to_date() {
+        const HEAD: &str = "| Alarm | Severity | Condition | Remedy |\n| --- | --- | --- | --- |\n";
+
+        assert!(TABLE.is_sorted_by(|a, b| a.severity >= b.severity));
+        let page = Path::new(ROOT).join("docs/operations/alarms.md");
+        let text = std::fs::read_to_string(&page).unwrap();
+        let (introduction, written) = text.split_once(HEAD).unwrap();
+        let rows: String = TABLE.iter().map(reference_row).collect();
+        if std::env::var_os("BLESS").is_some() {
+            std::fs::write(page, [introduction, HEAD, &rows].concat()).unwrap();
+        } else {
+            assert!(written == rows, "alarms.md is outdated: run with BLESS=1");
+        }
+    }
+
+    /// Returns the source code below `path` without white space.
+    fn source_code(path: &Path) -> String {
+        if let Ok(entries) = std::fs::read_dir(path) {
+            entries
+                .map(|entry| source_code(&entry.unwrap().path()))
+                .collect()
+        } else if path.extension() == Some("rs".as_ref()) && !path.ends_with("alarms/table.rs") {
+            std::fs::read_to_string(path)
+                .unwrap()
+                .split_ascii_whitespace()
+                .collect()
+        } else {
+            String::new()
+        }
+    }
+
+    #[test]
+    fn every_raised_code_has_a_row() {
+        let folders = ["gateway/src", "adapters"];
+        let source = folders
+            .map(|folder| source_code(&Path::new(ROOT).join(folder)))
+            .concat();
+        for (prefix, is_event) in [("alarm(\"", false), ("Incident{code:\"", true)] {
+            assert!(source.contains(prefix));
+            for rest in source.split(prefix).skip(1) {
+                let (code, _) = rest.split_once('"').unwrap();
+                assert_eq!(kind(code).code, code);
+                assert!(!is_event || !kind(code).duration.is_zero(), "{code}");
+            }
+        }
+    }
+}
