@@ -236,7 +236,7 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
     // Over WebSocket, the I/O error is wrapped once more.
     let mut causes = std::iter::successors(source, |cause| cause.source());
     if let Some(cause) = causes.find_map(|cause| cause.downcast_ref())
-        && detail.contains("tls.pin")
+        && detail.contains("the server's certificate")
     {
         return Disconnect::from_tls_error(cause);
     }

@@ -23,7 +23,7 @@ use crate::tls::{TlsError, provider, read_certificates, system_roots};
 const EXPIRED: &str = "the server's certificate has expired";
 const NOT_VALID_YET: &str = "the server's certificate is not valid yet; check the system clock";
 
-/// A refused certificate: the cause, and the pin that would accept it.
+/// A refused certificate: the cause, and what to do about it.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}: {detail}")]
 pub(crate) struct CertificateRefusal {
@@ -121,6 +121,15 @@ impl ServerCertVerifier for BrokerVerifier {
         // The log shortens a long detail and escapes double quotes.
         let detail = if reason == NOT_VALID_YET {
             format!("it shows {}", humantime::format_rfc3339_seconds(time))
+        } else if reason == EXPIRED {
+            // A pin would accept it too, but would turn off the check for good.
+            match not_after(certificate).filter(|end| *end < time) {
+                Some(end) => format!(
+                    "renew it; it ended at {}",
+                    humantime::format_rfc3339_seconds(end)
+                ),
+                None => "renew the certificate of its issuer".to_owned(),
+            }
         } else {
             format!("if this is your server's key, set tls.pin = '{pin}'{cause}")
         };

@@ -203,6 +203,8 @@ async fn certificate_in_ca_file_matches_only_itself_until_it_expires() {
         ] {
             let error = handshake(server, version, &client).await.unwrap_err();
             assert!(error.reason.contains(reason), "{error}");
+            let advises_pin = error.to_string().contains("tls.pin");
+            assert_eq!(advises_pin, reason == "not trusted", "{error}");
         }
     }
 }
