@@ -15,6 +15,8 @@ use crate::metrics::RouteState::{self, Blocked, Broken, Failing, Paused, Retryin
 const RECENT: Duration = Duration::from_secs(10);
 /// How long a route counts as failing if it has delivered nothing since the failure.
 const FAILING: Duration = Duration::from_secs(60);
+/// How long a route in which some keys wait counts as flowing after it has delivered another.
+const FLOWING_BESIDE_WAIT: Duration = Duration::from_secs(30);
 
 /// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for which
 /// the slowest supported line needs 16 s.
@@ -128,12 +130,21 @@ impl RouteCore {
                 problems.push(Status::new(Failing, reason.clone(), None));
             }
         }
+        let stall = self.stall(now);
         if let Some(wait) = newest {
-            let state = wait.cause.route_state();
+            // A delivery ends the wait of its key, so one after all waits began had another key.
+            let others_flow = self.activity.last_delivery.is_some_and(|at| {
+                now < at + FLOWING_BESIDE_WAIT && waits.clone().all(|wait| wait.since < at)
+            });
+            let state = if others_flow && stall.is_none() {
+                RouteState::Flowing
+            } else {
+                wait.cause.route_state()
+            };
             let since = waits.map(|wait| wait.since).min();
             problems.push(Status::new(state, wait.reason.clone(), since));
         }
-        problems.extend(self.stall(now));
+        problems.extend(stall);
         // An outage that began while the route was failing only hides the failures.
         let began = problems.iter().filter_map(|problem| problem.since).min();
         if let Some(began) = began

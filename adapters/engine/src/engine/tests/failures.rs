@@ -95,6 +95,25 @@ fn failing(is_bad: impl Fn(u8) -> bool) -> impl Fn(u8) -> Option<Outcome> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn route_flows_while_only_one_topic_waits() {
+    let mut flow = Flow::new(10, |_| {});
+    let answer = |number| match number {
+        0 => Some(Outcome::Refused(Refusal::QueueFull)),
+        _ => Some(Outcome::Accepted),
+    };
+    flow.publish("waits", [0]);
+    flow.run(SECOND * 2, answer).await;
+    assert_eq!(flow.route.state(), RouteState::Blocked);
+    flow.publish("flows", [1]);
+    flow.run(SECOND * 5, answer).await;
+    let status = flow.route.engine.status(Instant::now());
+    assert_eq!(status.state, RouteState::Flowing);
+    assert_eq!(status.reason.as_deref(), Some("500"));
+    flow.run(MINUTE, answer).await;
+    assert_eq!(flow.route.state(), RouteState::Blocked);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failure_of_every_message_is_an_outage() {
     for topics in [1, 7] {
         let mut flow = Flow::new(10, |_| {});
