@@ -119,6 +119,8 @@ metrics! {
         "Process start time, in seconds since the Unix epoch.";
     READY: Gauge "ready" [] "1 when the gateway is ready for traffic.";
     DRAINING: Gauge "draining" [] "1 while the gateway is shutting down.";
+    ALARM: Gauge "alarm" ["code", "severity", "subject"]
+        "Active alarms. Above 20 subjects of a code, the rest count under the subject `(others)`.";
     CONFIG_GENERATION: Gauge "config_generation" []
         "Generation number of the active configuration.";
     CONFIG_LAST_RELOAD_SUCCESS: Gauge "config_last_reload_success" []
@@ -228,7 +230,7 @@ metrics! {
     STORE_LIMIT_BYTES: Gauge "store_limit_bytes" ["kind", "name"]
         "Size limit of the store, a tenant's quota, or a queue or dead-letter queue in use.";
     STORE_FILL_RATIO: Gauge "store_fill_ratio" ["kind", "name"]
-        "Used share of the nearest limit: size, number of messages or disk space. 1 is full.";
+        "Used share of the nearest limit. Spools stop at 0.92 of the store; other kinds fill to 1.";
     STORE_FULL_IN: Gauge "store_full_in_seconds" ["kind", "name"]
         "Time until the limit is reached at the recent rate. Absent unless usage is growing.";
     STORE_MESSAGES: Gauge "store_messages" []

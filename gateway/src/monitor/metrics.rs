@@ -1,5 +1,6 @@
 //! The metrics of the process as a whole, and the text of `/metrics`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,9 +10,12 @@ use prometheus_client::metrics::counter::ConstCounter;
 use weida_engine::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
 
 use super::route_metrics::RouteMetrics;
-use super::{FillLevel, GatewayState};
+use super::{Alarm, FillLevel, GatewayState};
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::ProcessMetrics;
+
+/// The most subjects of one alarm code that have a series of their own.
+const MAX_SUBJECTS: usize = 20;
 
 impl GatewayState {
     /// Returns the scope of the process's metrics.
@@ -91,6 +95,15 @@ impl Collector for StateMetrics {
         for (result, count) in state.tracer.load().counts() {
             ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
         }
+        let mut alarms = metrics::ALARM.describe(&mut encoder)?;
+        for ((code, severity, subject), count) in alarm_series(&state.alarms()) {
+            let labels = [
+                ("code", code),
+                ("severity", severity),
+                ("subject", &*subject),
+            ];
+            alarms.encode_family(&labels)?.encode_gauge(&count)?;
+        }
         encode_fill_levels(&state.fill_levels(), &mut encoder)?;
         let membership = state.membership();
         membership.map_or(Ok(()), |membership| membership.encode(&mut encoder))
@@ -113,4 +126,38 @@ fn encode_fill_levels(levels: &[FillLevel], encoder: &mut DescriptorEncoder<'_>)
     })?;
     encode(metrics::STORE_FILL_RATIO, |level| Some(level.fill_ratio))?;
     encode(metrics::STORE_FULL_IN, |level| level.full_in_seconds)
+}
+
+/// Counts the alarms by code, severity and subject. Those of one code must be adjacent.
+fn alarm_series(alarms: &[Alarm]) -> BTreeMap<(&str, &str, String), i64> {
+    let mut series = BTreeMap::new();
+    let codes = alarms.chunk_by(|a, b| a.code == b.code);
+    for (index, alarm) in codes.flat_map(|alarms| alarms.iter().enumerate()) {
+        let subject = if index < MAX_SUBJECTS {
+            // The encoder does not escape label values, and a subject can be the path of a file.
+            alarm.subject.replace(['"', '\\', '\n'], "_")
+        } else {
+            "(others)".to_owned()
+        };
+        let labels = (alarm.code.as_str(), alarm.severity.as_str(), subject);
+        *series.entry(labels).or_default() += 1;
+    }
+    series
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitor::alarms::alarm;
+
+    #[test]
+    fn alarm_labels_are_bounded_and_valid() {
+        let stuck = |number| alarm("route_stuck", &format!("r{number}"), String::new());
+        let mut alarms = Vec::from_iter((0..100).map(stuck));
+        alarms.push(alarm("certificate_ends", "ca:\"a", String::new()));
+        let series = alarm_series(&alarms);
+        assert_eq!(series.len(), MAX_SUBJECTS + 2);
+        assert_eq!(series[&("route_stuck", "warning", "(others)".into())], 80);
+        assert_eq!(series[&("certificate_ends", "warning", "ca:_a".into())], 1);
+    }
 }

@@ -89,7 +89,7 @@ fn every_part_of_the_chart_renders() {
     for expected in [
         "kind: NetworkPolicy",
         "kind: ServiceMonitor",
-        "alert: WeidaGatewayBrokerDown",
+        "alert: WeidaGatewayAlarm",
         "secretName: passwords",
         "storageClassName: fast",
     ] {
