@@ -402,6 +402,11 @@ impl RouteHandle {
         fan_out.map_or_else(Vec::new, |fan_out| fan_out.topic_drops())
     }
 
+    /// Returns the key of the weida subscriber that last missed a copy, if it is known.
+    pub(crate) fn slow_subscriber(&self) -> Option<String> {
+        self.fan_out.get()?.upgrade()?.slow_subscriber()
+    }
+
     /// See [`Upstream::set_demand`].
     pub(crate) fn set_demand(&self, filters: &[Filter]) -> Result<(), Refusal> {
         let upstream = self.upstream.get().and_then(Weak::upgrade);

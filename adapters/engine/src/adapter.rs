@@ -24,6 +24,7 @@ mod demand;
 mod drain;
 mod erased;
 pub mod import;
+mod incidents;
 pub mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
@@ -49,7 +50,7 @@ pub use self::caps::{
     Support, TextTemplate,
 };
 pub use self::component::{
-    ClientSession, Component, ComponentError, Incident, PreparedReload, Reload, ReloadPlan, Task,
+    ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Task,
 };
 pub use self::context::{ComponentContext, InheritedSocket, Process, SocketPool};
 pub use self::demand::{FanOut, TopicDrops, Upstream};
@@ -57,6 +58,7 @@ pub use self::drain::DrainPhases;
 pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
 };
+pub use self::incidents::{IdConflicts, Incident, SlowSubscriber};
 pub use self::peers::{DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteInfo};
 pub use self::queues::{
     QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,

@@ -170,6 +170,8 @@ pub(crate) struct Shared {
     /// The configuration whose source misses messages while it is disconnected.
     volatile_epoch: Option<u64>,
     gaps: Option<Gaps>,
+    /// The configuration whose source has created its queue again, and its report.
+    recreated: Option<(u64, Reason)>,
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
     sources: Vec<Option<Waker>>,
@@ -247,6 +249,7 @@ impl Engine {
                 source_state: (ConnectionState::Connected, now),
                 volatile_epoch: None,
                 gaps: None,
+                recreated: None,
                 is_paused_for_reload: false,
                 sources: Vec::new(),
                 sink: None,
@@ -539,15 +542,27 @@ impl Engine {
         self.lock().gaps.clone()
     }
 
-    /// Returns whether any problem of the route needs an operator, even if [`status`](Self::status)
-    /// shows another one.
+    /// Returns the source's [report](SourceHandle::set_recreated) that it has created its queue
+    /// again.
     #[must_use]
-    pub fn is_degraded(&self, now: Instant) -> bool {
+    pub fn recreated_source(&self) -> Option<Reason> {
         let shared = self.lock();
+        let (epoch, reason) = shared.recreated.as_ref()?;
+        (*epoch == shared.core.epoch()).then(|| reason.clone())
+    }
+
+    /// Returns the error with which the route is failing or broken, even if
+    /// [`status`](Self::status) shows another problem.
+    #[must_use]
+    pub fn failure(&self, now: Instant) -> Option<Reason> {
+        let shared = self.lock();
+        if shared.core.is_paused() {
+            return None;
+        }
         let problems = shared.core.problems(&shared.source_state, now);
         let needs_operator =
             |problem: &Status| matches!(problem.state, RouteState::Failing | RouteState::Broken);
-        !shared.core.is_paused() && problems.iter().any(needs_operator)
+        problems.into_iter().find(needs_operator)?.reason
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

@@ -206,7 +206,8 @@ impl Sites {
             code: "site_key_shared",
             subject: self.name(&key).into(),
             message: "two running gateways have this site's key, and only one of them gets its \
-                      commands; give each a key and a `[[peer]]` entry of its own",
+                      commands"
+                .into(),
             count: since.elapsed().as_secs() + 1,
         });
         incidents.collect()

@@ -6,7 +6,7 @@ mod routes;
 mod table;
 mod timers;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
@@ -110,24 +110,17 @@ impl Alarms {
         let refused = refused.unwrap_or_default() as u64;
         let refused = self.counts.sample("store_full", "store", refused, now);
         current.extend(state.store_full_alarms(refused.is_some()));
+        let mut incidents = Vec::new();
         for route in state.routes().iter() {
+            incidents.push(routes::missed_copies(route, state));
             current.extend(routes::failure(route, now));
             current.extend(routes::waits(route, now));
             current.extend(routes::losses(route, &mut self.counts, now));
         }
         for component in state.components().iter() {
-            for Incident {
-                code,
-                subject,
-                message,
-                count,
-            } in component.handle.incidents()
-            {
-                if self.counts.sample(code, &subject, count, now).is_some() {
-                    current.push(alarm(code, &subject, message.into()));
-                }
-            }
+            incidents.extend(component.handle.incidents());
         }
+        current.extend(self.recent_incidents(incidents, now));
         // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
         // would report a jump.
         current.extend(self.clock_step(Instant::now(), SystemTime::now()));
@@ -138,6 +131,22 @@ impl Alarms {
             self.slowest.name_in(alarm, state, now);
         }
         self.update(state, current);
+    }
+
+    fn recent_incidents(&mut self, incidents: Vec<Incident>, now: Instant) -> Vec<Alarm> {
+        // A route, a listener and a broker can have the same name.
+        let mut merged = BTreeMap::new();
+        for incident in incidents.into_iter().filter(|incident| incident.count > 0) {
+            let entry = merged.entry((incident.code, incident.subject));
+            entry.or_insert((0, incident.message)).0 += incident.count;
+        }
+        let mut alarms = Vec::new();
+        for ((code, subject), (count, message)) in merged {
+            if self.counts.sample(code, &subject, count, now).is_some() {
+                alarms.push(alarm(code, &subject, message.into_owned()));
+            }
+        }
+        alarms
     }
 
     fn clock_step(&mut self, now: Instant, wall: SystemTime) -> Option<Alarm> {
@@ -345,6 +354,9 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             && is_recent("source_gap", gaps.found_at, now)
         {
             current.push(alarm("source_gap", name, gaps.reason.into_owned()));
+        }
+        if let Some(reason) = route.engine().recreated_source() {
+            current.push(alarm("source_recreated", name, reason.into_owned()));
         }
         if let Some(denial) = route.engine().denial() {
             let message = format!("{denial}, so messages wait in the spool");

@@ -33,7 +33,7 @@ use self::log::Log;
 pub(crate) use self::overflow::Overflow;
 use self::producers::ProducerTable;
 pub use self::subscriptions::SubscriptionInfo;
-pub(crate) use self::subscriptions::{Changes, subscription_path};
+pub(crate) use self::subscriptions::{Changes, RegisterError, subscription_path};
 use crate::codec::Codec;
 use crate::store::{IndexEntry, ProducerRecord};
 

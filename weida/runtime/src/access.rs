@@ -21,6 +21,8 @@ use crate::socket::canonical;
 /// Maximum number of subscriptions of a restricted connection.
 const RESTRICTED_SUBSCRIPTIONS: usize = 16;
 
+pub(crate) const LISTENER_FULL: &str = "the listener has too many connections or handshakes";
+
 /// The application's rules for the QUIC peers of a [`Listener`](crate::Listener). No method may
 /// block.
 pub trait AccessPolicy: Send + Sync + 'static {
@@ -40,6 +42,9 @@ pub trait AccessPolicy: Send + Sync + 'static {
 
     /// Reports an operation at a path that is not visible, if no endpoint gets to see it.
     fn on_denied(&self, denied: &DeniedAccess<'_>);
+
+    /// Reports that a peer was refused or disconnected at a limit, with a description for operators.
+    fn on_limit(&self, _description: &'static str) {}
 }
 
 /// An operation at a path that is hidden from the peer.
@@ -158,6 +163,8 @@ impl AcceptedConnection {
         } else if try_increment(&binding.permitted, binding.max_permitted) {
             quic_config::unrestrict(quic, &binding.limits, state.is_busy);
         } else {
+            drop(state);
+            self.report_limit(LISTENER_FULL);
             return self.close(codes::LIMIT_EXCEEDED, "too many connections");
         }
         state.is_permitted = is_permitted;
@@ -166,6 +173,10 @@ impl AcceptedConnection {
     /// Closes the connection with one of the [`codes`] and a reason phrase.
     pub fn close(&self, code: u64, reason: &str) {
         self.0.quic.close(varint(code), reason.as_bytes());
+    }
+
+    pub(crate) fn report_limit(&self, description: &'static str) {
+        self.0.binding.policy.on_limit(description);
     }
 
     pub(crate) fn is_closed_locally(&self) -> bool {

@@ -24,7 +24,7 @@ use weida_engine::{Backoff, ConnectionState};
 
 pub(crate) use self::reply_publisher::ReplyPublisher;
 pub(crate) use self::sink::ExchangePublisher;
-pub(crate) use self::source::QueueConsumer;
+pub(crate) use self::source::{HistoryRow, QueueConsumer};
 use crate::amqp091::{ClientError, Connection, ConnectionSnapshot};
 
 /// Longest delay before a failed channel is opened again.

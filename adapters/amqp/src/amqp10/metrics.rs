@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use weida_engine::adapter::{IdConflicts, SlowSubscriber};
 use weida_engine::metrics::{
     self as general, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp,
 };
@@ -72,6 +73,8 @@ pub struct ListenerMetrics {
     pub returned: Counter,
     /// Fan-out copies that were dropped because a receiver was too slow.
     pub copies_dropped: Counter,
+    pub(crate) slow_subscriber: SlowSubscriber,
+    pub(crate) id_conflicts: IdConflicts,
     /// Replies that could not be delivered to their requester.
     pub reply_undeliverable: Counter,
     /// Replies that matched no pending request.
@@ -101,6 +104,8 @@ impl ListenerMetrics {
             sent: scope.counter(&metrics::SENT),
             released: scope.counter(&metrics::RELEASED),
             returned: scope.counter(&metrics::RETURNED),
+            slow_subscriber: SlowSubscriber::default(),
+            id_conflicts: IdConflicts::default(),
             copies_dropped: scope.counter(&metrics::COPIES_DROPPED),
             reply_undeliverable: scope.counter(&metrics::REPLY_UNDELIVERABLE),
             reply_orphan: scope.counter(&metrics::REPLY_ORPHAN),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use super::incidents::Incident;
 use super::{Adapter, ComponentContext, ComponentSpec};
 use crate::config::Bind;
 use crate::{BoxFuture, RouteId};
@@ -284,19 +285,6 @@ impl fmt::Display for ComponentError {
         f.write_str(&self.message)?;
         self.help.iter().try_for_each(|help| write!(f, "; {help}"))
     }
-}
-
-/// A kind of event that raises an alarm. The alarm clears ten minutes after `count` last changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Incident {
-    /// The alarm's code, such as `subscriber_queue_full`.
-    pub code: &'static str,
-    /// The name of the listener or broker.
-    pub subject: Arc<str>,
-    /// A description of the event and a suggested fix.
-    pub message: &'static str,
-    /// The number of occurrences so far.
-    pub count: u64,
 }
 
 /// A client's session, as the admin API shows it.

@@ -14,6 +14,11 @@ pub trait FanOut: Send + Sync + fmt::Debug {
 
     /// Returns the number of per-subscriber copies that were dropped, by topic.
     fn topic_drops(&self) -> Vec<TopicDrops>;
+
+    /// Returns the key of the subscriber that last missed a copy, if it is known.
+    fn slow_subscriber(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A remote publisher to which a source subscribes.

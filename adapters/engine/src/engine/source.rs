@@ -336,6 +336,16 @@ impl SourceHandle {
         }
     }
 
+    /// Reports that the source has created a deleted queue again, which messages may no longer reach.
+    /// This raises an alarm until the source passes `None`.
+    pub fn set_recreated(&self, reason: Option<Reason>) {
+        let mut shared = self.ends.engine().lock();
+        let epoch = self.ends.epoch();
+        if epoch >= shared.core.epoch() {
+            shared.recreated = reason.map(|reason| (epoch, reason));
+        }
+    }
+
     /// Reports how many messages the source has that its consumers have not acknowledged.
     pub fn set_lag(&self, messages: u64) {
         let mut shared = self.ends.engine().lock();

@@ -225,11 +225,12 @@ impl Component<MqttBroker> for MqttClient {
             code: "shared_session_stalled",
             subject: Arc::clone(&self.name),
             message: "several routes read one MQTT session, and all of them wait because one can \
-                      neither deliver nor spool; bring its destination back, or make room in the \
-                      store",
+                      neither deliver nor spool"
+                .into(),
             count: duration.as_secs() + 1,
         });
-        incident.into_iter().collect()
+        let conflicts = self.metrics().id_conflicts.incident(Arc::clone(&self.name));
+        incident.into_iter().chain([conflicts]).collect()
     }
 }
 

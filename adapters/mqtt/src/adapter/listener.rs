@@ -242,13 +242,17 @@ impl Component<MqttListener> for MqttServer {
 
     fn incidents(&self) -> Vec<Incident> {
         let listeners = self.metrics().into_iter();
-        let incidents = listeners.map(|(listener, metrics)| Incident {
-            code: "subscriber_queue_full",
-            subject: listener,
-            message: "an MQTT subscriber missed messages because its queue was full; see \
-                      mqtt.queue_bytes and mqtt.queue_messages, \
-                      or `store.max_bytes` if the store is over 70% full",
-            count: metrics.queue_overflows(),
+        let incidents = listeners.flat_map(|(listener, metrics)| {
+            let overflows = metrics.queue_overflows();
+            let missed = overflows + metrics.qos0_dropped.get();
+            let name = metrics.slow_subscriber.name();
+            let mut slow =
+                Incident::slow_subscriber(Arc::clone(&listener), name.as_deref(), missed);
+            if overflows > 0 {
+                slow.message += "; see `mqtt.queue_bytes` and `mqtt.queue_messages`, or \
+                                 `store.max_bytes` if the store is over 70% full";
+            }
+            [slow, metrics.id_conflicts.incident(listener)]
         });
         incidents.collect()
     }

@@ -299,6 +299,22 @@ impl<D: Dial> BrokerConnection<D> {
         close_reason.disconnect().with_retry(retry)
     }
 
+    /// Records a close without a reason, which is all that MQTT 3.1.1 shows of a takeover.
+    fn suspect_takeover(&self) {
+        let id = self.client_id.as_str();
+        self.session.metrics.id_conflicts.record(id, || {
+            format!(
+                "the broker keeps closing the connection, probably because another client has the \
+                 client ID {id:?} (`mqtt.client_id`); the broker's log has the reason"
+            )
+        });
+    }
+
+    fn rule_out_takeover(&self) {
+        let id = self.client_id.as_str();
+        self.session.metrics.id_conflicts.forget(id);
+    }
+
     fn redirected(&mut self, close_reason: &CloseReason, from: &BrokerUrl) -> Retry {
         if !self.session.broker.mqtt().follow_redirect {
             return Retry::Slow;
@@ -472,6 +488,12 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         negotiation.disconnected(dialect, &close_reason, duration, progress.received_bytes());
         let is_interrupted =
             self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
+        if is_interrupted && !made_progress {
+            // The route is finding out whether a message ends the connection.
+            self.rule_out_takeover();
+        } else if close_reason.kind == DisconnectKind::Lost {
+            self.suspect_takeover();
+        }
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
         let reason = format!("{disconnect} ({})", open.url).into();
         self.session.disconnected(
@@ -489,6 +511,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        if disconnect.kind == DisconnectKind::Unreachable {
+            self.rule_out_takeover();
+        }
         // Applied only now, or the pool would attribute the failed attempt to the redirect target.
         if let Some((url, is_permanent)) = self.history.redirect.take() {
             self.pool.redirect(url, is_permanent);

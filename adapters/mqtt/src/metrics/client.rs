@@ -6,11 +6,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_engine::ComponentContext;
+use weida_engine::adapter::IdConflicts;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::metrics::{MetricsScope, label};
 
 use crate::codec::ReasonCode;
 use crate::metrics::{self, Counter, Traffic};
+
+/// Two gateways that displace each other both wait for up to 30 s before they reconnect.
+const MAX_TAKEOVER_GAP: Duration = Duration::from_secs(75);
 
 /// The counters of all connections to one broker. It dereferences to their [`Traffic`].
 #[derive(Debug)]
@@ -27,6 +31,8 @@ pub struct BrokerMetrics {
     pub retained_known: Counter,
     /// Acknowledgements that matched no message.
     pub unmatched_acks: Counter,
+    /// The connections that ended as they do in a takeover.
+    pub(crate) id_conflicts: IdConflicts,
     /// When a session with several readers stalled. The stalled connections keep it alive.
     shared_stall: Mutex<Weak<Instant>>,
 }
@@ -41,6 +47,7 @@ impl BrokerMetrics {
             echoes: Counter::new(&scope, &metrics::ECHOES, &[]),
             retained_known: Counter::new(&scope, &metrics::RETAINED_KNOWN, &[]),
             unmatched_acks: Counter::new(&scope, &metrics::UNMATCHED_ACKS, &[]),
+            id_conflicts: IdConflicts::new(MAX_TAKEOVER_GAP),
             shared_stall: Mutex::default(),
             scope,
         }

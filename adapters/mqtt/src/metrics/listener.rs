@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use weida_engine::adapter::{IdConflicts, SlowSubscriber};
 use weida_engine::metrics::{self as general, Histogram, MetricsScope};
 
 use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause, Traffic};
@@ -30,6 +31,8 @@ pub struct ListenerMetrics {
     traffic: Traffic,
     /// SUBACK counters by reason code, each created on first use.
     subacks: Mutex<BTreeMap<u8, Counter>>,
+    pub(crate) slow_subscriber: SlowSubscriber,
+    pub(crate) id_conflicts: IdConflicts,
     /// Sessions with a connection.
     pub sessions: Gauge,
     /// The value of `sessions` again, exported as `mqtt_sessions`.
@@ -89,6 +92,8 @@ impl ListenerMetrics {
             scope: Arc::downgrade(scope),
             traffic: Traffic::new(scope),
             subacks: Mutex::default(),
+            slow_subscriber: SlowSubscriber::default(),
+            id_conflicts: IdConflicts::default(),
             sessions: gauge(&general::LISTENER_SESSIONS),
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
             sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),

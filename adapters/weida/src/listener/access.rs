@@ -20,7 +20,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
 use weida_engine::access::auth::{
-    Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, Permit, Revocation, Security,
+    Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, LimitReached, Permit, Revocation,
+    Security,
 };
 use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
@@ -223,6 +224,11 @@ impl AccessPolicy for ListenerAccess {
         path == link::PATH
             || self.acl.is_visible(peer, path)
             || self.query_path.as_deref() == Some(path)
+    }
+
+    fn on_limit(&self, description: &'static str) {
+        self.admission
+            .record_refusal(LimitReached::Fixed(description));
     }
 
     fn on_denied(&self, denied: &DeniedAccess<'_>) {

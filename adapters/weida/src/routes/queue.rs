@@ -410,14 +410,21 @@ impl ActiveQueues {
             .queues
             .values()
             .filter_map(|active| active.lease.upgrade());
+        let refusals = leases.clone().map(|lease| Incident {
+            code: "limit_reached",
+            subject: Arc::clone(&lease.store.path),
+            message: "durable subscriptions are refused: `to.max_subscriptions` is reached".into(),
+            count: lease.queue.counters().refused_subscriptions.load(Relaxed),
+        });
         let incidents = leases.map(|lease| Incident {
             code: "subscription_full",
             subject: Arc::clone(&lease.store.path),
             message: "a durable subscription is full and has no active consumer, so its oldest \
-                      messages become dead letters; see `weida-gateway queues list`",
+                      messages become dead letters"
+                .into(),
             count: lease.queue.counters().overflowed.load(Relaxed),
         });
-        incidents.collect()
+        incidents.chain(refusals).collect()
     }
 
     pub(crate) fn refresh_metrics(&self) {

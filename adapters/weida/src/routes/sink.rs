@@ -110,6 +110,10 @@ impl FanOut for Publishers {
             || self.gateways.has_filters()
     }
 
+    fn slow_subscriber(&self) -> Option<String> {
+        self.gateways.slow_subscriber().map(|key| key.to_string())
+    }
+
     fn topic_drops(&self) -> Vec<TopicDrops> {
         let topics = self.plain.iter().flat_map(|publisher| publisher.drops());
         let topics = topics.map(|drops| TopicDrops {

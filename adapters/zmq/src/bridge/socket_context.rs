@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_engine::access::auth::Identity;
-use weida_engine::adapter::ComponentContext;
+use weida_engine::access::auth::{Identity, LimitReached};
 use weida_engine::adapter::clients::{Activity, ClientRegistration};
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
+use weida_engine::adapter::{ComponentContext, IdConflicts, Incident};
 use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
@@ -69,6 +69,7 @@ pub(crate) struct SocketContext {
     /// The ZeroMQ context, which owns the socket's connection tasks.
     pub(super) zmq_context: Context,
     pub(super) peers: Mutex<HashMap<u64, PeerEntry>>,
+    id_conflicts: IdConflicts,
     /// Locked before the socket's state.
     pub(super) routing_ids: Mutex<RoutingIdOwners>,
     /// A monitor that is created before the socket binds or connects, so that
@@ -131,6 +132,7 @@ impl SocketContext {
             reloaded: Notify::new(),
             zmq_context: context,
             peers: Mutex::default(),
+            id_conflicts: IdConflicts::default(),
             routing_ids: Mutex::default(),
         })
     }
@@ -321,6 +323,25 @@ impl SocketContext {
         let _: Result<bool, _> = core.refuse_with_backoff(key, reason.as_str(), Instant::now());
     }
 
+    pub(super) fn incidents(&self) -> Vec<Incident> {
+        let socket: Arc<str> = (*self.config.name).into();
+        let mut incidents = vec![self.id_conflicts.incident(Arc::clone(&socket))];
+        let missed = self.core().counters.dropped_hwm;
+        if missed > 0
+            && matches!(
+                self.config.pattern,
+                SocketPattern::Pub | SocketPattern::XPub
+            )
+        {
+            let peers = self.core().peers().into_iter();
+            let slow = peers.filter(|peer| peer.traffic.dropped_hwm > 0);
+            let slowest = slow.max_by_key(|peer| (peer.send_queue, peer.traffic.dropped_hwm));
+            let name = slowest.and_then(|peer| Some(peer.info.remote_address?.to_string()));
+            incidents.push(Incident::slow_subscriber(socket, name.as_deref(), missed));
+        }
+        incidents
+    }
+
     /// Counts and logs a rejection, and records it for the admin API.
     pub(super) fn record_rejection(
         &self,
@@ -335,6 +356,9 @@ impl SocketContext {
             RejectReason::Limit | RejectReason::UpstreamRefused => RefusedCause::Limit,
             RejectReason::OneAtATime => RefusedCause::Malformed,
         };
+        if matches!(reason, RejectReason::Limit) {
+            self.gate.admission.record_refusal(LimitReached::Filters);
+        }
         self.metrics.refused_peers(reason).inc();
         self.metrics.refused(op, cause).inc();
         let peer_session = self.peer_session(peer);
@@ -568,6 +592,8 @@ impl SocketContext {
             }
             // The library enforces its own subscription limit.
             EventKind::PEER_REFUSED if event.detail == "subscription limit" => {
+                let limit = LimitReached::Fixed("a peer has too many or too long subscriptions");
+                self.gate.admission.record_refusal(limit);
                 metrics.refused_peers(RejectReason::Limit).inc();
                 metrics
                     .refused(RefusedOp::Subscribe, RefusedCause::Limit)
@@ -577,6 +603,9 @@ impl SocketContext {
             EventKind::HANDSHAKE_FAILED_PROTOCOL if event.detail.starts_with("duplicate") => {
                 metrics.duplicate_ids.inc();
                 metrics.takeovers.inc();
+                if let Some((_, id)) = event.detail.split_once(": ") {
+                    self.id_conflicts.record(id, || event.detail.clone());
+                }
                 record_refusal(RefusedCause::ClientIdInUse);
             }
             EventKind::HANDSHAKE_FAILED_PROTOCOL

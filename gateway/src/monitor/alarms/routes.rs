@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_engine::adapter::Incident;
 use weida_engine::engine::CauseCounts;
 use weida_engine::metrics::RouteState;
 use weida_engine::{DropCause, Untrusted};
@@ -19,10 +20,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the alarm of a route that is failing or broken.
 pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
-    if !route.engine().is_degraded(now) {
-        return None;
-    }
-    let reason = route.state(now).1?;
+    let reason = route.engine().failure(now)?;
     Some(alarm("route_failing", route.name().as_str(), reason.into_owned()).with_remedy_for_cause())
 }
 
@@ -85,6 +83,18 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
         alarms.push(alarm("accounts_differ", name, message));
     }
     alarms
+}
+
+/// Returns the incident for the copies that the route's weida subscribers have missed.
+pub(super) fn missed_copies(route: &RouteHandle, state: &GatewayState) -> Incident {
+    let topics = route.topic_drops().into_iter();
+    let missed = topics.map(|topic| topic.subscriber_budget + topic.subscriber_queue);
+    let name = route.slow_subscriber().map(|key| {
+        let links = state.peers().links();
+        let site = links.sites.iter().find(|site| site.key == key);
+        site.map_or(key, |site| site.name.clone())
+    });
+    Incident::slow_subscriber(route.name().as_str().into(), name.as_deref(), missed.sum())
 }
 
 fn list(counts: &[(DropCause, u64)]) -> String {

@@ -163,6 +163,12 @@ const TABLE: &[AlarmKind] = &[
          tests it.",
     ),
     critical(
+        "source_recreated",
+        "The gateway has created a deleted source queue again, and no message has arrived there \
+         since.",
+        "Bind the queue to its exchanges again. The first message ends this alarm.",
+    ),
+    critical(
         "source_gap",
         "A source has [lost messages, its session or its \
          position](../guides/delivery.md#losses-at-the-source).",
@@ -189,6 +195,13 @@ const TABLE: &[AlarmKind] = &[
         "Report this bug with the output of `weida-gateway status --json`.",
     )
     .after(5 * 60),
+    warning(
+        "client_id_shared",
+        "Clients of a listener keep connecting with one ID, or a broker keeps closing the \
+         connection as if another client had ours.",
+        "Give each client its own ID. A copy of a gateway's `data_dir` has the same default ID.",
+    )
+    .lasting(90),
     warning(
         "site_key_shared",
         "Two running gateways have the key of one site.",

@@ -160,6 +160,7 @@ async fn absent_subscription_expires_with_its_messages() {
     let subscribe = || hub.try_consumer(new_peer(), "/events", Some("site"));
     subscribe().await.unwrap().close().await;
     assert!(matches!(subscribe().await, Err(Error::Rejected)));
+    wait_until(|| hub.gateway.has_alarm("limit_reached", "/events"));
     hub.push("/in", "1").await;
     hub.gateway.reload_with("'1h'", "'1s'");
     assert_eq!(hub.gateway.wait_for_log("QUE004")["messages"], 1);

@@ -1,6 +1,7 @@
 //! Serves the requests that register and delete durable subscriptions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -13,7 +14,7 @@ use weida_core::{Fingerprint, filter};
 
 use crate::codec::Codec;
 use crate::queue::Queue;
-use crate::state::{GroupId, subscription_path};
+use crate::state::{GroupId, RegisterError, subscription_path};
 
 const STORE_FAILED: &str = "the store is full or failing";
 
@@ -114,6 +115,9 @@ pub(super) async fn register<C: Codec>(
 ) -> Result<GroupId, String> {
     filter::validate(topics).map_err(|error| format!("the filter is not valid: {error}"))?;
     let registered = queue.update(|state, now| state.register(key, name, topics, now));
+    if matches!(registered, Err(RegisterError::PathFull)) {
+        queue.counters().refused_subscriptions.fetch_add(1, Relaxed);
+    }
     let (id, synced) = registered.map_err(|error| error.to_string())?;
     if let Some(synced) = synced {
         queue.subscriptions.send_replace(());

@@ -22,6 +22,8 @@ pub struct QueueCounters {
     pub expired: AtomicU64,
     /// Messages that full subscriptions without an active consumer have dead-lettered.
     pub overflowed: AtomicU64,
+    /// Durable subscriptions that were refused at `max_subscriptions`.
+    pub refused_subscriptions: AtomicU64,
 }
 
 impl<C: Codec> Queue<C> {

@@ -123,6 +123,9 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
             let code = if max < connection.limits().max_subscriptions {
                 codes::REJECTED
             } else {
+                if let Some(access) = connection.access() {
+                    access.report_limit("one connection has too many subscriptions");
+                }
                 codes::LIMIT_EXCEEDED
             };
             connection.close(

@@ -9,7 +9,7 @@ use weida_core::{PeerIdentity, codes};
 
 use super::binding::BindingInner;
 use super::limiter::{ConnectionPermit, HandshakePermit, Source};
-use crate::access::AcceptedConnection;
+use crate::access::{AcceptedConnection, LISTENER_FULL};
 use crate::connection::{Connection, PeerAuth, PendingHello, hello};
 use crate::dispatch::ServedConnection;
 use crate::link::{Link, varint};
@@ -88,11 +88,18 @@ impl BindingInner {
                 binding = %self.local_addr,
                 "connection refused: connection or handshake limit reached"
             );
-            self.stats.lock().refused_at_limit += 1;
+            self.count_refusal(LISTENER_FULL);
             incoming.refuse();
             return None;
         };
         Some((incoming, permit, handshake_permit))
+    }
+
+    fn count_refusal(&self, limit: &'static str) {
+        self.stats.lock().refused_at_limit += 1;
+        if let Some(access) = &self.access {
+            access.policy.on_limit(limit);
+        }
     }
 
     /// Returns the number of closed connections that quinn still keeps.
@@ -178,7 +185,7 @@ async fn serve(
         Some(key) => {
             let max = shared.config.max_connections_per_peer;
             let Some(acquired) = binding.limiter.admit_peer(key, max) else {
-                binding.stats.lock().refused_at_limit += 1;
+                binding.count_refusal("one key has too many connections");
                 let reason = format!("more than {max} connections from one peer");
                 quic.close(varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
                 return;

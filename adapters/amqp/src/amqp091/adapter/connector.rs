@@ -12,7 +12,7 @@ use crate::amqp091::client::Pace;
 use crate::amqp091::client::managed::{CLOSE_TIMEOUT, ConnectionSnapshot, ManagedConnection};
 use crate::amqp091::config::Broker;
 use crate::amqp091::endpoints::{ExchangeSink, QueueSource};
-use crate::amqp091::routes::{ExchangePublisher, QueueConsumer, ReplyPublisher};
+use crate::amqp091::routes::{ExchangePublisher, HistoryRow, QueueConsumer, ReplyPublisher};
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
 use crate::stream::PositionStore;
@@ -59,7 +59,7 @@ impl ConnectorConfig {
 /// deliveries behind it, and can end the connection.
 pub struct Connector {
     connections: Vec<ManagedConnection>,
-    sources: Vec<(QueueConsumer, PositionStore, ManagedConnection)>,
+    sources: Vec<(QueueConsumer, PositionStore, HistoryRow, ManagedConnection)>,
     sinks: Vec<ExchangePublisher>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
@@ -104,12 +104,13 @@ impl Connector {
             let state = consuming.subscribe();
             let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
+            let history = HistoryRow::new(cx, &source.route.id, &broker, &source.queue);
             let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
             let slow = ManagedConnection {
                 pace: Pace::Slow,
                 ..new_connection("reads large messages")
             };
-            sources.push((source, positions, slow));
+            sources.push((source, positions, history, slow));
         }
         for sink in config.sinks {
             let dedicated_connection =
@@ -171,8 +172,8 @@ impl Connector {
             connection_tasks.spawn(async move { connection.run(status, &stop).await });
         }
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
-        for (source, positions, slow) in sources {
-            routes.spawn(source.run(positions, slow, routes.token().clone(), drain));
+        for (source, positions, history, slow) in sources {
+            routes.spawn(source.run(positions, history, slow, routes.token().clone(), drain));
         }
         for sink in sinks {
             routes.spawn(sink.run(routes.token().clone(), drain));

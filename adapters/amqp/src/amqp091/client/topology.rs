@@ -257,6 +257,23 @@ impl Topology {
         with_response_timeout(&connection.progress, declared.declare_missing(connection)).await
     }
 
+    pub(crate) fn has_bindings(&self) -> bool {
+        self.declared().is_some_and(|all| !all.bindings.is_empty())
+    }
+
+    /// Returns whether [`prepare_queue`](Self::prepare_queue) would create the queue `name`.
+    pub(crate) async fn would_create(
+        &self,
+        connection: &Connection,
+        name: &str,
+    ) -> Result<bool, ClientError> {
+        if !matches!(self, Self::Declare(_)) || self.queue(name).is_none() {
+            return Ok(false);
+        }
+        let queue = BrokerObject::Queue(name);
+        with_response_timeout(&connection.progress, queue.is_missing(connection)).await
+    }
+
     /// Asks the broker whether the exchange of the first binding ignores binding keys. Returns
     /// `false` if the broker does not tell, as to a user who may not configure the exchange.
     pub(crate) async fn ignores_binding_keys(

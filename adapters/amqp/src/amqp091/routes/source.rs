@@ -8,6 +8,7 @@
 //! [`Pace::Slow`], until such messages have stopped.
 
 mod acks;
+mod history;
 mod prefetch;
 mod session;
 
@@ -27,6 +28,8 @@ use weida_engine::{
     SessionRef, SourceHandle, Topic, Untrusted,
 };
 
+pub(crate) use self::history::HistoryRow;
+use self::history::QueueHistory;
 use self::prefetch::Prefetch;
 use self::session::{ConsumeSession, SessionEnd};
 use super::headers::{PropertyMapper, cc_keys};
@@ -69,6 +72,7 @@ pub(crate) struct QueueConsumer {
     has_created_queue: bool,
     /// Whether the route's own queue has existed. `None` before the first connection.
     had_own_queue: Option<bool>,
+    history: watch::Sender<QueueHistory>,
     /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
     needs_slow_pace: bool,
     /// Whether the channel holds a message that is [too large to read](crate::unread).
@@ -110,6 +114,7 @@ impl QueueConsumer {
             missing_since: None,
             has_created_queue: false,
             had_own_queue: None,
+            history: watch::Sender::default(),
             needs_slow_pace: false,
             holds_unread: Arc::default(),
             has_checked_exchange: false,
@@ -121,14 +126,30 @@ impl QueueConsumer {
     pub(crate) async fn run(
         mut self,
         positions: PositionStore,
+        mut history: HistoryRow,
         slow: ManagedConnection,
         stop: CancellationToken,
         drain: Duration,
     ) {
         let recorder = positions.recorder().clone();
         let writer = positions.restore(&mut self.position).await;
+        let restored = history.load().await;
+        self.set_history(restored);
+        let saving = history.save_changes(self.history.subscribe());
         let consuming = Box::pin(self.keep_consuming(recorder, slow, stop, drain));
-        tokio::join!(consuming, writer.run());
+        tokio::join!(consuming, writer.run(), saving);
+    }
+
+    fn set_history(&self, history: QueueHistory) {
+        self.history.send_replace(history);
+        let reason = (history == QueueHistory::Recreated).then(|| {
+            let queue = &self.config.queue;
+            format!(
+                "queue {queue:?} was deleted with its messages and bindings; the gateway has \
+                 created it again, but nothing has arrived since"
+            )
+        });
+        self.handle.set_recreated(reason.map(Into::into));
     }
 
     async fn keep_consuming(
@@ -328,15 +349,27 @@ impl QueueConsumer {
         let is_overdue = self
             .missing_since
             .is_some_and(|since| since.elapsed() >= REDECLARE_DELAY);
+        let is_temporary = |queue: &Queue| queue.auto_delete || queue.exclusive;
+        let declared = config.topology.queue(&config.queue);
+        let is_lasting = !config.queue.is_empty() && !declared.is_some_and(is_temporary);
         // A queue that the route binds would miss messages during the delay.
         if self.found_in_generation != generation
             || self.has_created_queue
             || is_overdue
             || config.topology.needs_watching()
         {
-            let is_created = config.topology.declare_missing(connection).await?;
+            let mut is_created = config.topology.declare_missing(connection).await?;
             self.has_created_queue |= is_created;
-            if is_created && self.had_own_queue == Some(true) {
+            let has_existed = is_lasting && *self.history.borrow() != QueueHistory::NeverSeen;
+            if has_existed && !is_created {
+                is_created = config
+                    .topology
+                    .would_create(connection, &config.queue)
+                    .await?;
+            }
+            if is_created && has_existed && !config.topology.has_bindings() {
+                self.set_history(QueueHistory::Recreated);
+            } else if is_created && (has_existed || self.had_own_queue == Some(true)) {
                 let reason = format!(
                     "queue {:?} was gone, and with it its messages",
                     config.queue
@@ -355,9 +388,11 @@ impl QueueConsumer {
         channel
             .set_prefetch(self.prefetch_at(connection.pace()))
             .await?;
-        let is_temporary = |queue: &Queue| queue.auto_delete || queue.exclusive;
-        let declared = config.topology.queue(&config.queue);
-        connection.add_consumer(!config.queue.is_empty() && !declared.is_some_and(is_temporary));
+        connection.add_consumer(is_lasting);
+        // A reload may have given the route the bindings that the queue lacked.
+        if *self.history.borrow() == QueueHistory::NeverSeen || config.topology.has_bindings() {
+            self.set_history(QueueHistory::Existed);
+        }
         info!(route = %config.route.name, %queue, "source ready");
         Ok((channel, queue))
     }
@@ -423,6 +458,9 @@ impl QueueConsumer {
         body: Option<Body>,
         now: Instant,
     ) {
+        if *self.history.borrow() == QueueHistory::Recreated {
+            self.set_history(QueueHistory::Existed);
+        }
         let bound = bound_key(&self.config, message);
         let topic = bound.as_deref().unwrap_or(&message.routing_key);
         if self.last_topic.as_str() != topic {

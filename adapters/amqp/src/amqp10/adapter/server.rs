@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 use weida_engine::ComponentContext;
 use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::ComponentError;
+use weida_engine::adapter::{ComponentError, Incident};
 use weida_engine::config::Limits;
 use weida_net::ServerTls;
 use weida_net::accept::SessionCounter;
@@ -36,6 +36,19 @@ pub struct Server {
 pub struct AccessHandle(Weak<ListenerShared>);
 
 impl AccessHandle {
+    pub(crate) fn incidents(&self, listener: &Arc<str>) -> Vec<Incident> {
+        let Some(shared) = self.0.upgrade() else {
+            return Vec::new();
+        };
+        let metrics = &shared.metrics;
+        let name = metrics.slow_subscriber.name();
+        let missed = metrics.copies_dropped.get();
+        vec![
+            Incident::slow_subscriber(Arc::clone(listener), name.as_deref(), missed),
+            metrics.id_conflicts.incident(Arc::clone(listener)),
+        ]
+    }
+
     /// Applies new rules and limits. Each connection detaches the links that it may no longer use.
     pub fn reload(&self, acl: Vec<AclRule>, limits: &Limits) {
         let Some(shared) = self.0.upgrade() else {

@@ -354,6 +354,7 @@ fn authorize_receiver(
         outgoing: Arc::clone(outgoing),
         topics: SubjectFilter {
             requested: topics,
+            subscriber: format!("{}, link {:.64}", identity.principal(), attach.name).into(),
             permissions: identity.permissions.clone(),
         },
         is_subscriber: outgoing.is_queue() && asks_for_topic(source),

@@ -63,6 +63,8 @@ pub(super) struct Driver<S> {
     /// The identity from the client's TLS certificate, if the listener accepts that as a login.
     tls_identity: Option<Identity>,
     identity: Option<ClientIdentity>,
+    /// Whether another connection has taken over one of the links.
+    was_displaced: bool,
     /// The container ID, which the client chooses.
     container_id: Option<Box<str>>,
     permit: Arc<Permit>,
@@ -145,6 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             input: ReadBuffer::new(),
             connection: Connection::new(limits, Instant::now()),
             identity: None,
+            was_displaced: false,
             tls_identity,
             container_id: None,
             permit: Arc::new(permit),

@@ -49,9 +49,18 @@ pub enum LimitReached {
          `limits.max_retained_bytes`)"
     )]
     Retained,
+    /// The subscriptions of one client or of all.
+    #[error(
+        "there are too many subscriptions (raise `limits.max_filters_per_session` or \
+         `limits.max_filters_total`)"
+    )]
+    Filters,
     /// Another limit, with its key.
     #[error("`{0}` is reached (raise it)")]
     Key(&'static str),
+    /// A limit without a key, with a description.
+    #[error("{0} (this limit is fixed)")]
+    Fixed(&'static str),
 }
 
 #[cfg(test)]

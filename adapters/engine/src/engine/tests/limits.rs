@@ -123,9 +123,9 @@ async fn outage_does_not_hide_a_failure() {
     route.sink.set_state(disconnected());
     sleep(SECOND * 600).await;
     assert_eq!(route.state(), RouteState::Retrying);
-    assert!(route.engine.is_degraded(Instant::now()));
+    assert!(route.engine.failure(Instant::now()).is_some());
     route.sink.set_state(ConnectionState::Connected);
-    assert!(!route.engine.is_degraded(Instant::now()));
+    assert!(route.engine.failure(Instant::now()).is_none());
 }
 
 /// Splits each message into 1,000 parts, and rejects all but the last.

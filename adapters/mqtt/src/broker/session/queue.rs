@@ -24,7 +24,7 @@ pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
 use self::lazy_deque::LazyDeque;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::queue_reservation::QueueReservation;
-use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
+use super::{InFlightCopy, JournalToken, MessageCopy, Persister, TableKey};
 use crate::broker::quota::Quota;
 use crate::codec::{QoS, Version};
 use crate::config::{QueueFull, QueueLimits};
@@ -97,6 +97,8 @@ pub(crate) struct PullLimits {
 pub(crate) struct OutboundQueue {
     limits: QueueLimits,
     metrics: Arc<ListenerMetrics>,
+    /// The session, for the alarm about a full queue.
+    owner: Option<TableKey>,
     persister: Persister,
     qos0: LazyDeque<MessageCopy>,
     qos0_bytes: usize,
@@ -163,6 +165,7 @@ impl OutboundQueue {
             reservation,
             metrics,
             persister,
+            owner: None,
             qos0: LazyDeque::default(),
             qos0_bytes: 0,
             unsent: Backlog::new(limits.cache),
@@ -193,6 +196,23 @@ impl OutboundQueue {
     pub(super) fn with_store_quota(mut self, quota: Option<Arc<Quota>>) -> Self {
         self.store_quota = quota;
         self
+    }
+
+    pub(super) fn with_owner(mut self, owner: TableKey) -> Self {
+        self.owner = Some(owner);
+        self
+    }
+
+    fn record_full(&self) {
+        if let Some(owner) = &self.owner {
+            let client_id = &owner.session().client_id;
+            self.metrics.slow_subscriber.record(client_id);
+        }
+    }
+
+    fn count_overflow(&self, policy: QueueFull) {
+        self.record_full();
+        self.metrics.queue_dropped(policy).add(1);
     }
 
     /// Returns whether the tenant's quota forbids another copy. A client that makes progress is
@@ -286,6 +306,7 @@ impl OutboundQueue {
                 break payload_reservation;
             }
             if !self.drop_oldest_qos0() {
+                self.record_full();
                 self.metrics.qos0_dropped.add(1);
                 return EnqueueResult::Dropped;
             }
@@ -317,6 +338,7 @@ impl OutboundQueue {
         };
         self.qos0_bytes -= oldest.message.cost();
         self.reservation.release(&oldest.message);
+        self.record_full();
         self.metrics.qos0_dropped.add(1);
         true
     }
@@ -330,7 +352,7 @@ impl OutboundQueue {
         let full = self.limits.full;
         if self.exceeds_store_quota(bytes) {
             // The overflow policy does not apply, because other sessions may occupy the space.
-            self.metrics.queue_dropped(full).add(1);
+            self.count_overflow(full);
             return (reject(copy), JournalToken::COMMITTED);
         }
         loop {
@@ -346,7 +368,7 @@ impl OutboundQueue {
             let offline = self.client == ClientState::Offline;
             match full {
                 QueueFull::DropNewest => {
-                    self.metrics.queue_dropped(full).add(1);
+                    self.count_overflow(full);
                     return (reject(copy), JournalToken::COMMITTED);
                 }
                 QueueFull::Block => return self.block(copy, blocked_slot),
@@ -354,7 +376,7 @@ impl OutboundQueue {
                 QueueFull::DropOldestQos0First
                     if (within_limits || offline) && self.drop_oldest_qos0() => {}
                 QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
-                    self.metrics.queue_dropped(full).add(1);
+                    self.count_overflow(full);
                     // Copies in flight cannot be evicted.
                     let Some(oldest) = self.unsent.pop() else {
                         return (reject(copy), JournalToken::COMMITTED);
@@ -362,7 +384,7 @@ impl OutboundQueue {
                     self.discard(oldest);
                 }
                 QueueFull::EndSession => {
-                    self.metrics.queue_dropped(full).add(1);
+                    self.count_overflow(full);
                     reject(copy);
                     // Delete the session before another connection can acquire its key.
                     self.is_closing = true;

@@ -44,6 +44,17 @@ pub(crate) struct SessionRequest {
     pub(crate) settings: SessionSettings,
 }
 
+impl SessionRequest {
+    fn record_conflict(&self, other: impl std::fmt::Display) {
+        let id = &self.key.client_id;
+        self.settings.metrics.id_conflicts.record(id, || {
+            let id = weida_engine::Untrusted(id);
+            let address = &self.info.peer_addr;
+            format!("two clients keep connecting with the client ID {id:?}: {address} and {other}")
+        });
+    }
+}
+
 /// The listener settings that a new session uses.
 #[derive(Debug)]
 pub(crate) struct SessionSettings {
@@ -181,7 +192,11 @@ impl SessionTable {
         let mut takeovers = Vec::new();
         let mut took_over = false;
         loop {
-            let existing = match self.attempt(request, &mut takeovers)? {
+            let attempt = self.attempt(request, &mut takeovers);
+            if matches!(attempt, Err(AcquireError::OtherPrincipal)) {
+                request.record_conflict("one with another login");
+            }
+            let existing = match attempt? {
                 Attempt::Occupied(existing) => existing,
                 Attempt::Acquired {
                     client_handle,
@@ -221,6 +236,7 @@ impl SessionTable {
                 new_address = %request.info.peer_addr,
                 "session taken over"
             );
+            request.record_conflict(existing.peer_addr());
             took_over = true;
         }
     }
@@ -342,6 +358,7 @@ impl SessionTable {
         Session::new(
             table_key.clone(),
             OutboundQueue::new(settings.queue, metrics, reservation, persister.clone())
+                .with_owner(table_key.clone())
                 .with_store_quota(queue_id.and_then(|_| settings.store_quota.clone())),
             Some(Weak::clone(&settings.router)),
             Arc::clone(&self.deadlines),

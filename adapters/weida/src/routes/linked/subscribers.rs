@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida::{ConnectionId, PeerIdentity, codes};
-use weida_core::Filter;
+use weida_core::{Filter, Fingerprint};
 use weida_engine::adapter::TopicDrops;
 use weida_engine::{Delivery, Resent};
 
@@ -42,6 +42,8 @@ pub(crate) struct Subscribers {
     /// Asks each route of the path for its state.
     resyncs: Mutex<Vec<Weak<Notify>>>,
     dropped: AtomicU64,
+    /// The key of the subscriber that last missed a copy.
+    slow: Mutex<Option<Fingerprint>>,
     sent: SentState,
 }
 
@@ -98,6 +100,10 @@ impl Subscribers {
         (!list.is_empty()).then(|| !list.iter().any(|subscriber| subscriber.has_room(bytes)))
     }
 
+    pub(crate) fn slow_subscriber(&self) -> Option<Fingerprint> {
+        *self.slow.lock()
+    }
+
     /// Returns the dropped copies, as one entry for all topics.
     pub(crate) fn drops(&self) -> Option<TopicDrops> {
         let subscriber_budget = self.dropped.load(Relaxed);
@@ -144,6 +150,7 @@ impl Subscribers {
                 slot.send(Arc::clone(message));
                 copies += 1;
             } else {
+                *self.slow.lock() = subscriber.id.0.as_ref().and_then(PeerIdentity::key);
                 dropped += 1;
             }
         }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
+    Component, ComponentContext, ComponentError, Incident, PreparedReload, Reload, ReloadPlan,
 };
 use weida_engine::config::{Bind, Limits};
 use weida_engine::{BoxFuture, RouteTableError, SourceHandle};
@@ -65,6 +65,11 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         } else {
             Reload::Restart
         }
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        let socket = self.socket_context.upgrade();
+        socket.map_or_else(Vec::new, |socket| socket.incidents())
     }
 
     async fn prepare_reload(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use weida_engine::Component;
 use weida_engine::adapter::clients::ClientLoad;
 use weida_engine::adapter::{
-    ClientSession, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
+    ClientSession, ComponentContext, ComponentError, Incident, PreparedReload, Reload, ReloadPlan,
 };
 use weida_engine::config::Bind;
 use weida_net::{PreparedTls, ServerTls};
@@ -65,6 +65,10 @@ impl Component<Amqp10Listener> for ListenerHandle {
 
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         vec![(Arc::clone(&self.name), Bind::Ip(self.address))]
+    }
+
+    fn incidents(&self) -> Vec<Incident> {
+        self.access.incidents(&self.name)
     }
 
     /// Returns the durable links.

@@ -112,7 +112,19 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Detaches the links that another connection is taking over.
     pub(super) fn detach_stolen_links(&mut self) {
-        for (link, by) in self.attaches.takeover_requests() {
+        let requests = self.attaches.takeover_requests();
+        // A client that reconnects takes its links over one by one, which is one conflict.
+        if let Some((_, by)) = requests.first()
+            && let Some(id) = &self.container_id
+            && !std::mem::replace(&mut self.was_displaced, true)
+        {
+            self.shared.metrics.id_conflicts.record(id, || {
+                let id = weida_engine::Untrusted(id);
+                let own = self.peer_addr;
+                format!("two clients keep attaching with the container ID {id:?}: {own} and {by}")
+            });
+        }
+        for (link, by) in requests {
             // Log both addresses: this is either a reconnect or someone with the same credentials.
             info!(from = %self.peer_addr, %by, "link taken over by another connection");
             let description = "link was taken over by another connection";

@@ -74,6 +74,8 @@ pub(crate) struct SubjectFilter {
     /// The filter in the link's source.
     pub(crate) requested: Option<Box<str>>,
     pub(crate) permissions: Permissions,
+    /// The client's principal and the link's name, for the alarm about a full queue.
+    pub(crate) subscriber: Arc<str>,
 }
 
 /// The sending half of a link's queue of copies.
@@ -110,6 +112,10 @@ pub(super) fn copy_channel(
 }
 
 impl CopySender {
+    pub(super) const fn subscriber(&self) -> &Arc<str> {
+        &self.topics.subscriber
+    }
+
     /// Returns whether the link is detached.
     pub(super) fn is_closed(&self) -> bool {
         self.sender.is_closed()

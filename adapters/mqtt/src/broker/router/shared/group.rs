@@ -85,7 +85,7 @@ impl ShareGroup {
             state: Mutex::new(ShareState {
                 members: Vec::new(),
                 next: 0,
-                queue: ShareQueue::new(settings, persister),
+                queue: ShareQueue::new(filter.as_str(), settings, persister),
                 is_route_waiting: false,
             }),
             store_key,
@@ -199,6 +199,7 @@ impl ShareGroup {
         // dead-lettered.
         let may_evict = !(outcome == QueueOutcome::Confirming && tracker.backpressure);
         if !qos0 && state.queue.rejects(message.cost(), may_evict) {
+            state.queue.record_full();
             tracker.record(QueueOutcome::Full);
             state.is_route_waiting = true;
             return (Dispatch::Dropped, JournalToken::COMMITTED);

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::ShareSettings;
@@ -10,6 +11,8 @@ use crate::config::QueueFull;
 
 #[derive(Debug)]
 pub(super) struct ShareQueue {
+    /// The whole filter, for the alarm about a full queue.
+    name: Arc<str>,
     copies: VecDeque<MessageCopy>,
     bytes: usize,
     /// The queue's part of the memory budget.
@@ -42,9 +45,10 @@ pub(super) fn reserve_seq(seq: u64) {
 }
 
 impl ShareQueue {
-    pub(super) fn new(settings: &ShareSettings, persister: Persister) -> Self {
+    pub(super) fn new(name: &str, settings: &ShareSettings, persister: Persister) -> Self {
         let start = allocate_start_seq();
         Self {
+            name: name.into(),
             copies: VecDeque::new(),
             bytes: 0,
             reservation: settings.budget.queue_reservation(),
@@ -172,7 +176,12 @@ impl ShareQueue {
         )
     }
 
+    pub(super) fn record_full(&self) {
+        self.settings.metrics.slow_subscriber.record(&self.name);
+    }
+
     pub(super) fn count_lost(&self) {
+        self.record_full();
         let policy = self.settings.queue.full;
         self.settings.metrics.queue_dropped(policy).add(1);
     }

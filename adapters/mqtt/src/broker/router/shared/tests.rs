@@ -280,6 +280,7 @@ async fn recreated_group_leaves_no_stale_rows() {
     let queue_id = QueueId::Shared(StoredKey([7; 16]));
     let queue = || {
         ShareQueue::new(
+            "$share/g/t",
             &settings,
             Persister::new(Arc::clone(&journal), Some(queue_id)),
         )

@@ -115,11 +115,12 @@ impl OutboundQueue {
         {
             copy.payload_reservation = payload_reservation;
             let commit = self.assign_seq(&mut copy);
+            self.record_full();
             let blocked = blocked_slot.get_or_init(|| BlockedPublish::new(&self.metrics));
             self.blocked.push_back((copy, blocked.register()));
             (EnqueueResult::Congested, commit)
         } else {
-            self.metrics.queue_dropped(QueueFull::Block).add(1);
+            self.count_overflow(QueueFull::Block);
             (reject(copy), JournalToken::COMMITTED)
         }
     }

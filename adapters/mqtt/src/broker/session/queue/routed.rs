@@ -68,6 +68,7 @@ impl OutboundQueue {
             QueueFull::DropOldest | QueueFull::DropOldestQos0First | QueueFull::EndSession => true,
         };
         if payload_reservation.is_none() && !evicts {
+            self.record_full();
             tracker.record(QueueOutcome::Full);
             self.is_route_waiting = true;
             return PushResult::DROPPED;

@@ -32,6 +32,7 @@ impl OutgoingAddress {
                         if receiver.try_send(&message) {
                             copies += 1;
                         } else if !receiver.is_closed() {
+                            self.metrics.slow_subscriber.record(receiver.subscriber());
                             dropped += 1;
                         }
                     }
