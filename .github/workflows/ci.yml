@@ -32,7 +32,7 @@ jobs:
             steps: second-tier dashboard packaging tools kubernetes
           # These groups create network namespaces, and run containers of their own.
           - name: scenarios
-            steps: second-tier scenarios
+            steps: second-tier scenarios drills
             options: --privileged
           - name: containers
             steps: second-tier containers

@@ -8,6 +8,7 @@ mod brokers;
 mod clients;
 mod container;
 mod dashboard;
+mod drills;
 mod faults;
 mod fields;
 mod http;
