@@ -56,6 +56,7 @@ pub use self::telemetry::{
     AuditDestination, AuditSettings, FilterError, LINES_PER_SECOND, LogFormat, Otlp, OtlpProtocol,
     Telemetry, parse_log_filter,
 };
+pub(crate) use self::tokens::current_tokens;
 pub use self::tokens::{Role, TokenLine, parse_tokens, token_digest};
 
 /// A configuration that has passed every check, with all defaults filled in.

@@ -148,14 +148,13 @@ impl Credentials {
         issuers.filter_map(Issuer::problem).collect()
     }
 
-    /// Fetches the keys of token issuers. Tokens of an issuer with a URL are rejected unless this
+    /// Renews the keys of token issuers. Tokens of an issuer with a URL are rejected unless this
     /// runs. When an issuer withdraws a key, `security` closes the connections that relied on it.
     pub async fn run(&self, security: &Security) -> Infallible {
         loop {
             let tenants = self.tenants.load_full();
             let issuers = tenants.values().flat_map(|sources| &sources.issuers);
-            let fetchers =
-                issuers.filter_map(|issuer| Some(issuer.jwks()?.run(&issuer.config, security)));
+            let fetchers = issuers.map(|issuer| issuer.run(security));
             let mut fetchers = FuturesUnordered::from_iter(fetchers);
             tokio::select! {
                 Some(never) = fetchers.next() => return never,

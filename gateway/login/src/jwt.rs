@@ -2,18 +2,21 @@
 
 mod jwks;
 mod provider;
+mod shared_secret;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Header, Validation};
 use serde_json::{Map, Value};
-use weida_engine::access::auth::{Identity, LoginError};
+use weida_engine::access::auth::{Identity, LoginError, Security};
 use weida_engine::config::MIB;
 use weida_engine::config::files::read_small;
 
 pub(crate) use self::jwks::Jwks;
+use self::shared_secret::SharedSecret;
 use crate::keys::KeySet;
 use crate::{JwtConfig, LoadError, claims};
 
@@ -36,7 +39,9 @@ pub(crate) struct Issuer {
     keys: Keys,
 }
 
+#[derive(Clone)]
 enum Keys {
+    Shared(Arc<SharedSecret>),
     Local(Arc<KeySet>),
     Remote(Arc<Jwks>),
 }
@@ -120,9 +125,17 @@ impl Issuer {
             let bytes = read_small(path, MIB).map_err(|error| LoadError::file(path, error))?;
             let keys = KeySet::parse_file(&bytes).map_err(|error| LoadError::file(path, error))?;
             Keys::Local(Arc::new(keys))
+        } else if let Some(secret) = &config.secret {
+            // The configuration may be older than the file, whose secret must stay in use.
+            match previous
+                .iter()
+                .find(|old| old.config.secret == config.secret)
+            {
+                Some(old) => old.keys.clone(),
+                None => Keys::Shared(Arc::new(SharedSecret::new(secret))),
+            }
         } else {
-            let secret = config.secret.as_ref().map_or("", |secret| secret.expose());
-            Keys::Local(Arc::new(KeySet::from_secret(secret.as_bytes())))
+            Keys::Local(Arc::default())
         };
         let config = config.clone();
         Ok(Self { config, keys })
@@ -130,13 +143,23 @@ impl Issuer {
 
     pub(crate) const fn jwks(&self) -> Option<&Arc<Jwks>> {
         match &self.keys {
-            Keys::Local(_) => None,
+            Keys::Shared(_) | Keys::Local(_) => None,
             Keys::Remote(jwks) => Some(jwks),
+        }
+    }
+
+    /// Keeps the keys up to date.
+    pub(crate) async fn run(&self, security: &Security) -> Infallible {
+        match &self.keys {
+            Keys::Shared(secret) => secret.run(security).await,
+            Keys::Local(_) => std::future::pending().await,
+            Keys::Remote(jwks) => jwks.run(&self.config, security).await,
         }
     }
 
     fn keys(&self) -> Arc<KeySet> {
         match &self.keys {
+            Keys::Shared(secret) => secret.keys(),
             Keys::Local(keys) => Arc::clone(keys),
             Keys::Remote(jwks) => jwks.keys(),
         }

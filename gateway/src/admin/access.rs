@@ -21,12 +21,13 @@ use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use weida_engine::access::auth::{self, Login, Security};
+use weida_engine::config::Secret;
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
 use super::listener::{ClientInfo, Origin};
 use super::pending_actions::PendingActions;
 use super::problem::Problem;
-use crate::config::{self, Role, TokenLine, parse_tokens};
+use crate::config::{self, Role, current_tokens};
 use crate::monitor::GatewayState;
 
 /// How often the caller of a streamed response is authorized again.
@@ -93,7 +94,8 @@ pub struct AccessControl {
 
 #[derive(Debug)]
 struct AuthSettings {
-    tokens: Vec<TokenLine>,
+    /// Its file is read whenever a caller presents a token.
+    token: Option<Secret>,
     /// Whether probes and metrics also require authentication.
     authenticate_probes: bool,
     /// Role of a caller with a client certificate. `None` if client certificates are not requested.
@@ -102,10 +104,8 @@ struct AuthSettings {
 
 impl AuthSettings {
     fn from_config(config: &config::AdminConfig) -> Self {
-        let tokens = config.token.as_ref().map(parse_tokens);
         Self {
-            // Configuration validation has already rejected a malformed token file.
-            tokens: tokens.and_then(Result::ok).unwrap_or_default(),
+            token: config.token.clone(),
             authenticate_probes: config.metrics_auth,
             certificate_role: config
                 .accepts_client_certificates()
@@ -333,8 +333,7 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let auth_disabled =
-                    settings.tokens.is_empty() && settings.certificate_role.is_none();
+                let auth_disabled = settings.token.is_none() && settings.certificate_role.is_none();
                 let is_open_demo = !has_token && self.is_open_demo.load(Ordering::Relaxed);
                 let is_local_demo = auth_disabled
                     && self.local_dashboard.load(Ordering::Relaxed)
@@ -361,7 +360,7 @@ impl AccessControl {
         let second = presented.next();
         let (role, principal) = match tokenless_principal {
             // If no tokens are configured, a presented one is ignored.
-            Some(principal) if first.is_none() || settings.tokens.is_empty() => {
+            Some(principal) if first.is_none() || settings.token.is_none() => {
                 (Role::View, principal)
             }
             _ if first.is_none() => return Err(AccessDenied::TokenRequired),
@@ -379,7 +378,7 @@ impl AccessControl {
             origin,
         };
         match caller.require_role(required) {
-            Err(_role) if settings.tokens.is_empty() => Err(AccessDenied::NoTokenConfigured),
+            Err(_role) if settings.token.is_none() => Err(AccessDenied::NoTokenConfigured),
             result => result,
         }
     }
@@ -391,8 +390,9 @@ impl AuthSettings {
     fn role(&self, value: &HeaderValue) -> Option<(usize, Role)> {
         let token = value.to_str().ok()?.strip_prefix("Bearer ")?;
         let presented: [u8; 32] = Sha256::digest(token).into();
+        let tokens = current_tokens(self.token.as_ref()?);
         let mut found = None;
-        for (index, (role, digest)) in self.tokens.iter().enumerate() {
+        for (index, (role, digest)) in tokens.iter().enumerate() {
             let pairs = presented.iter().zip(digest);
             if pairs.fold(0, |sum, (a, b)| sum | (a ^ b)) == 0 {
                 found = Some((index + 1, *role));

@@ -12,13 +12,13 @@ use weida_engine::config::{
 use weida_engine::report;
 
 use super::names::warn_unused;
+use super::tokens::MIN_TOKEN_BYTES;
 use super::{Role, parse_tokens};
 
 const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 /// The environment variable that the container image sets to its own name.
 pub(crate) const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
-const MIN_TOKEN_BYTES: usize = 16;
 const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` \
     beside this file, and add `token_file = \"admin.token\"` to `[admin]`";
 

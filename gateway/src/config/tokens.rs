@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use weida_engine::config::Secret;
 
+/// The length of the shortest token.
+pub(super) const MIN_TOKEN_BYTES: usize = 16;
+
 /// A set of permissions. Each role includes the ones before it.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
@@ -69,6 +72,13 @@ pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
     } else {
         Ok(tokens)
     }
+}
+
+/// Reads the token file again. While it is unusable, returns its last valid tokens.
+pub(crate) fn current_tokens(secret: &Secret) -> Vec<TokenLine> {
+    let is_valid =
+        |text: &str| text.len() >= MIN_TOKEN_BYTES && parse_tokens(&Secret::new(text)).is_ok();
+    parse_tokens(&secret.current_if(is_valid)).unwrap_or_default()
 }
 
 /// Returns the digest if the secret is `sha256:` followed by 64 hexadecimal digits.

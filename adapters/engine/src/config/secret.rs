@@ -120,10 +120,24 @@ impl Secret {
     /// content, and logs that once.
     #[must_use]
     pub fn current(&self) -> Self {
+        self.current_if(|_| true)
+    }
+
+    /// Like [`current`](Self::current), but new content is usable only if `is_valid` accepts it.
+    #[must_use]
+    pub fn current_if(&self, is_valid: impl FnOnce(&str) -> bool) -> Self {
         let Some(file) = &self.file else {
             return self.clone();
         };
-        let result = read(&file.path);
+        let result = read(&file.path).and_then(|text| {
+            if is_valid(&text) {
+                Ok(text)
+            } else {
+                Err(io::Error::other(
+                    "it is invalid; `weida-gateway check` says why",
+                ))
+            }
+        });
         let mut last_read = file.last_read.lock();
         let had_failed = std::mem::replace(&mut last_read.has_failed, result.is_err());
         match result {
@@ -202,7 +216,7 @@ fn read(path: &Path) -> io::Result<Zeroizing<String>> {
 fn parse(bytes: &[u8]) -> Result<&str, &'static str> {
     let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
     match str::from_utf8(line.strip_suffix(b"\r").unwrap_or(line)) {
-        Ok("") => Err("is empty"),
+        Ok(text) if text.trim().is_empty() => Err("is empty"),
         Ok(text) => Ok(text),
         Err(_) => Err("is not UTF-8"),
     }

@@ -16,11 +16,11 @@ use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
-use weida_engine::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig};
+use weida_engine::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig, Secret};
 use weida_engine::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
-use super::config::check::{TableChecker, parse_key};
+use super::config::check::{MAX_PLAIN_BYTES, TableChecker, current_allowed_keys, parse_key};
 use super::config::settings::{
     ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
 };
@@ -122,10 +122,15 @@ impl SocketRole for ListenerConfig {
         if let Some(timeout) = common.handshake_timeout {
             socket.handshake_ivl = timeout.get();
         }
+        let key = options
+            .curve
+            .as_ref()
+            .and_then(|curve| curve.secret_key.clone());
+        socket.renew_security = key.map(renewal);
         Ok(Side::Listener(match &options.curve {
             Some(curve) => ListenerAuth::Curve {
                 secret: secret_key(curve)?,
-                allowed: options.allowed_keys.clone(),
+                allowed: current_allowed_keys(options)?,
             },
             None if options.plain && common.auth.is_empty() => {
                 ListenerAuth::Plain(vec![AuthMethod::Password])
@@ -184,9 +189,7 @@ impl SocketRole for BrokerConfig {
         };
         let key = options.curve.as_ref().map(|curve| &curve.secret_key);
         let credential = key.unwrap_or(&common.password).clone();
-        socket.renew_security = credential.map(|credential| {
-            RenewSecurity::new(move |security| renew(security, credential.current().expose()))
-        });
+        socket.renew_security = credential.map(renewal);
         Ok(Side::Broker)
     }
 }
@@ -414,15 +417,21 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
     }
 }
 
-/// Replaces a client's password or secret key with `credential`.
-fn renew(security: &mut Security, credential: &str) {
-    if let Security::PlainClient { password, .. } = security {
-        *password = Zeroizing::new(credential.into());
-    } else if let Security::CurveClient { secret, .. } = security
-        && let Some(key) = parse_key(credential)
-    {
-        *secret = CurveSecret::from_bytes(*key);
-    }
+/// Makes each handshake use the current password or secret key.
+fn renewal(credential: Secret) -> RenewSecurity {
+    RenewSecurity::new(move |security| match security {
+        Security::PlainClient { password, .. } => {
+            let current = credential.current_if(|text| text.len() <= MAX_PLAIN_BYTES);
+            *password = Zeroizing::new(current.expose().into());
+        }
+        Security::CurveClient { secret, .. } | Security::CurveServer { secret, .. } => {
+            let current = credential.current_if(|text| parse_key(text).is_some());
+            if let Some(key) = parse_key(current.expose()) {
+                *secret = CurveSecret::from_bytes(*key);
+            }
+        }
+        Security::Null | Security::PlainServer(_) => {}
+    })
 }
 
 fn secret_key(curve: &Curve) -> Result<CurveSecret, ComponentError> {

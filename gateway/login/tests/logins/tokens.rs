@@ -346,3 +346,27 @@ async fn key_server_that_lies_or_hangs_affects_only_unknown_keys() {
     assert!(matches!(error, Err(LoginError::Unavailable(_))));
     assert!(identity.is_accepted());
 }
+
+#[tokio::test(start_paused = true)]
+async fn shared_secret_follows_its_file_unless_that_is_unusable() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, SECRET).unwrap();
+    let config = config(|jwt| jwt.secret = Some(Secret::from_file(file.path())));
+    let gateway = LoginFixture::start(&[Jwt], &config);
+    let log_in = async |secret: &str| {
+        let header = json!({ "alg": "HS256" });
+        let token = hs256(&header, &claims(json!({})), secret.as_bytes());
+        gateway.log_in("", &token).await
+    };
+    let identity = log_in(SECRET).await.unwrap();
+    let renewed = SECRET.to_uppercase();
+    for content in [&*renewed, "", "short", &" ".repeat(40)] {
+        std::fs::write(&file, content).unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        gateway.reload(&config);
+        assert!(!identity.is_accepted());
+        assert!(log_in(SECRET).await.is_err());
+        assert!(log_in(&renewed).await.is_ok());
+        assert_eq!(log_in(content).await.is_ok(), content == renewed);
+    }
+}

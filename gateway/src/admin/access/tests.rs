@@ -1,5 +1,5 @@
 use crate::admin::tests::admin_config;
-use weida_engine::config::Secret;
+use crate::config::parse_tokens;
 
 use super::*;
 
@@ -69,9 +69,8 @@ async fn anonymous_request_with_domain_host_is_rejected() {
 const HEX: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
 fn token_role(text: &str, presented: &str) -> Option<(usize, Role)> {
-    let tokens = parse_tokens(&Secret::new(text)).unwrap();
     let settings = AuthSettings {
-        tokens,
+        token: Some(Secret::new(text)),
         authenticate_probes: false,
         certificate_role: None,
     };

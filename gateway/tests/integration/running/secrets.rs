@@ -1,10 +1,12 @@
-//! Plants a marker in every secret, and searches all outputs and the data folder for it.
+//! Tests that secrets follow their files, and appear in no output and not in the data folder.
 
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
-use crate::common::running::{BlockingGateway, MqttStream, wait_until};
+use weida_testkit::{block_on, free_address, http_request};
+
+use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 use crate::running::http::read_head;
 
 const MARKER: &str = "Zq81x";
@@ -108,4 +110,27 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
         ))
     });
     assert_eq!(Vec::from_iter(leaks), []);
+}
+
+#[test]
+fn admin_token_follows_its_file_and_an_unusable_one_opens_nothing() {
+    let [old, new] = ["0", "1"].map(|digit| digit.repeat(32));
+    let mut gateway = BlockingGateway::new(MQTT);
+    let address = free_address();
+    let keys = format!("admin.bind = '{address}'\nadmin.token_file = 'token'");
+    gateway.edit("admin.bind = '127.0.0.1:0'", &keys);
+    gateway.write("token", &old);
+    gateway.start();
+    let is_accepted = |token| {
+        let response = block_on(http_request(address, "GET", "/api/v1/status", token));
+        response.unwrap().0 == 200
+    };
+    assert!(is_accepted(Some(&*old)));
+    for content in [&*new, "", "short", "# no token is left\n\n\n"] {
+        gateway.write("token", content);
+        let tokens = [Some(&*new), Some(&*old), Some("short"), None];
+        assert_eq!(tokens.map(is_accepted), [true, false, false, false]);
+    }
+    std::fs::remove_file(gateway.path("token")).unwrap();
+    assert_eq!([Some(&*new), None].map(is_accepted), [true, false]);
 }

@@ -28,6 +28,7 @@ use weida_engine::{BoxFuture, RouteTableError, SourceHandle};
 use super::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use crate::CurveKey;
 use crate::bridge::ZmqSocket;
+use crate::bridge::config::check::current_allowed_keys;
 use crate::bridge::config::settings::{Side, SocketRoutes};
 use crate::bridge::listener::gate::SocketGate;
 use crate::bridge::output::RouteOutput;
@@ -84,6 +85,7 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         let Some(next_source) = self.next_source.upgrade() else {
             return Ok(None);
         };
+        let allowed_keys = current_allowed_keys(&plan.next.instance().options)?;
         let routes = socket_routes(plan.next);
         let gate = Arc::clone(&socket_context.gate);
         let keeps_source = routes.sources == socket_routes(plan.current).sources;
@@ -100,7 +102,7 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         Ok(Some(Box::new(ReplaceAccess {
             gate,
             acl: plan.next.acl.clone(),
-            allowed_keys: plan.next.instance().options.allowed_keys.clone(),
+            allowed_keys,
             limits: plan.next.settings.limits.clone(),
             routes: Box::new(routes),
         })))

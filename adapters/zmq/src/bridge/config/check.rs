@@ -6,7 +6,7 @@ use std::path::Path;
 
 use weida_core::MAX_SOCKET_PATH_BYTES;
 use weida_engine::access::auth::PrincipalKind;
-use weida_engine::adapter::InstanceCaps;
+use weida_engine::adapter::{ComponentError, InstanceCaps};
 use weida_engine::config::{
     AuthMethod, Bind, BrokerConfig, Diagnostics, ListenerConfig, Section, files,
 };
@@ -21,6 +21,28 @@ use crate::{CurveKey, z85};
 const KEY_HELP: &str = "use 40 characters of Z85, as `curve_keypair` of libzmq prints them";
 const WITH_CURVE: &str = "a socket with `curve`";
 const WITHOUT_PLAIN: &str = "without `plain = true`";
+
+/// The longest user name or password of PLAIN.
+pub(crate) const MAX_PLAIN_BYTES: usize = 255;
+
+/// Reads `curve.allowed_keys_file` again, which may be newer than the configuration.
+pub(crate) fn current_allowed_keys(
+    options: &Options,
+) -> Result<Option<BTreeSet<CurveKey>>, ComponentError> {
+    let curve = options.curve.as_ref();
+    let Some(path) = curve.and_then(|curve| curve.allowed_keys_file.as_deref()) else {
+        return Ok(None);
+    };
+    let section = &Section::default();
+    let out = &mut Diagnostics::default();
+    let keys = TableChecker { section, out }.read_allowed_keys(path);
+    // A listener that has started without the file must not prevent other changes.
+    let had_keys = options.allowed_keys.iter().any(|keys| !keys.is_empty());
+    match out.entries().first() {
+        Some(problem) if had_keys => Err(ComponentError::new(&problem.message)),
+        Some(_) | None => Ok(Some(keys.unwrap_or_default())),
+    }
+}
 
 /// Checks the keys of one table.
 pub(crate) struct TableChecker<'a> {
@@ -164,7 +186,7 @@ impl TableChecker<'_> {
         }
         let password = common.password.as_ref().map(|secret| secret.expose());
         let mut login = [common.username.as_deref(), password].into_iter().flatten();
-        if login.any(|text| text.len() > 255) {
+        if login.any(|text| text.len() > MAX_PLAIN_BYTES) {
             report!(self.out, error "E011" at self.section.value("username"),
                 "the user name or password is too long for PLAIN";
                 help: "use at most 255 bytes for each");
