@@ -219,7 +219,7 @@ impl Host {
             admin: admin.map_err(fatal)?,
             // Hash the files before any component reads them, so that the next check detects a
             // change in between.
-            files: config.with_files(|| FileDigests::read(config)),
+            files: config.loaded.snapshot.scope(|| FileDigests::read(config)),
             config: self.config,
             manager: self.manager,
             signals: self.signals,

@@ -100,7 +100,8 @@ pub struct ConfigSource {
     pub root: Section,
     /// The files as they were read.
     pub files: ConfigFiles,
-    /// The validated contents of the files that these refer to. It is empty outside a cluster.
+    /// The validated contents of the files that these refer to. Outside a cluster, it is empty until
+    /// the process adds the files that it watches.
     pub snapshot: FileSnapshot,
 }
 

@@ -1,13 +1,12 @@
 //! Detects changes of certificates, revocation lists and password files.
 
-use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use weida_engine::config::TrustEntry;
-use weida_engine::config::files::{is_in_snapshot_scope, open_regular, read_small};
+use weida_engine::config::files::read_small;
 use weida_login::CredentialConfig;
 use zeroize::Zeroizing;
 
@@ -24,68 +23,68 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 pub(super) struct FileDigests(BTreeMap<PathBuf, Option<[u8; 32]>>);
 
 impl FileDigests {
-    /// Hashes the files that the running process reloads when they change. This blocks.
+    /// Hashes the watched files, and adds them to this thread's snapshot. This blocks.
     pub(super) fn read(config: &Config) -> Self {
-        let mut files: Vec<&Path> = Vec::new();
-        let mut servers = Vec::from_iter(&config.admin.tls);
-        for instance in config.instances.iter() {
-            files.extend(instance.caps.files.iter().map(PathBuf::as_path));
-            servers.extend(
-                instance
-                    .listener()
-                    .and_then(|listener| listener.tls.as_ref()),
-            );
-            // Each new connection rereads these files. They are still watched, so that their expiry
-            // alarms are updated.
-            let client = instance.broker().and_then(|broker| broker.tls.as_ref());
-            files.extend(client.and_then(|tls| tls.cert_file.as_deref()));
-            files.extend(client.and_then(|tls| tls.ca_file.as_deref()));
-        }
-        for tls in servers {
-            files.extend([&*tls.cert_file, &*tls.key_file]);
-            files.extend(tls.client_ca_file.as_deref());
-            files.extend(tls.client_crl_file.as_deref());
-        }
-        let collector = config.telemetry.otlp.as_ref();
-        files.extend(collector.and_then(|otlp| otlp.ca_file.as_deref()));
-        let settings = &config.settings;
-        let credentials = config.credentials.iter();
-        files.extend(credentials.filter_map(CredentialConfig::watched_file));
-        files.extend(
-            settings
-                .identity
-                .trust
-                .iter()
-                .filter_map(|entry| match entry {
-                    TrustEntry::Anchors(file) => Some(file.as_path()),
-                    TrustEntry::Pin(_) => None,
-                }),
-        );
-        Self(
-            files
-                .into_iter()
-                .map(|path| (path.to_owned(), digest(path)))
-                .collect(),
-        )
+        let files = groups(config).into_iter().flatten();
+        Self(files.map(|path| (path.to_owned(), digest(path))).collect())
     }
 
     pub(super) fn contains(&self, path: &Path) -> bool {
         self.0.contains_key(path)
     }
+
+    /// Returns the [`groups`] in which a file has changed. This blocks.
+    pub(super) fn changed<'a>(&self, config: &'a Config) -> BTreeSet<Vec<&'a Path>> {
+        let has_changed = |path: &&Path| self.0.get(*path) != Some(&digest(path));
+        let mut groups = groups(config);
+        groups.retain(|group| group.iter().any(has_changed));
+        groups
+    }
+}
+
+/// Returns the files that the process reloads when they change. Those of one group must change
+/// together, like a certificate and its key.
+fn groups(config: &Config) -> BTreeSet<Vec<&Path>> {
+    let mut files: Vec<&Path> = Vec::new();
+    let mut groups = BTreeSet::new();
+    let mut servers = Vec::from_iter(&config.admin.tls);
+    for instance in config.instances.iter() {
+        files.extend(instance.caps.files.iter().map(PathBuf::as_path));
+        servers.extend(
+            instance
+                .listener()
+                .and_then(|listener| listener.tls.as_ref()),
+        );
+        // Each new connection rereads these files. They are still watched, so that their expiry
+        // alarms are updated.
+        if let Some(tls) = instance.broker().and_then(|broker| broker.tls.as_ref()) {
+            let pair = [tls.cert_file.as_deref(), tls.key_file.as_deref()];
+            groups.insert(pair.into_iter().flatten().collect());
+            files.extend(tls.ca_file.as_deref());
+        }
+    }
+    for tls in servers {
+        groups.insert(vec![&*tls.cert_file, &*tls.key_file]);
+        let trust = [
+            tls.client_ca_file.as_deref(),
+            tls.client_crl_file.as_deref(),
+        ];
+        groups.insert(trust.into_iter().flatten().collect());
+    }
+    let collector = config.telemetry.otlp.as_ref();
+    files.extend(collector.and_then(|otlp| otlp.ca_file.as_deref()));
+    let credentials = config.credentials.iter();
+    files.extend(credentials.filter_map(CredentialConfig::watched_file));
+    for entry in &config.settings.identity.trust {
+        if let TrustEntry::Anchors(file) = entry {
+            files.push(file);
+        }
+    }
+    groups.extend(files.into_iter().map(|file| vec![file]));
+    groups
 }
 
 fn digest(path: &Path) -> Option<[u8; 32]> {
-    if is_in_snapshot_scope() {
-        let bytes = Zeroizing::new(read_small(path, MAX_FILE_BYTES).ok()?);
-        return Some(Sha256::digest(&*bytes).into());
-    }
-    let mut file = open_regular(path).ok()?.take(MAX_FILE_BYTES);
-    let mut hasher = Sha256::new();
-    let mut buffer = vec![0; 64 * 1024];
-    loop {
-        match file.read(&mut buffer).ok()? {
-            0 => return Some(hasher.finalize().into()),
-            len => hasher.update(&buffer[..len]),
-        }
-    }
+    let bytes = Zeroizing::new(read_small(path, MAX_FILE_BYTES).ok()?);
+    Some(Sha256::digest(&*bytes).into())
 }

@@ -4,6 +4,7 @@
 //! event loop keeps running. If it fails, nothing has changed. The second phase applies it.
 
 use std::future::Future;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,6 +86,8 @@ pub(super) struct NextConfig {
     is_retry: bool,
     files: FileDigests,
     snapshot: FileSnapshot,
+    /// Why `snapshot` has the previous content of some watched files.
+    file_errors: Vec<Diagnostic>,
     /// `None` on a standby.
     topology: Option<PreparedTopology>,
     admin_tls: Option<PreparedTls>,
@@ -115,24 +118,64 @@ impl Preparer {
         {
             self.state.set_fingerprint(fingerprint);
         }
-        // The watched files are read again, and the gateway's key never is.
-        let snapshot = FileSnapshot::default();
-        let identity = &active.settings.identity;
-        snapshot.copy_from(&config.loaded.snapshot, |path| {
-            trigger == Trigger::Request || !self.files.contains(path)
-        });
-        snapshot.copy_from(&active.loaded.snapshot, |path| {
-            path == identity.key_file || Some(path) == identity.cert_file.as_deref()
-        });
-        if config.is_in_cluster() {
-            return snapshot.scope(|| self.prepare(trigger, config, snapshot.clone()));
-        }
-        let next = self.prepare(trigger, Arc::clone(&config), snapshot)?;
-        if trigger == Trigger::Request {
+        let next = match self.prepare_keeping(trigger, &config, &[]) {
+            Err(errors) if trigger == Trigger::Timer => self.prepare_usable(&config, errors),
+            result => result,
+        }?;
+        if trigger == Trigger::Request && !config.is_in_cluster() {
             // The second phase cannot fail, and must not block.
             config.record_run();
         }
         Ok(next)
+    }
+
+    /// Prepares those changes of watched files that work by themselves. A broken certificate must
+    /// not keep a deleted password valid.
+    fn prepare_usable(&self, config: &Arc<Config>, errors: Vec<Diagnostic>) -> Preparation {
+        let changed = self.files.changed(config);
+        let all = Vec::from_iter(changed.iter().flatten().copied());
+        let mut kept = all.clone();
+        for group in &changed {
+            let mut others = kept.clone();
+            others.retain(|path| !group.contains(path));
+            if !others.is_empty()
+                && self
+                    .prepare_keeping(Trigger::Timer, config, &others)
+                    .is_ok()
+            {
+                kept = others;
+            }
+        }
+        if kept != all
+            && let Ok(Some(mut next)) = self.prepare_keeping(Trigger::Timer, config, &kept)
+        {
+            next.file_errors = errors;
+            return Ok(Some(next));
+        }
+        Err(errors)
+    }
+
+    /// Reads the watched files again, except the `kept` ones, and prepares `config` with them.
+    fn prepare_keeping(
+        &self,
+        trigger: Trigger,
+        config: &Arc<Config>,
+        kept: &[&Path],
+    ) -> Preparation {
+        let active = &self.config.loaded.snapshot;
+        let snapshot = FileSnapshot::default();
+        if config.is_in_cluster() {
+            snapshot.copy_from(&config.loaded.snapshot, |path| {
+                trigger == Trigger::Request || !self.files.contains(path)
+            });
+            // The gateway's key is never read again.
+            let identity = &self.config.settings.identity;
+            snapshot.copy_from(active, |path| {
+                path == identity.key_file || Some(path) == identity.cert_file.as_deref()
+            });
+        }
+        snapshot.copy_from(active, |path| kept.contains(&path));
+        snapshot.scope(|| self.prepare(trigger, Arc::clone(config), snapshot.clone()))
     }
 
     fn prepare(
@@ -189,6 +232,7 @@ impl Preparer {
             is_retry: is_same,
             files,
             snapshot,
+            file_errors: Vec::new(),
             topology,
             admin_tls,
         })))
@@ -296,6 +340,15 @@ impl Gateway {
         preparation: Preparation,
     ) -> ReloadResult {
         let result = match preparation {
+            Ok(Some(next)) if !next.file_errors.is_empty() => {
+                let errors = next.file_errors.clone();
+                let snapshot = next.snapshot.clone();
+                let changes = self.apply(*next).await;
+                // The expiry alarms are about the certificates in use, not those on disk.
+                snapshot.scope(|| self.state.configure(&self.config));
+                self.report_result(trigger, &self.applied(trigger, changes));
+                self.rejected(trigger, errors)
+            }
             Ok(Some(next)) if next.is_retry && trigger == Trigger::Timer => {
                 self.apply(*next).await;
                 self.unchanged(trigger)

@@ -235,3 +235,35 @@ fn each_lost_file_or_variable_is_an_alarm() {
     }
     wait_until(|| !files.iter().any(|(_, _, key)| has_alarm(key)));
 }
+
+#[test]
+fn broken_certificate_does_not_keep_an_old_password_valid() {
+    let listener = MQTT.replace("auth = [\"anonymous\"]", "auth = ['password']");
+    let listener = listener.replace("anonymous", "user:ann");
+    let mut gateway = BlockingGateway::new(&format!(
+        "{listener}{TLS}[[credential]]\nfile = 'users'\n\
+         [[broker]]\nname = 'hook'\nurl = 'http://127.0.0.1:1'\ntoken_file = 'token'"
+    ));
+    let path = gateway.path("users");
+    let set_password = |password| {
+        let mut users = weida_login::passwd::PasswordFile::default();
+        let scheme = weida_login::passwd::HashScheme::Scram;
+        users.set("ann", password, scheme).unwrap();
+        users.save(&path).unwrap();
+    };
+    set_password("old");
+    write_certificate(&gateway, false);
+    gateway.write("token", "t");
+    gateway.start();
+    gateway.stop();
+    // A gateway that lacks a file checks all of them after seconds instead of a minute.
+    fs::remove_file(gateway.path("token")).unwrap();
+    gateway.start();
+
+    gateway.write("tls.key", "");
+    set_password("new");
+    gateway.wait_for_log("LIF023");
+    gateway.wait_for_log("LIF022");
+    let is_accepted = |password| gateway.dial().log_in(0xC2, &["a", "ann", password]) == 0;
+    assert_eq!(["old", "new"].map(is_accepted), [false, true]);
+}
