@@ -84,8 +84,10 @@ impl Settings {
         let setting = |(location, written): (Location, Json)| {
             let path = location.path().to_owned();
             let key = path.rsplit('.').next().unwrap_or_default();
+            // The entries of a table such as `lookup.tokens` are named after devices.
+            let (_, entry) = path.split_once(".lookup.").unwrap_or_default();
             let value = match (key, written.as_str()) {
-                _ if is_secret(key) => REDACTED.into(),
+                _ if is_secret(key) || entry.split('.').any(is_secret) => REDACTED.into(),
                 // These are names, even if they look like URLs.
                 ("issuer" | "audience", _) => written.clone(),
                 ("path", Some(path)) => mask_query(path).into(),

@@ -27,6 +27,17 @@ pub fn is_secret(key: &str) -> bool {
     })
 }
 
+/// Returns whether `NAME=VALUE` in a query names a database or a unit, and so is not a secret.
+#[must_use]
+pub fn is_public_parameter(parameter: &str) -> bool {
+    // Some servers also separate parameters with `;`.
+    !parameter.contains([';', '?', '#'])
+        && matches!(
+            parameter.split_once('='),
+            Some(("db" | "bucket" | "org" | "precision", _))
+        )
+}
+
 /// Returns whether `text` matches `[A-Z_][A-Z0-9_]*`, as environment variables usually do.
 pub(super) fn is_variable_name(text: &str) -> bool {
     let is_initial = |c: char| c.is_ascii_uppercase() || c == '_';
@@ -45,7 +56,7 @@ pub fn redact<'a>(text: &str, secrets: impl IntoIterator<Item = &'a str>) -> Str
 }
 
 /// Hides the password of every URL in `text`, the path and query of an HTTP URL, and the query of a
-/// WebSocket URL.
+/// WebSocket URL. [Public parameters](is_public_parameter) stay.
 #[must_use]
 pub fn mask_urls(text: &str) -> String {
     let mut chars: Vec<char> = text.chars().collect();
@@ -63,14 +74,34 @@ pub fn mask_urls(text: &str) -> String {
         };
         let url = chars[index + 3..].iter_mut();
         let url = url.take_while(|c| !c.is_whitespace() && !matches!(**c, '"' | '\'' | '`'));
-        let target = url.skip_while(|c| !starts.contains(c)).skip(1);
-        target.for_each(|c| *c = '*');
+        let target = Vec::from_iter(url.skip_while(|c| !starts.contains(c)));
+        let masked = mask_target(&String::from_iter(target.iter().map(|c| **c)));
+        for (symbol, shown) in target.into_iter().zip(masked.chars()).skip(1) {
+            *symbol = shown;
+        }
     }
     chars.into_iter().collect()
 }
 
-/// Hides the query in the value of a `path` key, except the parameters whose value is one
-/// placeholder. A `?` in a placeholder does not start a query.
+/// Hides a path and its query, except the public parameters and the separators around them.
+fn mask_target(target: &str) -> String {
+    let hide = |text: &str| "*".repeat(text.chars().count());
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    if !query.split('&').any(is_public_parameter) {
+        return hide(target);
+    }
+    let parameters = query.split('&').map(|parameter| {
+        if is_public_parameter(parameter) {
+            parameter.to_owned()
+        } else {
+            hide(parameter)
+        }
+    });
+    format!("{}?{}", hide(path), Vec::from_iter(parameters).join("&"))
+}
+
+/// Hides the query in the value of a `path` key, except the public parameters and those whose value
+/// is one placeholder. A `?` in a placeholder does not start a query.
 ///
 /// ```
 /// use weida_engine::config::mask_query;
@@ -93,7 +124,11 @@ pub fn mask_query(path: &str) -> String {
     let parameters = query.split(outside_placeholders('&')).map(|parameter| {
         let (_, value) = parameter.split_once('=').unwrap_or_default();
         let is_placeholder = value.starts_with('{') && value.find('}') == Some(value.len() - 1);
-        if is_placeholder { parameter } else { "***" }
+        if is_placeholder || is_public_parameter(parameter) {
+            parameter
+        } else {
+            "***"
+        }
     });
     let mut parameters = Vec::from_iter(parameters);
     parameters.dedup();

@@ -18,7 +18,7 @@ use weida_net::oauth::{Token, TokenSource};
 use weida_net::{BrokerUrl, Disconnect};
 
 use super::response::describe;
-use super::secrets::RequestSecrets;
+use super::secrets::{RequestSecrets, RoutePath};
 use crate::codec::compression::gzip;
 use crate::config::broker::{Compression, Server};
 use crate::metrics;
@@ -123,6 +123,7 @@ impl Client {
     pub(crate) async fn send(
         &self,
         mut request: Request<Bytes>,
+        path: RoutePath<'_>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
         if self.server.compression == Compression::Gzip
@@ -134,8 +135,8 @@ impl Client {
             (request.headers_mut()).insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
         match &self.server.tokens {
-            None => self.send_once(request, None, limit).await,
-            Some(tokens) => Box::pin(self.send_with_token(request, tokens, limit)).await,
+            None => self.send_once(request, None, path, limit).await,
+            Some(tokens) => Box::pin(self.send_with_token(request, tokens, path, limit)).await,
         }
     }
 
@@ -143,10 +144,13 @@ impl Client {
         &self,
         request: Request<Bytes>,
         tokens: &TokenSource,
+        path: RoutePath<'_>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
         let token = tokens.token().await.map_err(HttpError::Connect)?;
-        let response = self.send_once(request.clone(), Some(&token), limit).await?;
+        let response = self
+            .send_once(request.clone(), Some(&token), path, limit)
+            .await?;
         if response.head.status != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
@@ -155,7 +159,7 @@ impl Client {
         if renewed.secret == token.secret {
             Ok(response)
         } else {
-            self.send_once(request, Some(&renewed), limit).await
+            self.send_once(request, Some(&renewed), path, limit).await
         }
     }
 
@@ -163,6 +167,7 @@ impl Client {
         &self,
         mut request: Request<Bytes>,
         token: Option<&Token>,
+        path: RoutePath<'_>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
         let target = request.uri().clone();
@@ -194,7 +199,7 @@ impl Client {
                 Arc::make_mut(&mut fields).insert(PROXY_AUTHORIZATION, login);
             }
             let query = target.query().unwrap_or(&self.server.query);
-            RequestSecrets::new(&self.server.path, query, &fields)
+            RequestSecrets::new(&self.server.path, query, &fields).with_path(path)
         };
         self.record(
             matches!(head.status.as_u16(), 502..=504)
@@ -220,7 +225,7 @@ impl Client {
         *request.method_mut() = Method::OPTIONS;
         *request.uri_mut() = target.try_into().unwrap_or_default();
         request.headers_mut().clone_from(&self.server.fields());
-        let send = Box::pin(self.send(request, BodyLimit::IGNORED));
+        let send = Box::pin(self.send(request, RoutePath::default(), BodyLimit::IGNORED));
         match timeout(self.server.connect_timeout, send).await {
             Ok(Ok(response)) => Ok(response.head.status),
             Ok(Err(HttpError::Connect(cause) | HttpError::Lost { cause, .. })) => Err(cause),

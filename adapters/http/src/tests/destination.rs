@@ -177,6 +177,22 @@ async fn secrets_that_the_server_repeats_are_redacted() {
 }
 
 #[tokio::test]
+async fn error_shows_the_template_in_place_of_the_rendered_path() {
+    let mut hook = Webhook::start("path = '/v1/{topic}/state?db=plant&key=Key1'").await;
+    hook.send("my token", &["1"]).await;
+    let body = "no /v1/my%20token/state in plant; my token has no state";
+    hook.next().await.respond_with(400, body);
+    hook.dead_letters(1).await;
+    let status = hook.status();
+    for expected in [
+        "POST to /v1/{topic}/state?db=plant&*** with 400",
+        "no /v1/{topic}/state in plant; *** has no state",
+    ] {
+        assert!(status.contains(expected), "{status}");
+    }
+}
+
+#[tokio::test]
 async fn retry_after_pauses_every_topic() {
     let mut hook = Webhook::start("").await;
     hook.send("a", &["1"]).await;

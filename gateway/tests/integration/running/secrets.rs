@@ -59,7 +59,8 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
          [[broker]]\nname = 'hook'\nurl = 'http://{http}/{MARKER}3?key={MARKER}4'\n\
          token_file = 'secret'\nhttp.secret_headers.X-Key.secret_file = 'secret'\n\
          [[route]]\nname = 'r'\nfrom = {{ listener = 'web' }}\n\
-         to = {{ broker = 'hook', path = '/in?sig={MARKER}5' }}\n\
+         to = {{ broker = 'hook', path = '/in/id{{lookup.tokens[topic]}}?sig={MARKER}5' }}\n\
+         lookup.tokens.t = '{MARKER}8'\n\
          [[route]]\nname = 'm'\nfrom = {{ listener = 'web', topic = 'm' }}\n\
          to = {{ broker = 'plant' }}"
     ));

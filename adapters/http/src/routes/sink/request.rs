@@ -9,6 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use weida_engine::adapter::PayloadEncoder as _;
+use weida_engine::config::mask_query;
 use weida_engine::message::fields::EXPIRY;
 use weida_engine::message::fields::canonical_name;
 use weida_engine::message::identity::{Spelling, identity_headers};
@@ -17,6 +18,7 @@ use weida_engine::{
 };
 
 use super::influx::InfluxEncoder;
+use crate::client::secrets::RoutePath;
 use crate::codec::percent;
 use crate::codec::query::Query;
 use crate::config::broker::{BatchFormat, Method, Server, SinkConfig, precision};
@@ -148,6 +150,8 @@ pub(super) const fn batch_content_type(format: BatchFormat) -> HeaderValue {
 pub(crate) struct RequestEncoder {
     pub(crate) route: Route,
     pub(crate) method: http::Method,
+    /// The template of the path and query, without their secrets.
+    pub(crate) shown_path: String,
     server: Arc<Server>,
     /// The queries of the broker's URL and of the route's path.
     query: Query,
@@ -167,6 +171,10 @@ impl RequestEncoder {
         let influx = batch.and_then(|batch| InfluxEncoder::new(batch, precision(&query)?));
         let mut encoder = Self {
             method: http_method(config.method),
+            shown_path: config
+                .path
+                .as_deref()
+                .map_or_else(|| "the broker's URL".to_owned(), mask_query),
             server: Arc::clone(server),
             // `check` has rejected an invalid query.
             query: Query::parse(&query).unwrap_or_default(),
@@ -221,14 +229,13 @@ impl RequestEncoder {
         Ok(path)
     }
 
-    /// Returns the part of `target` that may be displayed.
-    pub(crate) fn display_path<'a>(&self, target: &'a Uri) -> &'a str {
+    /// Returns the route's own part of the path of `target`.
+    pub(crate) fn route_path<'a>(&'a self, target: &'a Uri) -> RoutePath<'a> {
         let base = self.server.path.trim_end_matches('/');
-        let rest = target
-            .path()
-            .strip_prefix(base)
-            .filter(|rest| !rest.is_empty());
-        rest.unwrap_or("the broker's URL")
+        RoutePath {
+            template: self.route.topic.as_str(),
+            rendered: target.path().strip_prefix(base).unwrap_or_default(),
+        }
     }
 
     /// Builds the request for `messages`: one, or several if the route sends batches.

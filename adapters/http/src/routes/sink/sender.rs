@@ -226,7 +226,7 @@ impl Sender {
             return if response.head.status.is_success() {
                 Ok(Answer::All(Outcome::Accepted))
             } else {
-                Err(self.refusal(target, &response, None))
+                Err(self.refusal(&response, None))
             };
         };
         let limit = BodyLimit {
@@ -240,17 +240,17 @@ impl Sender {
             return Err(if status.is_success() {
                 unread(&response)
             } else {
-                self.refusal(target, &response, None)
+                self.refusal(&response, None)
             });
         }
         let results = evaluator.evaluate(status.as_u16(), &response.body, messages.len());
         let is_unchanged =
             |result: &ResponseStatus| result.code == status && result.error.is_empty();
         if !status.is_success() && results.iter().all(is_unchanged) {
-            return Err(self.refusal(target, &response, None));
+            return Err(self.refusal(&response, None));
         }
         let failure = |result: &ResponseStatus| {
-            (result.code >= 300).then(|| self.refusal(target, &response, Some(result)))
+            (result.code >= 300).then(|| self.refusal(&response, Some(result)))
         };
         match &results[..] {
             [result] => failure(result).map_or(Ok(Answer::All(Outcome::Accepted)), Err),
@@ -259,12 +259,7 @@ impl Sender {
     }
 
     /// Describes an unsuccessful response. `result` is what `to.outcome` has read from it.
-    fn refusal(
-        &self,
-        target: &Uri,
-        response: &Response,
-        result: Option<&ResponseStatus>,
-    ) -> Box<Failure> {
+    fn refusal(&self, response: &Response, result: Option<&ResponseStatus>) -> Box<Failure> {
         let head = &response.head;
         let secrets = &response.secrets;
         let status = result.and_then(|result| StatusCode::from_u16(result.code).ok());
@@ -282,7 +277,7 @@ impl Sender {
             ),
         };
         let method = &self.encoder.method;
-        let path = self.encoder.display_path(target);
+        let path = &self.encoder.shown_path;
         let reason = format!("the server answered the {method} to {path} with {answer}");
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
@@ -297,6 +292,7 @@ impl Sender {
         messages: &[Delivery],
         limit: BodyLimit,
     ) -> Result<Response, Box<Failure>> {
+        let path = self.encoder.route_path(target);
         let mut redirected = None;
         let mut redirects = 0;
         loop {
@@ -305,7 +301,7 @@ impl Sender {
                 .encode(redirected.as_ref().unwrap_or(target), messages);
             let request =
                 request.map_err(|error| Failure::new(Outcome::Dropped(error.cause()), error))?;
-            let response = match self.client.send(request, limit).await {
+            let response = match self.client.send(request, path, limit).await {
                 Ok(response) => response,
                 Err(error) => return Err(Box::pin(self.classify(error)).await),
             };
