@@ -104,6 +104,8 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     const WATCHED: &'static [WatchedCounter] = &[];
     /// The description that the `init` and `bridge` commands use to offer this kind of broker.
     const SETUP: Option<&'static setup::BrokerSetup> = None;
+    /// What routes need and [`probe`](Self::probe) cannot try without a side effect.
+    const NOT_PROBED: Option<&'static str> = None;
 
     /// The keys that all brokers, or all listeners, have:
     /// [`BrokerConfig`](crate::config::BrokerConfig) or
@@ -214,8 +216,8 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         cx: ComponentContext,
     ) -> impl Future<Output = Result<(Self::Component, Task), ComponentError>> + Send;
 
-    /// Connects to the broker and verifies the resources that the routes use, without changing
-    /// anything.
+    /// Connects to the broker and verifies the resources that the routes use, without writing,
+    /// consuming or creating anything, and without disturbing a gateway that runs.
     ///
     /// Returns one entry for the connection, followed by one for each queue, exchange or stream.
     /// `check --connect` and `init` call this.
@@ -238,6 +240,17 @@ pub struct ProbeResult {
     pub route: Option<crate::RouteId>,
     /// A description of what was verified, such as ``queue `orders` exists``, or the error.
     pub result: Result<String, ComponentError>,
+}
+
+impl ProbeResult {
+    /// Returns the result for a step that was left out. `step` says what, and why.
+    #[must_use]
+    pub fn not_tried(route: Option<&crate::RouteId>, step: impl std::fmt::Display) -> Self {
+        Self {
+            route: route.cloned(),
+            result: Ok(format!("not tried: {step}")),
+        }
+    }
 }
 
 /// A counter of events that are too frequent to log one by one. The gateway logs its first increase

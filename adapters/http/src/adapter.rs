@@ -2,6 +2,7 @@
 
 mod broker;
 mod listener;
+mod probe;
 
 use weida_engine::adapter::AnyAdapter;
 

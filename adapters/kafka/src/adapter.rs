@@ -49,6 +49,8 @@ impl Adapter for KafkaAdapter {
     const SCHEMES: &'static [&'static str] = &["kafka", "kafkas"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
     const QUIET_CRATES: &'static [&'static str] = &[crate::client::LIBRARY];
+    const NOT_PROBED: Option<&'static str> =
+        Some("consumer groups, topic templates, and the permissions to read and write");
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

@@ -45,6 +45,8 @@ impl Adapter for NatsAdapter {
     const SCHEMES: &'static [&'static str] = &["nats", "tls", "ws", "wss"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
     const QUIET_CRATES: &'static [&'static str] = &["async_nats"];
+    const NOT_PROBED: Option<&'static str> =
+        Some("the permissions to subscribe, consume and publish");
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

@@ -22,7 +22,7 @@ pub(super) struct Arguments {
     /// Accept limits that add up to more memory than is available.
     #[arg(long)]
     allow_overcommit: bool,
-    /// Also log in to each broker, and verify the queues, exchanges and streams of its routes.
+    /// Also log in to each broker and hub, and try what the routes need there.
     #[arg(long, conflicts_with = "schema")]
     connect: bool,
     /// Also compare with the running gateway at this admin URL: list the changes, which of them

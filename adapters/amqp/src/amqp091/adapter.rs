@@ -42,6 +42,8 @@ impl Adapter for Amqp091Broker {
     const SCHEMES: &'static [&'static str] = &["amqp", "amqps"];
     const SYSTEM: &'static str = "rabbitmq";
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::AMQP091);
+    const NOT_PROBED: Option<&'static str> =
+        Some("the bindings, and the permissions to consume and publish");
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

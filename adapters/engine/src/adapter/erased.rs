@@ -46,6 +46,8 @@ pub struct AdapterInfo {
     pub acl_keys: &'static [&'static str],
     /// [`Adapter::SETUP`].
     pub setup: Option<&'static super::setup::BrokerSetup>,
+    /// [`Adapter::NOT_PROBED`].
+    pub not_probed: Option<&'static str>,
     /// [`Adapter::WATCHED`].
     pub watched: &'static [super::WatchedCounter],
     /// [`Adapter::check_acl_pattern`].
@@ -80,6 +82,7 @@ impl AnyAdapter {
             acl_keys: A::ACL_KEYS,
             watched: A::WATCHED,
             setup: A::SETUP,
+            not_probed: A::NOT_PROBED,
             check_acl_pattern: A::check_acl_pattern,
             may_replay: |end, publish| {
                 end.config()

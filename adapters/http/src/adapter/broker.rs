@@ -9,10 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::StatusCode;
 use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
-use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
@@ -22,7 +20,8 @@ use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 
-use crate::client::connection::{Client, ClientMetrics};
+use super::probe::probe;
+use crate::client::connection::ClientMetrics;
 use crate::config::broker::{BrokerOptions, Server, SinkConfig};
 use crate::routes::sink::influx::InfluxEncoder;
 use crate::routes::sink::preview::RequestPreview;
@@ -167,36 +166,7 @@ impl Adapter for HttpBroker {
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
-        let result = Box::pin(probe(spec.instance())).await;
-        vec![ProbeResult {
-            route: None,
-            result,
-        }]
+        let broker = spec.instance();
+        Box::pin(probe(&broker.common, &broker.options, &spec.sinks)).await
     }
-}
-
-/// Sends `OPTIONS` to each URL until one responds. Servers differ in whether they implement the
-/// method, so only a rejected login and the failure of a proxy count as errors.
-async fn probe(broker: &Instance<HttpBroker>) -> Result<String, ComponentError> {
-    let server = Arc::new(Server::new(&broker.common, &broker.options)?);
-    let mut failure = ComponentError::new(NOT_CONNECTED);
-    for url in &server.urls {
-        let client = Client::new(Arc::clone(&server), url, Arc::default(), None);
-        match client.probe().await {
-            Ok(status)
-                if client.http.is_forwarded()
-                    && matches!(status.as_u16(), 401 | 407 | 500 | 502..=504) =>
-            {
-                failure = ComponentError::new(format!("the proxy answered {status} for {url}"))
-                    .with_help("check the logins, and that the proxy can reach the server");
-            }
-            Ok(status @ StatusCode::UNAUTHORIZED) => {
-                let help = "check `token`, `oauth`, or `username` and `password`";
-                return Err(ComponentError::new(format!("{url} answered {status}")).with_help(help));
-            }
-            Ok(_) => return Ok(format!("{url} answers HTTP requests")),
-            Err(error) => failure = ComponentError::new(format!("{error} ({url})")),
-        }
-    }
-    Err(failure)
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_ENCODING, PROXY_AUTHORIZATION};
+use http::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, PROXY_AUTHORIZATION};
 use http::response::Parts;
-use http::{HeaderValue, Method, Request, StatusCode};
+use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use weida_engine::Completer;
@@ -221,13 +221,29 @@ impl Client {
         } else {
             format!("{path}?{query}")
         };
+        let target = target.try_into().unwrap_or_default();
+        Ok(self.send_empty(Method::OPTIONS, target).await?.head.status)
+    }
+
+    /// Sends a request with the login and without a body, within `connect_timeout`.
+    pub(crate) async fn send_empty(
+        &self,
+        method: Method,
+        target: Uri,
+    ) -> Result<Response, Disconnect> {
         let mut request = Request::new(Bytes::new());
-        *request.method_mut() = Method::OPTIONS;
-        *request.uri_mut() = target.try_into().unwrap_or_default();
+        *request.method_mut() = method;
+        *request.uri_mut() = target;
         request.headers_mut().clone_from(&self.server.fields());
+        // Some proxies refuse a POST without a length.
+        if request.method() == Method::POST {
+            request
+                .headers_mut()
+                .insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+        }
         let send = Box::pin(self.send(request, RoutePath::default(), BodyLimit::IGNORED));
         match timeout(self.server.connect_timeout, send).await {
-            Ok(Ok(response)) => Ok(response.head.status),
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(HttpError::Connect(cause) | HttpError::Lost { cause, .. })) => Err(cause),
             Ok(Err(HttpError::TimedOut(_))) | Err(_) => Err(Disconnect::TIMED_OUT),
         }

@@ -310,7 +310,7 @@ impl SinkConfig {
         self.format() == Some(BatchFormat::Elasticsearch)
     }
 
-    fn format(&self) -> Option<BatchFormat> {
+    pub(crate) fn format(&self) -> Option<BatchFormat> {
         self.batch.as_ref().map(|batch| batch.format)
     }
 

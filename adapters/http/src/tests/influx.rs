@@ -1,10 +1,10 @@
 use std::collections::HashSet;
 
 use proptest::prelude::*;
-use weida_engine::{DropCause, Envelope, Route, Template};
+use weida_engine::{Adapter as _, DropCause, Envelope, Route, Template};
 
 use super::server::{Webhook, message};
-use super::{TOPICS, component, sink_caps};
+use super::{TOPICS, component, route_end, sink_caps};
 use crate::adapter::HttpBroker;
 use crate::codec::line_protocol;
 
@@ -238,5 +238,56 @@ proptest! {
         let line = encode(&reading(&device, &payload));
         prop_assert_eq!(line_protocol::stamp(&line, 0), Ok(format!("{line}\n")));
         prop_assert!(line.ends_with("\" 7") && !line.contains('\n'), "{}", line);
+    }
+}
+
+#[tokio::test]
+async fn probe_sends_an_empty_write_only_where_that_changes_nothing() {
+    let mut hook = Webhook::start("").await;
+    let mut spec = component::<HttpBroker>(&format!("url = 'http://{}'", hook.address));
+    for to in [
+        format!("{INFLUX}path = '/write?db=plant&p=Pass1'"),
+        format!("{INFLUX}path = '/write?db={{topic}}'"),
+        format!("{INFLUX}path = '/hook'"),
+        "path = '/write'".to_owned(),
+    ] {
+        let (caps, _) = sink_caps(&spec, &to);
+        spec.sinks.push(route_end("r", &to, caps, false));
+    }
+    for (version, answer, expected) in [
+        (
+            "1.8",
+            Some((204, "")),
+            Ok("may write to /write?db=plant&***"),
+        ),
+        (
+            "v2.0",
+            Some((400, "writing requires points")),
+            Ok("may write"),
+        ),
+        ("1.8", Some((401, "not Pass1")), Err("not ***")),
+        ("1.8", Some((404, "no plant")), Err("no plant")),
+        ("3.2", None, Ok("not tried")),
+    ] {
+        let respond = async {
+            hook.next().await.respond("204");
+            let ping = hook.next().await;
+            assert_eq!(ping.line, "GET /ping HTTP/1.1");
+            ping.respond(&format!("204\r\nx-influxdb-version: {version}"));
+            if let Some((status, body)) = answer {
+                let write = hook.expect("").await;
+                assert_eq!(write.line, "POST /write?db=plant&p=Pass1 HTTP/1.1");
+                write.respond_with(status, body);
+            }
+        };
+        let (results, ()) = tokio::join!(HttpBroker::probe(&spec), respond);
+        match (&results[1].result, expected) {
+            (Ok(text), Ok(part)) if text.contains(part) => {}
+            (Err(error), Err(part)) if error.message.contains(part) => {}
+            other => panic!("{other:?}"),
+        }
+        for skipped in &results[2..5] {
+            assert!(skipped.result.as_ref().unwrap().starts_with("not tried"));
+        }
     }
 }

@@ -29,6 +29,8 @@ impl Adapter for MqttBroker {
     const TITLE: &'static str = "MQTT";
     const SCHEMES: &'static [&'static str] = &[URLS.plain_scheme, URLS.tls_scheme, "ws", "wss"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
+    const NOT_PROBED: Option<&'static str> =
+        Some("the client ID, and the permissions to subscribe and publish");
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

@@ -151,11 +151,9 @@ impl ServerChecker {
         };
         Some(match found {
             // Publishing does not need this permission.
-            Err(ApiError::Request(RequestError::Denied)) if self.server_info.has_inbox => {
-                Ok(format!(
-                    "{object} was not verified, because the user may not use the JetStream API"
-                ))
-            }
+            Err(ApiError::Request(RequestError::Denied)) if self.server_info.has_inbox => Ok(
+                format!("not tried: {object}, because the user may not use the JetStream API"),
+            ),
             found => found.unwrap_or_else(api_failure),
         })
     }

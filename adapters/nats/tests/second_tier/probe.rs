@@ -117,7 +117,7 @@ async fn probe_reports_a_rejected_login_and_missing_permissions(version: Version
         &[
             ("ok", "NATS"),
             ("error", "allow the user"),
-            ("ok", "not verified"),
+            ("ok", "not tried"),
         ],
     );
 }

@@ -1,6 +1,7 @@
 //! Implements [`Adapter`] for ZeroMQ listeners and brokers.
 
 pub(crate) mod component;
+mod probe;
 pub(crate) mod reload;
 mod route_ends;
 
@@ -14,7 +15,8 @@ use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, Role, SinkCaps, SourceCaps, Task,
+    WatchedCounter,
 };
 use weida_engine::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig, Secret};
 use weida_engine::engine::{Ordering, Unroutable};
@@ -287,6 +289,16 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
         cx: ComponentContext,
     ) -> Result<(ZmqSocket, Task), ComponentError> {
         ZmqSocket::build(socket_settings(spec)?, &socket_routes(spec), &cx)
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        match socket_settings(spec) {
+            Ok(settings) => probe::probe(&settings).await,
+            Err(error) => vec![ProbeResult {
+                route: None,
+                result: Err(error),
+            }],
+        }
     }
 }
 

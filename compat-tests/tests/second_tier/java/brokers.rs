@@ -142,7 +142,7 @@ async fn recipes_and_topics_work_at_a_stock_artemis() {
     ))
     .await;
     assert!(
-        output.contains("durable subscription") && output.contains("`b` exists"),
+        output.contains("durable subscription") && output.contains("not tried: address `b`"),
         "{output}"
     );
     jms.run(&["connect", &format!("tcp://{}", artemis.core)])

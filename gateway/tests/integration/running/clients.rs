@@ -298,3 +298,36 @@ async fn removed_curve_key_is_rejected_after_a_reload() {
     wait_until(|| gateway.metric("not_authenticated") > 0.0);
     wait_until(|| gateway.metric("zmq_peers{") == 0.0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn curve_listener_follows_its_secret_key_file() {
+    let mut gateway = BlockingGateway::new(&format!(
+        "{ZMQ}
+        curve.secret_key_file = 'secret'
+        [[acl]]
+        principals = ['curve-key:*']
+        publish = ['']"
+    ));
+    let [old, new, client] = [(); 3].map(|()| curve_keypair());
+    gateway.write("secret", &z85::encode(old.0.as_bytes()).unwrap());
+    gateway.start();
+    let can_connect = |server: &weida_zmq::CurveKey| {
+        let peer = BlockingGateway::new(&format!(
+            "[[broker]]\nname = 'b'\nurl = 'tcp://{}'\npattern = 'push'
+            curve = {{ secret_key_file = 'secret', server_key = '{}' }}",
+            gateway.address(),
+            z85::encode(&server.0).unwrap()
+        ));
+        peer.write("secret", &z85::encode(client.0.as_bytes()).unwrap());
+        peer.command("check --connect")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    };
+    assert_eq!([&old.1, &new.1].map(can_connect), [true, false]);
+    for content in [&*z85::encode(new.0.as_bytes()).unwrap(), "not a key"] {
+        gateway.write("secret", content);
+        assert_eq!([&old.1, &new.1].map(can_connect), [false, true]);
+    }
+}

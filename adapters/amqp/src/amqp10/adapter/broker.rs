@@ -40,6 +40,8 @@ impl Adapter for Amqp10Broker {
     const SCHEMES: &'static [&'static str] = &["amqp", "amqps"];
     const SYSTEM: &'static str = "amqp";
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::AMQP10);
+    const NOT_PROBED: Option<&'static str> =
+        Some("the container ID, and whether messages are accepted");
 
     type Role = BrokerConfig;
     type Options = BrokerOptions;

@@ -68,6 +68,15 @@ async fn connect(broker: &Broker) -> Result<BrokerConnection, ComponentError> {
         .await
 }
 
+/// Returns whether attaching a link may create a missing node at `address`.
+fn may_create(product: Product, address: &str) -> bool {
+    match product {
+        Product::Artemis | Product::ActiveMq => true,
+        Product::RabbitMq => address.starts_with("/queue/") || !address.starts_with('/'),
+        Product::BrokerJ | Product::Other => false,
+    }
+}
+
 /// Attaches a link to `address`. This uses a separate connection, because some brokers end the
 /// session when they reject a link.
 async fn verify(
@@ -78,18 +87,16 @@ async fn verify(
 ) -> Result<String, ComponentError> {
     if address.contains(SUBJECT) {
         return Ok(format!(
-            "address `{address}` depends on the message and was not checked"
+            "not tried: address `{address}`, which depends on the message"
         ));
     }
     let mut connection = connect(broker).await?;
     let address = queue.map_or_else(|| address.into(), |queue| connection.queue_address(queue));
     let product = connection.product();
-    // Artemis would create a missing address as a topic, which no application can use as a queue.
-    if product == Product::Artemis && queue.is_none() {
+    if may_create(product, &address) {
         connection.close().await;
         return Ok(format!(
-            "address `{address}` was not checked, because Artemis would create it as a topic; \
-             write `queue` if it is a queue"
+            "not tried: address `{address}`, because the broker would create it"
         ));
     }
     let attached = connection.attach(link(address.clone())).await;

@@ -29,6 +29,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum Product {
     RabbitMq,
     Artemis,
+    ActiveMq,
     BrokerJ,
     Other,
 }
@@ -38,6 +39,7 @@ impl Product {
         match name.unwrap_or_default() {
             "RabbitMQ" => Self::RabbitMq,
             "apache-activemq-artemis" => Self::Artemis,
+            "ActiveMQ" => Self::ActiveMq,
             "Broker-J" => Self::BrokerJ,
             _ => Self::Other,
         }

@@ -158,7 +158,7 @@ pub(crate) struct RequestEncoder {
     /// The path of all messages, if it has no placeholder.
     fixed_path: Option<String>,
     /// The target of all messages, if it has no placeholder.
-    fixed_target: Option<Uri>,
+    pub(crate) fixed_target: Option<Uri>,
     format: Option<BatchFormat>,
     influx: Option<InfluxEncoder>,
     id_header: Option<String>,
