@@ -65,7 +65,8 @@ impl OAuthConfig {
             Ok((url, _)) if url.tls || url.is_loopback() || broker.allow_plaintext_password => {}
             Ok((url, _)) => report!(out, error "E023" at location,
                 "the client secret would be sent to {} in clear text", url.host;
-                help: "start the URL with https://, or add `allow_plaintext_password = true`"),
+                help: "start the URL with https://, or add `allow_plaintext_password = true` \
+                       to the `[[broker]]` table"),
         }
         if let Some(name) = self.params.keys().find(|name| is_secret(name)) {
             report!(out, error "E012" at section.key("params").without_excerpt(),

@@ -35,7 +35,7 @@ pub struct Proxy {
 /// The reason why the URL of a proxy is invalid. It does not repeat the URL.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidProxy {
-    #[error("the URL must start with http://, also for a destination that uses TLS")]
+    #[error("unsupported URL scheme: use http://, also for a destination that uses TLS")]
     Scheme,
     #[error("the login is not percent-encoded UTF-8")]
     Login,

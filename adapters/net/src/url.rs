@@ -109,7 +109,7 @@ pub struct BrokerUrl {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// The scheme is missing or belongs to another protocol.
-    #[error("the URL must start with {0}:// or {1}://")]
+    #[error("unsupported URL scheme: the URL must start with {0}:// or {1}://")]
     Scheme(&'static str, &'static str),
     /// The URL contains a user name or a password.
     #[error("the URL must not contain a user name or password")]

@@ -13,8 +13,8 @@ use weida_engine::adapter::{
     Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
-use weida_engine::engine::{Overflow, Unroutable};
-use weida_engine::{Adapter, ComponentContext, Level, RouteId, WEIDA, report};
+use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
+use weida_engine::{AckOn, Adapter, ComponentContext, Level, RouteId, WEIDA, report};
 
 pub use self::component::Inspector;
 use self::component::WeidaComponent;
@@ -442,9 +442,16 @@ fn check_delays(spec: &Spec, out: &mut Diagnostics) {
         let settings = &sink.spec.settings;
         let spools = settings.overflow == Overflow::Spill || settings.spools_when_late;
         if !sink.config.max_delay().is_zero() && !spools {
+            let can_spill = sink.spec.route.ack_on != AckOn::Processed
+                && settings.dead_letter != DeadLetterTarget::Source;
+            let help = if can_spill {
+                "add `overflow = \"spill\"` to the route"
+            } else {
+                "remove `max_delay`"
+            };
             report!(out, warning "W015" at sink.section.key("max_delay"),
                 "the source waits this long for its acknowledgements, and may fall behind";
-                help: "add `overflow = \"spill\"` to the route");
+                help: "{help}");
         }
     }
 }

@@ -375,7 +375,7 @@ fn check_url(
         (Some((scheme, _)), _) if scheme != weida_core::SCHEME => {
             let is_local = matches!(scheme.trim_start_matches("weida+"), "unix" | "inproc");
             let code = if is_local { "E004" } else { "E032" };
-            let message = format!("the gateway cannot connect to a `{scheme}` URL here");
+            let message = format!("unsupported URL scheme `{scheme}://` for a weida peer");
             out.error(code, location, message, HELP);
         }
         (_, Err(error)) => {

@@ -208,7 +208,8 @@ fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
                 help: "give the path of a regular file of at most 1 GiB that the gateway may read");
         }
         Err(error) => report!(out, unavailable "E052" at location, "{name}: {error}";
-            help: "delete that line, and add the user with `weida-gateway passwd set NAME`"),
+            help: "delete that line, and add the user with `weida-gateway passwd --file {name} \
+                   set NAME`"),
     }
 }
 

@@ -216,8 +216,11 @@ fn collector(table: &OtlpTable, section: &Section, out: &mut Diagnostics) -> Opt
         return None;
     }
     let Some(endpoint) = table.endpoint.parse().ok().filter(is_collector_url) else {
-        report!(out, error "E008" at section.value("endpoint"),
-            "`endpoint` is not a collector's URL";
+        let message = match table.endpoint.split_once("://") {
+            Some(("http" | "https", _)) | None => "`endpoint` is not a collector's URL".to_owned(),
+            Some((scheme, _)) => format!("unsupported URL scheme `{scheme}://`"),
+        };
+        report!(out, error "E008" at section.value("endpoint"), "{message}";
             help: "write `http://HOST:PORT` or `https://HOST:PORT`, without a login or a query");
         return None;
     };

@@ -2,7 +2,8 @@
 
 const USE_TOPIC: &str = "rename it to `topic`";
 const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.log]`";
-const USE_DECLARE: &str = "write `declare = {}`, or `topology = \"off\"` to declare nothing";
+const USE_DECLARE: &str =
+    "write `declare = {}`, or replace it with `topology = \"off\"` to declare nothing";
 
 const AMQP: &[&str] = &["amqp091", "amqp10"];
 
@@ -36,6 +37,13 @@ const HINTS: &[Hint] = &[
     hint("route", "where filter condition",
         "replace it with `when`, an expression as in `when = 'json.temp > 30'`"),
     hint("route", "ordered", "replace it with `ordering = \"total\"`"),
+    hint("route", "ordering", "write `ordering = \"per-key\"`, \"total\" or \"none\""),
+    hint("route", "spool spill", "replace it with `overflow = \"spill\"`"),
+    hint("route", "rate_limit", "write the rate as in `rate_limit = { per_second = 10 }`"),
+    hint("route", "report",
+        "write `report = { on_change = 'payload' }` or `report = { min_interval = \"10s\" }`"),
+    hint("broker", "timeout", "rename it to `http.request_timeout`").only(&["http"]),
+    hint("broker", "timeout", "rename it to `connect_timeout`"),
     hint("route", "dead_letter",
         "write `dead_letter = { to = \"store\" }`; `to` may also be \"discard\", or a \
             table like the route's `to`"),
@@ -59,6 +67,10 @@ const HINTS: &[Hint] = &[
         "remove it; for TLS, write `tls://` as the scheme of `url`").only(&["nats"]),
     hint("broker", "tls ssl use_tls",
         "remove it; ZeroMQ encrypts with `curve`, not with TLS").only(&["zmq"]),
+    hint("broker", "tls ssl use_tls",
+        "remove it; for TLS, write `https://` as the scheme of `url`").only(&["http"]),
+    hint("broker", "tls ssl use_tls",
+        "remove it; for TLS, write `kafkas://` as the scheme of `url`").only(&["kafka"]),
     hint("broker", "restart_timeout reconnect_delay reconnect-delay",
         "rename it to `reconnect.min`, and write a unit, as in \"5s\""),
     hint("broker", "keepalive keepalive_interval",
@@ -85,7 +97,10 @@ const HINTS: &[Hint] = &[
     hint("route.buffer", "max_size",
         "rename it to `bytes`, and write a unit, as in \"64MiB\""),
     hint("route.from", "topics filter filters prefix subject subjects routing_key",
-        USE_TOPIC).only(&["mqtt", "zmq", "weida"]),
+        USE_TOPIC).only(&["mqtt", "zmq"]),
+    hint("route.from", "topics filter filters prefix subject subjects routing_key",
+        "rename it to `topic` if `weida` is a URL; otherwise remove it").only(&["weida"]),
+    hint("route.from", "group_id consumer_group", "rename it to `group`").only(&["kafka"]),
     hint("route.from", "topics filter filters subject routing_key routing_keys binding_key",
         "rename it to `topic`, and name the exchange to bind to in `exchange`")
         .only(&["amqp091"]),
@@ -94,7 +109,13 @@ const HINTS: &[Hint] = &[
     hint("route.from", "topic topics filter filters filter_subject subjects routing_key",
         "rename it to `subject`").only(&["nats"]),
     hint("route.to", "topic routing_key", "rename it to `subject`").only(&["nats"]),
-    hint("route.to", "subject routing_key", USE_TOPIC),
+    hint("route.to", "topic subject routing_key url",
+        "replace it with `path`, as in `path = \"/in/{topic}\"`").only(&["http"]),
+    hint("route.to", "subject routing_key",
+        "rename it to `topic` beside an `exchange`, or remove it beside a `queue`")
+        .only(&["amqp091"]),
+    hint("route.to", "subject routing_key", USE_TOPIC)
+        .only(&["mqtt", "amqp10", "kafka", "zmq", "weida"]),
     hint("route.from", "prefetch_count prefetch-count",
         "rename it to `prefetch`").only(&["amqp091"]),
     hint("route.from", "prefetch prefetch_count prefetch-count",
@@ -109,7 +130,8 @@ const HINTS: &[Hint] = &[
         "replace it with `stream`, the name of the stream").only(&["nats"]),
     hint("route.from", "durable durable_name",
         "replace it with `consumer`, the name of the durable consumer").only(&["nats"]),
-    hint("route.from", "queue_group", "rename it to `queue`").only(&["nats"]),
+    hint("route.from", "queue_group",
+        "rename it to `queue`, or remove it beside a `stream`").only(&["nats"]),
     hint("route.to", "jetstream",
         "replace it with `expect_stream`, the name of the stream").only(&["nats"]),
     hint("route.to", "stream", "rename it to `expect_stream`").only(&["nats"]),

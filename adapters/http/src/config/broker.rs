@@ -392,7 +392,7 @@ impl SinkConfig {
         };
         if !path.starts_with('/') {
             report!(out, error "E035" at section.value("path"), "the path must start with `/`";
-                help: "write `path = \"/{path}\"`");
+                help: "add `/` in front of `{path}`");
         } else if let Err(error) = Query::parse(query) {
             report!(out, error "E035" at section.value("path"), "{error}";
                 help: "write values such as `?id={{1}}&on={{json.on}}`, and percent-encode the \
@@ -418,9 +418,11 @@ impl SinkConfig {
                 "InfluxDB does not allow a tag named {key:?}"; help: "choose another name");
         }
         if let Some(time) = batch.time.as_ref().filter(|time| !time.contains('{')) {
+            let field = time.strip_prefix("json.").unwrap_or("time");
             report!(out, error "E036" at section.value("batch.time"),
                 "this is literal text, so all points would get the same time";
-                help: "write \"{{{time}}}\"");
+                help: "write \"{{json.{field}}}\" for a field of the payload, or remove `time` for \
+                       the message's own time");
         }
     }
 
@@ -440,6 +442,7 @@ impl SinkConfig {
         if names_database
             && (path.ends_with("/write") || path.ends_with("/write_lp"))
             && !self.reply
+            && self.method != Method::Get
         {
             report!(out, warning "W025" at section.location().without_excerpt(),
                 "this looks like InfluxDB, which gives a line without a timestamp the time of its \

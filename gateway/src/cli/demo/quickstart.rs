@@ -48,7 +48,7 @@ pub(in crate::cli) struct Arguments {
     demo: bool,
     /// Also send demo messages to this NATS server, for example localhost:4222, under `demo.>`. The
     /// server must not require a login.
-    #[arg(long, value_name = "ADDR", value_parser = parse_address, requires = "demo")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_nats, requires = "demo")]
     nats: Option<SocketAddr>,
 }
 
@@ -61,8 +61,30 @@ const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
 
+/// Like [`parse_address`], but also accepts `nats://HOST[:PORT]`.
+fn parse_nats(text: &str) -> io::Result<SocketAddr> {
+    let Some(address) = text.strip_prefix("nats://") else {
+        return parse_address(text);
+    };
+    let address = address.trim_end_matches('/');
+    if address.contains('@') {
+        Err(io::Error::other(
+            "the demo cannot log in; use a server without a login",
+        ))
+    } else if address.contains(':') && !address.ends_with(']') {
+        parse_address(address)
+    } else {
+        parse_address(&format!("{address}:4222"))
+    }
+}
+
 /// Parses `IP:PORT` or resolves `HOST:PORT`.
 fn parse_address(text: &str) -> io::Result<SocketAddr> {
+    if let Some((scheme, _)) = text.split_once("://") {
+        return Err(io::Error::other(format!(
+            "unsupported URL scheme `{scheme}://`: expected IP:PORT or HOST:PORT"
+        )));
+    }
     let found = text
         .to_socket_addrs()
         .map_err(|error| io::Error::other(format!("expected IP:PORT or HOST:PORT: {error}")))?;
@@ -472,6 +494,19 @@ mod tests {
             config: "/x/gateway.toml".into(),
             token: None,
         }
+    }
+
+    #[test]
+    fn nats_server_may_be_a_url() {
+        for text in [
+            "127.0.0.1:4222",
+            "nats://127.0.0.1:4222/",
+            "nats://127.0.0.1",
+        ] {
+            assert_eq!(parse_nats(text).unwrap(), loopback(4222));
+        }
+        let error = parse_nats("tls://127.0.0.1:4222").unwrap_err();
+        assert!(error.to_string().starts_with("unsupported URL scheme"));
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(in crate::cli) struct Login {
 pub(in crate::cli) enum UrlError {
     #[error("invalid broker URL: expected {}", url_forms())]
     Form,
+    #[error("unsupported URL scheme: expected {}", url_forms())]
+    Scheme,
     #[error("this protocol has no default port: use `{0}`")]
     NoPort(&'static str),
     #[error("the port must be a number from 1 to 65535")]
@@ -71,7 +73,7 @@ impl UrlArgument {
             Some((adapter.protocol, setup, *scheme))
         };
         let found = crate::registry::adapters().into_iter().find_map(find);
-        let (protocol, setup, scheme) = found.ok_or(UrlError::Form)?;
+        let (protocol, setup, scheme) = found.ok_or(UrlError::Scheme)?;
         // The path and query of a destination may contain `@`. Its adapter validates them.
         let (rest, resource) = match rest.find(['/', '?']) {
             Some(end) if setup.is_destination_only() => rest.split_at(end),

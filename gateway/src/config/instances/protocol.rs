@@ -7,8 +7,6 @@ use weida_engine::adapter::{AnyAdapter, RoleKind};
 use weida_engine::config::{Diagnostics, Location, Section, nearest};
 use weida_engine::report;
 
-const BUILD_HINT: &str = "a protocol that is not compiled in needs a build with its Cargo feature";
-
 /// Returns the URL schemes that `init` offers for an adapter, with their usual ports.
 pub(super) fn usual_schemes(adapter: &AnyAdapter) -> &'static [UrlScheme] {
     adapter.setup.map(|setup| setup.schemes).unwrap_or_default()
@@ -44,11 +42,12 @@ pub(super) fn select_adapter<'a>(
         return None;
     }
     let similar = similar_adapters(protocol, &available);
-    let help = if similar.is_empty() {
-        format!("write {}; {BUILD_HINT}", protocol_choices(&available))
+    let choices = if similar.is_empty() {
+        available
     } else {
-        format!("write {}", protocol_choices(&similar))
+        similar
     };
+    let help = format!("write {}", protocol_choices(&choices));
     let message = format!("this build has no protocol {protocol:?}");
     out.error("E008", location, message, help);
     None
@@ -128,8 +127,13 @@ fn adapter_for_url<'a>(
         && scheme != Some(usual.written)
         && selected.is_none_or(|adapter| lacks_required_key(section, adapter))
     {
-        report!(out, error "E044" at location,
-            "the scheme of `url` selects the protocol, and does not fit this port";
+        let message = match selected {
+            Some(_) => {
+                "the scheme of `url` selects the protocol, and does not fit this port".into()
+            }
+            None => describe_unknown_scheme(scheme),
+        };
+        report!(out, error "E044" at location, "{message}";
             help: "write `url = \"{}://{authority}\"`", usual.written);
         return None;
     }
@@ -182,16 +186,21 @@ fn report_unknown_scheme(
     let mut seen = HashSet::new();
     let schemes = brokers.iter().flat_map(|adapter| adapter.schemes).copied();
     let schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
-    let help = format!("start the URL with one of `{}://`", schemes.join("://`, `"));
-    let Some(scheme) = scheme else {
-        let message = "the URL has no scheme, which selects the protocol";
-        out.error("E044", location, message, help);
-        return;
-    };
-    let help = match nearest(scheme, schemes) {
+    let all = schemes.join("://`, `");
+    let help = match scheme.and_then(|scheme| nearest(scheme, schemes)) {
+        _ if scheme == Some("weida") => {
+            "remove this `[[broker]]`, and write `weida = \"URL\"` in a route's `from` or `to`"
+                .into()
+        }
         Some(suggestion) => format!("did you mean `{suggestion}://`?"),
-        None => format!("{help}; {BUILD_HINT}"),
+        None => format!("start the URL with a scheme of this build: `{all}://`"),
     };
-    let message = format!("this build has no protocol for `{scheme}://`");
-    out.error("E044", location, message, help);
+    out.error("E044", location, describe_unknown_scheme(scheme), help);
+}
+
+fn describe_unknown_scheme(scheme: Option<&str>) -> String {
+    match scheme {
+        Some(scheme) => format!("unsupported URL scheme `{scheme}://`"),
+        None => "the URL has no scheme, which selects the protocol".to_owned(),
+    }
 }

@@ -341,7 +341,13 @@ impl RouteDraft {
             (Overflow::Spill, _, None) => return,
             _ if !drops && self.lacks_backpressure() && !self.sink.completes_immediately => (
                 "this source cannot wait while the route is full".to_owned(),
-                "remove `overflow` to drop new messages, or set it to \"spill\" or \"drop-oldest\"",
+                if self.spool_obstacle().is_some() {
+                    "remove `overflow` to drop new messages, or set it to \"drop-oldest\""
+                } else if self.is_reliable() {
+                    "remove `overflow` to drop new messages, or set it to \"spill\""
+                } else {
+                    "remove `overflow` to drop new messages, or set it to \"spill\" or \"drop-oldest\""
+                },
             ),
             _ => return,
         };

@@ -322,7 +322,7 @@ fn invalid_flags_write_nothing_and_reveal_no_password() {
             "--image=i --network=n --broker=mqtt://[::1]",
             "own container",
         ),
-        ("--broker=ftp://x", "invalid broker URL"),
+        ("--broker=ftp://x", "unsupported URL scheme"),
         ("--broker=http://x", "does not read from an HTTP server"),
         ("--broker=nats://x/orders", "invalid broker URL"),
         ("--broker=mqtt://x:65536", "from 1 to 65535"),

@@ -70,6 +70,8 @@ fn assignment_in_the_help_fixes_the_error() {
         (ROUTE, "rate_limit = 100"),
         (ROUTE, "where = \"temp > 30\""),
         (ROUTE, "enabled = 1"),
+        (ROUTE, "report = true"),
+        (ROUTE, "spool = true"),
     ] {
         let (text, error) = error_after_replacing(line, &format!("{line}\n{wrong}"));
         let advised = error.help.split('`').find(|part| part.contains(" = "));
@@ -203,6 +205,11 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     (ROUTE, "+dead_letter = 'dlq'",
         "`dead_letter = { to = \"store\" }`", "+dead_letter = { to = 'store' }"),
     (ROUTE, "+retry = true", "`retry = {}`; the keys", "+retry = {}"),
+    (ROUTE, "+rate_limit = '10/s'", "per_second = 10", "+rate_limit = { per_second = 10 }"),
+    (ROUTE, "+ordering = true", "\"per-key\"", "+ordering = 'per-key'"),
+    (TO, "to = { broker = 'web', subject = 'a' }", "`path`", "to = { broker = 'web', path = '/a' }"),
+    (TO, "to = { broker = 'web', batch = { format = 'influx', time = 'now' } }", "{json.time}",
+        "to = { broker = 'web', batch = { format = 'influx', time = '{json.time}' } }"),
     (ROUTE, "+dedup = false", "remove it", "+"),
     (TO, "to = { broker = 'rabbit', exchange = 'e', subject = 'a' }",
         "`topic`", "to = { broker = 'rabbit', exchange = 'e', topic = 'a' }"),
@@ -224,6 +231,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
 #[test]
 fn advice_fits_the_protocol_and_works() {
     let base = example_bridge() + "[[broker]]\nname = 'nats'\nurl = 'nats://localhost'\n";
+    let base = "[[broker]]\nname = 'web'\nurl = 'http://localhost'\n".to_owned() + &base;
     for (line, wrong, expected, fixed) in CASES {
         let with =
             |text: &str| check(&base.replace(line, &text.replace('+', &format!("{line}\n"))));
@@ -474,4 +482,19 @@ fn addresses_joined_by_commas_become_a_list() {
     }
     let printed = with("'mqtt://a,mqtt://me:hunter2@b'").to_text(false);
     assert!(!printed.contains("hunter2"), "{printed}");
+}
+
+#[test]
+fn unsupported_scheme_is_called_that() {
+    for keys in [
+        "url = 'redis://h'",
+        "url = 'ssl://h:8883'",
+        "url = 'redis://h'\nprotocol = 'kafka'",
+        "url = 'udp://h:1'\nprotocol = 'zmq'\npattern = 'sub'",
+        "url = 'mqtt://h'\nproxy = 'socks5://h:1'",
+        "url = 'mqtt://h'\n[telemetry]\notlp.endpoint = 'grpc://h:1'",
+    ] {
+        let found = diagnostics(check(&format!("[[broker]]\nname = 'b'\n{keys}"))).to_text(false);
+        assert!(found.contains("unsupported URL scheme"), "{found}");
+    }
 }

@@ -156,7 +156,7 @@ fn protocol_that_is_not_compiled_in_is_reported() {
         let text = format!("[[broker]]\nname = 'a'\nurl = 'nats://localhost'\n{protocol}");
         let found = load_text(&input, text).unwrap_err().to_text(false);
         assert!(
-            found.contains("this build has no protocol") && found.contains("Cargo feature"),
+            found.contains("this build") && found.contains("mqtt"),
             "{found}"
         );
     }

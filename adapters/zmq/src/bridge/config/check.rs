@@ -44,6 +44,15 @@ pub(crate) fn current_allowed_keys(
     }
 }
 
+fn describe_invalid(endpoint: &str, action: &str) -> String {
+    match endpoint.split_once("://") {
+        Some(("tcp" | "ipc", _)) | None => {
+            format!("{endpoint:?} is not a ZeroMQ endpoint to {action}")
+        }
+        Some((scheme, _)) => format!("unsupported URL scheme `{scheme}://`"),
+    }
+}
+
 /// Checks the keys of one table.
 pub(crate) struct TableChecker<'a> {
     pub(crate) section: &'a Section,
@@ -241,7 +250,7 @@ impl TableChecker<'_> {
             match parse_bind(text, self.section) {
                 Some(endpoint) => endpoints.push(endpoint),
                 None => report!(self.out, error "E020" at self.section.item(key, index),
-                    "{text:?} is not a ZeroMQ endpoint to bind";
+                    "{}", describe_invalid(text, "bind");
                     help: "write `tcp://127.0.0.1:PORT` for this machine only, `tcp://*:PORT` for \
                            all interfaces, or `ipc://PATH` with a short path"),
             }
@@ -255,7 +264,7 @@ impl TableChecker<'_> {
             match parse_connect(text, self.section) {
                 Some(endpoint) => endpoints.push(endpoint),
                 None => report!(self.out, error "E044" at self.section.item(key, index),
-                    "{text:?} is not a ZeroMQ endpoint to connect to";
+                    "{}", describe_invalid(text, "connect to");
                     help: "write `tcp://HOST:PORT`, or `ipc://PATH` with a short path"),
             }
         }
