@@ -225,6 +225,10 @@ pub(crate) fn check(
                 "the password has no effect, because `EXTERNAL` logs in with the certificate";
                 help: "remove the password");
         }
+        (Mechanism::Anonymous, None, true) if !section.has("amqp.mechanism") => {
+            report!(out, error "E009" at section.location(), "a password is set without `username`";
+                help: "add `username`");
+        }
         (Mechanism::Anonymous, None, true) | (Mechanism::Anonymous, Some(_), _) => {
             report!(out, warning "W015" at section.key("amqp.mechanism"),
                 "the login has no effect, because the gateway connects as `ANONYMOUS`";

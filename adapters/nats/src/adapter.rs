@@ -202,9 +202,9 @@ impl Adapter for NatsAdapter {
             for route in spec.sinks.iter().map(|sink| &sink.spec) {
                 if route.checks_message_size && route.route.max_message_bytes > MAX_PAYLOAD {
                     let limit = format_size(MAX_PAYLOAD as u64);
-                    report!(out, warning "W015" at route.section.value("max_message_bytes"),
+                    report!(out, error "E007" at route.section.value("max_message_bytes"),
                         "NATS servers accept no messages above {limit}";
-                        help: "set `max_message_bytes = \"{limit}\"`");
+                        help: "set `max_message_bytes = \"{limit}\"` on this route");
                 }
             }
         }

@@ -89,6 +89,14 @@ pub(super) fn read(
                 check_listener(&instance, listener, is_valid, root, out);
                 check_addresses(&instance, &instances, out);
             }
+            if let Some(broker) = instance.broker()
+                && section.has("reconnect.max")
+                && broker.reconnect.max.get() < broker.reconnect.min.get()
+            {
+                report!(out, error "E041" at section.value("reconnect.max"),
+                    "`reconnect.max` is shorter than `reconnect.min`";
+                    help: "set both, with `reconnect.min` as the shorter one");
+            }
             let Some(name) = name else {
                 continue;
             };

@@ -203,10 +203,8 @@ impl Adapter for Amqp091Broker {
             check_channels(spec, out);
             for sink in &spec.sinks {
                 check::request_is_sent_once(&sink.spec, out);
-                if sink.spec.checks_subscribers && !sink.config.mandatory {
-                    report!(out, warning "W015" at sink.spec.section.key("on_unroutable"),
-                        "`on_unroutable` has no effect, because the broker returns no messages";
-                        help: "remove `mandatory = false` from `to`, or remove `on_unroutable`");
+                if !sink.config.mandatory {
+                    sink.spec.reject_on_unroutable("mandatory = false", out);
                 }
             }
             let sources = spec.sources.iter().map(|source| &source.spec);

@@ -16,11 +16,11 @@ use serde::Deserialize;
 use super::{Adapter, SinkCaps, SourceCaps};
 use crate::access::acl::AclRule;
 use crate::config::{
-    Bind, BrokerConfig, Config, IdentitySettings, Limits, LinkSettings, ListenerConfig, NamedPeer,
-    Section,
+    Bind, BrokerConfig, Config, Diagnostics, IdentitySettings, Limits, LinkSettings,
+    ListenerConfig, NamedPeer, Section,
 };
-use crate::engine::RouteSettings;
-use crate::{AckOn, DeliveryClass, Level, Route, RouteId, Template};
+use crate::engine::{RouteSettings, Unroutable};
+use crate::{AckOn, DeliveryClass, Level, Route, RouteId, Template, report};
 
 /// The suffix that is appended to a route's name, and to its peer's path, for the opposite
 /// direction.
@@ -216,6 +216,18 @@ pub struct RouteSpec {
 }
 
 impl RouteSpec {
+    /// Reports an `on_unroutable` that keeps messages, at a destination that does not say whether a
+    /// message has a receiver. `setting` is the key and value that cause this.
+    pub fn reject_on_unroutable(&self, setting: &str, out: &mut Diagnostics) {
+        // The route of dead letters has this setting without a key.
+        if self.section.has("on_unroutable") && self.settings.on_unroutable != Unroutable::Drop {
+            report!(out, error "E041" at self.section.key("on_unroutable"),
+                "`on_unroutable` cannot be obeyed: with `{setting}`, the broker does not report a \
+                 message without a receiver";
+                help: "remove `on_unroutable`, or remove `{setting}`");
+        }
+    }
+
     /// Creates a route with the engine's default settings, for tests of adapters.
     #[must_use]
     pub fn new(route: Route, source: SourceCaps, sink: SinkCaps) -> Self {

@@ -16,13 +16,16 @@ use weida_engine::adapter::{
     GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
     Support, Task,
 };
-use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Location, is_secret};
+use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{Level, TaskScope, report};
 use weida_net::{ServerPool, keep_connected};
 
 use super::probe::probe;
 use crate::client::connection::ClientMetrics;
+use crate::codec::is_framing;
 use crate::config::broker::{BrokerOptions, Server, SinkConfig};
+use crate::routes::headers::is_local;
 use crate::routes::sink::influx::InfluxEncoder;
 use crate::routes::sink::preview::RequestPreview;
 use crate::routes::sink::request::{PATHS, RequestEncoder};
@@ -110,6 +113,20 @@ impl Adapter for HttpBroker {
         }
     }
 
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for sink in specs.iter().flat_map(|spec| &spec.sinks) {
+            let headers = &sink.spec.headers;
+            for (key, table) in [
+                ("headers.set", &headers.set),
+                ("headers.compute", &headers.compute),
+            ] {
+                for name in table.keys() {
+                    check_header(name, sink.spec.section.key(key), out);
+                }
+            }
+        }
+    }
+
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
         current.drain_timeout == next.drain_timeout
     }
@@ -169,4 +186,24 @@ impl Adapter for HttpBroker {
         let broker = spec.instance();
         Box::pin(probe(&broker.common, &broker.options, &spec.sinks)).await
     }
+}
+
+/// Rejects a header that a route sets, but that a request never takes from a message.
+fn check_header(name: &str, location: Location, out: &mut Diagnostics) {
+    let field = name.to_ascii_lowercase();
+    // The gateway reports reserved names for all protocols.
+    if !is_local(&field) || is_reserved(name, HeaderDirection::Weida) {
+        return;
+    }
+    let help = if field == "content-type" {
+        "remove it, and set `headers.content_type`"
+    } else if is_framing(&field) && field != "host" {
+        "remove that header"
+    } else if is_secret(&field) {
+        "remove it, and name its variable or file in `http.secret_headers` of the broker"
+    } else {
+        "move it to `http.headers` of the broker, with a fixed value"
+    };
+    let message = format!("an HTTP request never takes the header {name:?} from a message");
+    out.error("E041", location.without_excerpt(), message, help);
 }

@@ -393,6 +393,10 @@ impl SinkConfig {
         if !path.starts_with('/') {
             report!(out, error "E035" at section.value("path"), "the path must start with `/`";
                 help: "add `/` in front of `{path}`");
+        } else if path.split('/').any(|segment| matches!(segment, "." | "..")) {
+            report!(out, error "E035" at section.value("path"),
+                "the gateway sends no request whose path has a `.` or `..` segment";
+                help: "write the path without it, and shorten the broker's `url` if necessary");
         } else if let Err(error) = Query::parse(query) {
             report!(out, error "E035" at section.value("path"), "{error}";
                 help: "write values such as `?id={{1}}&on={{json.on}}`, and percent-encode the \

@@ -45,7 +45,7 @@ pub(crate) fn remove_aliases<'a>(
 
 /// Returns whether the lower-case `name` stays on its HTTP hop. Besides framing, these are
 /// credentials, and the fields that servers and proxies trust or take as commands.
-fn is_local(name: &str) -> bool {
+pub(crate) fn is_local(name: &str) -> bool {
     const PREFIXES: [&str; 8] = [
         "access-control-",
         "proxy-",

@@ -81,15 +81,33 @@ impl Adapter for MqttBroker {
             Some(version) => format!("version = \"{version}\""),
             None => "clean_start = true".to_owned(),
         };
-        for (key, is_unused) in [
-            ("mqtt.session_expiry", is_v311 || mqtt.clean_start),
-            ("mqtt.no_local", is_v311),
-            ("mqtt.follow_redirect", is_v311),
+        // A bridge does not get its own messages back either.
+        let lacks_no_local = mqtt.no_local && mqtt.bridge != Some(true);
+        for (key, is_unused, is_disobeyed) in [
+            ("mqtt.session_expiry", is_v311 || mqtt.clean_start, true),
+            ("mqtt.no_local", is_v311, lacks_no_local),
+            ("mqtt.follow_redirect", is_v311, false),
         ] {
-            if is_unused && section.has(key) {
+            if !is_unused || !section.has(key) {
+                continue;
+            }
+            if is_disobeyed {
+                report!(out, error "E041" at section.key(key),
+                    "`{key}` cannot be obeyed with `{cause}`"; help: "remove `{key}`");
+            } else {
                 report!(out, warning "W015" at section.key(key),
                     "`{key}` has no effect with `{cause}`"; help: "remove `{key}`");
             }
+        }
+        // [MQTT-3.1.2-22]
+        if is_v311 && section.has("password") && !section.has("username") {
+            report!(out, error "E009" at section.location(),
+                "with `{cause}`, a password needs a user name"; help: "add `username`");
+        }
+        // It would be rounded to zero, which turns pings off.
+        if (1..1000).contains(&mqtt.keep_alive.get().as_millis()) {
+            report!(out, error "E007" at section.value("mqtt.keep_alive"),
+                "MQTT counts `keep_alive` in whole seconds"; help: "write `keep_alive = \"1s\"`");
         }
         InstanceCaps::default()
     }
@@ -154,7 +172,18 @@ impl Adapter for MqttBroker {
         one.topic.has_same_items(&other.topic) && one.qos == other.qos && !is_shared
     }
 
-    fn validate(specs: &mut [ComponentSpec<Self>], _: &mut Diagnostics) {
+    fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
+        for spec in &*specs {
+            let version = spec.instance().options.mqtt.version.name_before_5();
+            for sink in &spec.sinks {
+                if let Some(version) = version {
+                    let setting = format!("mqtt.version = \"{version}\"");
+                    sink.spec.reject_on_unroutable(&setting, out);
+                } else if sink.config.qos.get() == 0 {
+                    sink.spec.reject_on_unroutable("qos = 0", out);
+                }
+            }
+        }
         let mut servers = Vec::new();
         let brokers = specs.iter_mut().flat_map(|spec| &mut spec.instances);
         for broker in brokers.filter(|broker| broker.options.mqtt.client_id.is_none()) {

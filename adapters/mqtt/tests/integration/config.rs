@@ -194,7 +194,7 @@ fn source_accepts_a_list_of_filters() {
         "a shared subscription cannot detect duplicates"
     );
     let (_, diagnostics) = source::<MqttListener>(&format!("{LISTENER}mqtt.max_levels = 1"), from);
-    assert_eq!(codes(&diagnostics), ["W015"], "`+/alarm` needs two levels");
+    assert_eq!(codes(&diagnostics), ["E041"], "`+/alarm` needs two levels");
 }
 
 #[test]

@@ -195,14 +195,16 @@ impl SourceConfig {
                     "a route that does not manage its consumer cannot create a stream";
                     help: "{ensure}, or remove `stream_subjects`");
             } else if section.has("start") {
-                report!(out, warning "W015" at section.key("start"),
+                report!(out, error "E041" at section.key("start"),
                     "`start` has no effect on a consumer that the gateway does not create";
                     help: "remove `start`, or {ensure}");
             }
         }
-        if self.ack_wait.is_some() && !self.backoff.is_empty() {
-            report!(out, warning "W015" at section.key("ack_wait"),
-                "`ack_wait` has no effect, because the delays of `backoff` replace it";
+        if let Some((wait, first)) = self.ack_wait.zip(self.backoff.first())
+            && wait.get() != first.get()
+        {
+            report!(out, error "E041" at section.key("ack_wait"),
+                "`ack_wait` cannot be obeyed, because the delays of `backoff` replace it";
                 help: "remove `ack_wait`");
         }
         // Each restart of the gateway causes one redelivery of every unacknowledged message.

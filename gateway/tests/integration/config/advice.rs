@@ -498,3 +498,43 @@ fn unsupported_scheme_is_called_that() {
         assert!(found.contains("unsupported URL scheme"), "{found}");
     }
 }
+
+#[test]
+fn value_that_cannot_be_obeyed_is_an_error_and_a_redundant_one_is_not() {
+    let mqtt = "url = 'mqtt://h'";
+    let v311 = "url = 'mqtt://h', mqtt.version = '3.1.1'";
+    let http = "url = 'http://h'";
+    let with_route = |broker: &str, keys: &str| {
+        format!(
+            "broker = [{{ name = 'a', url = 'nats://h' }}, {{ name = 'b', {broker} }}]\n\
+             [[route]]\nname = 'r'\nfrom = {{ broker = 'a', stream = 'S' }}\n\
+             to.broker = 'b'\n{keys}"
+        )
+    };
+    let with_key = |broker: &str, key: &str| with_route(&format!("{broker}, {key}"), "");
+    for (text, impossible, valid) in [
+        (with_key(v311, "mqtt.no_local = ?"), "true", "false"),
+        (
+            with_key(mqtt, "mqtt.session_expiry = '1h', mqtt.clean_start = ?"),
+            "true",
+            "false",
+        ),
+        (with_key(mqtt, "mqtt.keep_alive = '?'"), "500ms", "0s"),
+        (with_key(http, "reconnect.max = '?'"), "100ms", "200ms"),
+        (with_route(v311, "on_unroutable = '?'"), "retry", "drop"),
+        (
+            with_route(mqtt, "to.qos = 0\non_unroutable = '?'"),
+            "dead-letter",
+            "drop",
+        ),
+        (with_route(http, "to.path = '/?/a'"), "..", "..."),
+        (
+            with_route(http, "headers.set.? = 'a'"),
+            "Authorization",
+            "X-Site",
+        ),
+    ] {
+        assert!(check(&text.replace('?', impossible)).is_err(), "{text}");
+        assert!(check(&text.replace('?', valid)).is_ok(), "{text}");
+    }
+}

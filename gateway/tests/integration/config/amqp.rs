@@ -524,7 +524,7 @@ fn binding_key_with_another_protocols_wildcards_gets_a_warning() {
 }
 
 #[test]
-fn non_mandatory_destination_reports_possible_loss_and_ignores_on_unroutable() {
+fn non_mandatory_destination_reports_possible_loss_and_rejects_on_unroutable() {
     let text = bridge(
         FROM_MQTT,
         "broker = 'rabbit', exchange = 'x', mandatory = false",
@@ -540,7 +540,7 @@ fn non_mandatory_destination_reports_possible_loss_and_ignores_on_unroutable() {
     );
     assert_eq!(
         codes(load_with(&format!("{text}on_unroutable = 'retry'"), &[])),
-        ["W015"]
+        ["E041"]
     );
 }
 

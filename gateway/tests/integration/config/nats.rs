@@ -240,8 +240,8 @@ fn invalid_nats_consumer_settings_are_rejected() {
         ("queue = 'gw'", "E045"),
         ("backoff = ['10']", "E006"),
         ("stream_subjects = ['a']", "E056"),
-        ("start = 'new'", "W015"),
-        ("ack_wait = '5s', backoff = ['5s']", "W015"),
+        ("start = 'new'", "E041"),
+        ("ack_wait = '5s', backoff = ['6s']", "E041"),
         ("bucket = 'B'", "E031"),
     ] {
         assert_eq!(

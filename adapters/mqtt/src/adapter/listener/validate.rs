@@ -136,7 +136,7 @@ fn sessions(
     }
 }
 
-/// Warns of a filter that only matches topics which the listener rejects.
+/// Rejects a filter that only matches topics which the listener rejects.
 pub(super) fn filter_limits(
     source: &ListenerSourceConfig,
     cx: &EndContext<'_, MqttListener>,
@@ -154,7 +154,7 @@ pub(super) fn filter_limits(
             ("max_levels", shortest.levels(), mqtt.max_levels.get()),
         ] {
             if needed > limit {
-                report!(out, warning "W015" at cx.section.item("topic", index),
+                report!(out, error "E041" at cx.section.item("topic", index),
                     "no topic can match {text:?}, because `mqtt.{key}` of listener `{name}` is \
                      {limit}";
                     help: "set `mqtt.{key}` of that listener to at least {needed}");
@@ -179,9 +179,14 @@ pub(super) fn sink_features(
     let qos = sink.qos.get();
     let max = mqtt.max_qos.get();
     if qos > max {
-        report!(out, warning "W015" at cx.section.value("qos"),
-            "the route has QoS {qos}, but listener `{name}` sends at most {max}";
-            help: "set `qos = {max}` in `to`, or raise `mqtt.max_qos` of the listener");
+        let location = cx.section.value("qos");
+        let message = format!("the route has QoS {qos}, but listener `{name}` sends at most {max}");
+        let help = format!("set `qos = {max}` in `to`, or raise `mqtt.max_qos` of the listener");
+        if cx.section.has("qos") {
+            out.error("E041", location, message, help);
+        } else {
+            out.warning("W015", location, message, help);
+        }
     }
 }
 

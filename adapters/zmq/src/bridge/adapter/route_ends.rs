@@ -10,7 +10,7 @@ use weida_engine::engine::Unroutable;
 use weida_engine::{LossDescription, WEIDA, report};
 
 use crate::bridge::adapter::{SocketRole, ZmqAdapter, burst_bytes};
-use crate::bridge::config::check::{TableChecker, describe_socket, tcp_target};
+use crate::bridge::config::check::{describe_socket, tcp_target};
 use crate::bridge::config::{OnError, Sink, Source};
 use crate::bridge::framing::topic::SYNTAXES;
 use crate::bridge::{FrameLayout, FrameList, SocketPattern};
@@ -121,7 +121,7 @@ pub(super) fn sink_caps<R: SocketRole>(
     let is_from_sub = source.is_some_and(|caps| !caps.is_queue && SYNTAXES.contains(caps.syntax));
     let writes_topic = sink.layout == FrameLayout::Auto && (is_publisher || is_from_sub);
     if !writes_topic && !sink.layout.has_topic() {
-        TableChecker { section, out }.warn_unused("topic", "unless `frames` includes the topic");
+        section.reject(&["topic"], "a socket whose `frames` lack the topic", out);
     }
     let mut losses = vec![no_acks_loss()];
     let is_from_weida = source.is_some_and(|caps| caps.address.is_some() && *caps.syntax == WEIDA);

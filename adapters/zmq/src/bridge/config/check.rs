@@ -283,7 +283,7 @@ impl TableChecker<'_> {
     }
 
     /// Warns about `key` if it is set.
-    pub(crate) fn warn_unused(&mut self, key: &str, condition: &str) {
+    fn warn_unused(&mut self, key: &str, condition: &str) {
         if self.section.has(key) {
             report!(self.out, warning "W015" at self.section.key(key),
                 "`{key}` has no effect {condition}"; help: "remove `{key}`");
