@@ -2,6 +2,7 @@
 //! checks across listeners and routes.
 
 mod component;
+mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +10,8 @@ use weida_core::validate_endpoint_path;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps, Support,
-    Task, WatchedCounter,
+    GraphNode, Instance, InstanceCaps, ProbeResult, RETURN_SUFFIX, Rejections, SinkCaps,
+    SourceCaps, Support, Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
@@ -254,6 +255,16 @@ impl Adapter for WeidaAdapter {
         cx: ComponentContext,
     ) -> Result<(WeidaComponent, Task), ComponentError> {
         WeidaComponent::build(spec, &cx)
+    }
+
+    async fn probe(spec: &Spec) -> Vec<ProbeResult> {
+        let results = Box::pin(probe::probe(spec)).await;
+        results.unwrap_or_else(|error| {
+            vec![ProbeResult {
+                route: None,
+                result: Err(error),
+            }]
+        })
     }
 }
 

@@ -79,7 +79,7 @@ impl RuntimeContext {
 }
 
 /// Reads the identity, for a process that has not loaded it at startup.
-fn load_identity(settings: &IdentitySettings) -> Result<Identity, weida::Error> {
+pub(crate) fn load_identity(settings: &IdentitySettings) -> Result<Identity, weida::Error> {
     let identity = match &settings.cert_file {
         Some(chain) => Identity::from_pem_files(chain, &settings.key_file),
         None => Identity::from_pem_file(&settings.key_file),

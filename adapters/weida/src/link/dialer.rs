@@ -89,23 +89,12 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// Returns the peer at the URL of a route, and the task that dials it.
-    pub(crate) fn start(
-        context: &RuntimeContext,
-        url: EndpointAddr,
-    ) -> (Remote, BoxFuture<'static, ()>) {
+    fn new(context: &RuntimeContext, url: EndpointAddr) -> Self {
         let shared = Arc::new(RemoteShared {
             state: watch::Sender::new(RemoteState::Down(None)),
             sinks: Mutex::default(),
         });
-        let unused = CancellationToken::new();
-        let remote = Remote {
-            shared: Arc::clone(&shared),
-            own_key: context.key,
-            consumers: Mutex::default(),
-            _dialing: unused.clone().drop_guard(),
-        };
-        let dialer = Self {
+        Self {
             runtime: context.runtime.clone(),
             tls: context.client_tls(),
             address: without_path(&url),
@@ -114,6 +103,31 @@ impl Dialer {
             own_key: context.key,
             instance: rand::random(),
             shared,
+        }
+    }
+
+    /// Dials once. Without a control stream, the hub does not take the connection for a site's.
+    pub(crate) async fn dial_once(
+        context: &RuntimeContext,
+        url: EndpointAddr,
+    ) -> Result<RawConnection, Reason> {
+        Self::new(context, url)
+            .attempt(Timers::Link, Handshake::Repeated)
+            .await
+    }
+
+    /// Returns the peer at the URL of a route, and the task that dials it.
+    pub(crate) fn start(
+        context: &RuntimeContext,
+        url: EndpointAddr,
+    ) -> (Remote, BoxFuture<'static, ()>) {
+        let dialer = Self::new(context, url);
+        let unused = CancellationToken::new();
+        let remote = Remote {
+            shared: Arc::clone(&dialer.shared),
+            own_key: context.key,
+            consumers: Mutex::default(),
+            _dialing: unused.clone().drop_guard(),
         };
         let stop = context.stop_sinks.clone();
         let task = async move {

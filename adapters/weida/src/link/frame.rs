@@ -32,6 +32,7 @@ const CLOSE: u8 = 13;
 const BACKLOG: u8 = 14;
 const RELOADED: u8 = 15;
 const RETIRE: u8 = 16;
+const PROBE: u8 = 18;
 
 /// The levels, by their code.
 const LEVELS: [Level; 5] = [
@@ -75,6 +76,8 @@ pub(crate) enum Frame {
     Filters(Vec<Filter>),
     /// The first frame of the site.
     Open { path: String, purpose: Purpose },
+    /// In place of `Open`: asks whether the hub would accept that, and opens nothing.
+    Probe { path: String, purpose: Purpose },
     /// The first frame of the hub, unless that is `Close`.
     Accept,
     /// The last frame. Messages without an outcome were not delivered.
@@ -164,6 +167,11 @@ impl Frame {
                 out.put_string(path);
                 purpose.encode(out);
             }
+            Self::Probe { path, purpose } => {
+                out.push(PROBE);
+                out.put_string(path);
+                purpose.encode(out);
+            }
             Self::Accept => out.push(ACCEPT),
             Self::Close(code) => put_numbers(out, CLOSE, &[*code]),
             Self::Backlog(messages) => put_numbers(out, BACKLOG, &[*messages]),
@@ -212,6 +220,10 @@ impl Frame {
                 Self::Filters(filters)
             }
             OPEN => Self::Open {
+                path: fields.text(MAX_NAME_BYTES)?.to_owned(),
+                purpose: Purpose::decode(&mut fields)?,
+            },
+            PROBE => Self::Probe {
                 path: fields.text(MAX_NAME_BYTES)?.to_owned(),
                 purpose: Purpose::decode(&mut fields)?,
             },

@@ -136,6 +136,17 @@ impl LinkServer {
         }
     }
 
+    fn grant(&self, stream: &LinkStream, path: String, purpose: Purpose) -> Grant<'_> {
+        Grant {
+            server: self,
+            services: self.services.clone(),
+            principal: Principal::of(stream.connection().peer().as_ref()),
+            address: stream.remote_address(),
+            path,
+            purpose,
+        }
+    }
+
     async fn serve(&self, request: IncomingRequest, peer: SenderKey, counted: Arc<()>) {
         let opening = async {
             let mut stream = LinkStream::serve(request).await?;
@@ -146,8 +157,15 @@ impl LinkServer {
             .stop_sinks
             .run_until_cancelled(timeout(OPEN_TIMEOUT, opening))
             .await;
-        let Some(Ok(Ok((mut stream, Frame::Open { path, purpose })))) = opened else {
-            return;
+        let (mut stream, path, purpose) = match opened {
+            Some(Ok(Ok((stream, Frame::Open { path, purpose })))) => (stream, path, purpose),
+            Some(Ok(Ok((stream, Frame::Probe { path, purpose })))) => {
+                return self
+                    .grant(&stream, path, purpose)
+                    .answer_probe(stream)
+                    .await;
+            }
+            _ => return,
         };
         if self.stop_sources.is_cancelled() {
             return stream.close(codes::SHUTDOWN).await;
@@ -164,14 +182,7 @@ impl LinkServer {
             );
             return self.control(stream, &successor).await;
         }
-        let mut grant = Grant {
-            server: self,
-            services: self.services.clone(),
-            principal: Principal::of(stream.connection().peer().as_ref()),
-            address: stream.remote_address(),
-            path,
-            purpose,
-        };
+        let mut grant = self.grant(&stream, path, purpose);
         let granted = grant
             .service()
             .and_then(|service| Ok((service, self.share(peer, &grant.path, counted)?)));
@@ -262,6 +273,22 @@ impl Grant<'_> {
             .get(&self.path)
             .cloned()
             .ok_or(codes::UNKNOWN_ENDPOINT)
+    }
+
+    /// Tells the site whether it could open this stream. No route, queue or site notices that.
+    async fn answer_probe(&mut self, mut stream: LinkStream) {
+        let key = stream.connection().peer().and_then(|peer| peer.key());
+        let verdict = match self.purpose {
+            // This needs no permission, so the answer would reveal which paths exist.
+            Purpose::Control { .. } => Err(codes::UNSUPPORTED),
+            _ => self
+                .service()
+                .and_then(|service| service.check(&self.purpose, key)),
+        };
+        if verdict.is_ok() {
+            stream.accept();
+        }
+        stream.close(verdict.err().unwrap_or(codes::SHUTDOWN)).await;
     }
 
     /// Waits for a reload or for `stop`. This method is cancel safe.

@@ -3,9 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use weida::codes;
+use weida_broker::QueueKind;
+
 use super::responders::Responders;
 use super::subscribers::Subscribers;
-use crate::link::frame::Purpose;
+use crate::errors::NOT_AUTHORIZED;
+use crate::link::frame::{Purpose, RefusalCode};
 use crate::routes::queue::ServedQueue;
 use crate::routes::route::WeidaRoute;
 
@@ -49,6 +53,32 @@ impl Service {
             _ => false,
         };
         fits.then_some(route)
+    }
+
+    /// Checks that the site with `key` can use this service for `purpose`.
+    pub(super) fn check(
+        &self,
+        purpose: &Purpose,
+        key: Option<weida::Fingerprint>,
+    ) -> Result<(), RefusalCode> {
+        let is_shared = |queue: &ServedQueue| queue.lease.queue.kind() == QueueKind::Shared;
+        let fits = match (self, purpose) {
+            (Self::Requests(_, Some(owner)), Purpose::Reply) if key != Some(*owner) => {
+                return Err(NOT_AUTHORIZED);
+            }
+            (Self::Queue(queue), Purpose::Push { .. } | Purpose::Request) => is_shared(queue),
+            (Self::Queue(queue), Purpose::Consume { name, .. }) => {
+                is_shared(queue) == name.is_empty()
+            }
+            (Self::Publisher { .. }, Purpose::Subscribe { .. })
+            | (Self::Requests(..), Purpose::Reply) => true,
+            _ => false,
+        };
+        if fits || self.route(purpose).is_some() {
+            Ok(())
+        } else {
+            Err(codes::UNSUPPORTED)
+        }
     }
 
     /// Returns whether a stream that sends from `self` can continue when `next` replaces it.
