@@ -150,7 +150,7 @@ metrics! {
     ROUTE_DUPLICATES_POSSIBLE: Counter "route_duplicates_possible_total" ["route"]
         "Resent messages that may be duplicates at the destination.";
     ROUTE_DUPLICATES_SUPPRESSED: Counter "route_duplicates_suppressed_total" ["route"]
-        "Messages skipped because their ID was already delivered.";
+        "Messages skipped because their ID was already delivered, or by a unique index.";
     ROUTE_INDETERMINATE: Counter "route_indeterminate_total" ["route"]
         "Delivery attempts with an unknown outcome.";
     ROUTE_COPIES_DROPPED: Counter "route_copies_dropped_total" ["route", "cause"]

@@ -44,7 +44,7 @@ pub struct Counters {
     pub indeterminate: u64,
     /// Resends of a message that may already have arrived.
     pub duplicates_possible: u64,
-    /// Messages filtered because a message with the same ID was already delivered.
+    /// Messages filtered because their ID was already delivered, or the destination has them.
     pub duplicates_suppressed: u64,
     pub(super) retries: [u64; RetryCause::ALL.len()],
 }

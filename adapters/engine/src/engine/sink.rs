@@ -126,6 +126,14 @@ impl Completer {
         });
     }
 
+    /// Reports that the destination has stored a batch, apart from a number of `duplicates` that it
+    /// does not identify. Those count as filtered. The route is locked while `ids` is iterated.
+    pub fn complete_stored(&self, ids: impl IntoIterator<Item = DeliveryId>, duplicates: u64) {
+        self.ends.engine().update(|shared, now| {
+            shared.core.complete_stored(ids, duplicates, now);
+        });
+    }
+
     /// Reports an outcome with a reason for the route's status and the dead letter.
     pub fn fail(&self, id: DeliveryId, outcome: Outcome, reason: impl Into<Reason>) {
         let reason = Some(reason.into());

@@ -160,6 +160,24 @@ impl RouteCore {
         }
     }
 
+    /// Completes a batch. A duplicate is a success like any other, and differs only in its counter.
+    pub(crate) fn complete_stored(
+        &mut self,
+        ids: impl IntoIterator<Item = DeliveryId>,
+        duplicates: u64,
+        now: Instant,
+    ) {
+        let delivered_before = self.counters.delivered;
+        for id in ids {
+            self.complete(id, Outcome::Stored, None, now);
+        }
+        // A message that has overtaken another one is not counted yet.
+        let filtered = duplicates.min(self.counters.delivered - delivered_before);
+        self.counters.delivered -= filtered;
+        self.counters.filtered += filtered;
+        self.counters.duplicates_suppressed += duplicates;
+    }
+
     pub(super) fn handle_outcome(
         &mut self,
         index: usize,
