@@ -68,8 +68,9 @@ pub use adapter::scope::{ShutdownSummary, TaskScope};
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use config::backoff::{Backoff, Reconnect};
 pub use engine::route::{
-    AckOn, DeliveryClass, HeaderNames, LossDescription, NameEvaluator, NameRejected, Pattern,
-    ResponseEvaluator, ResponseStatus, RetainPolicy, Route, TopicMapping,
+    AckOn, ColumnEvaluator, ColumnValue, DeliveryClass, HeaderNames, LossDescription,
+    NameEvaluator, NameRejected, Pattern, ResponseEvaluator, ResponseStatus, RetainPolicy, Route,
+    TopicMapping,
 };
 pub use engine::{
     Ack, AckAction, AckTag, Completer, ConnectionState, Counters, Delivery, DeliveryId, Engine,

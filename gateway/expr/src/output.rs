@@ -7,6 +7,7 @@ use cel::common::types::{
 };
 use cel::common::value::Val;
 use serde::ser::{Error as _, Serialize, Serializer};
+use weida_engine::ColumnValue;
 
 use crate::error::EvalProblem;
 use crate::{MAX_VALUE_DEPTH, time};
@@ -106,6 +107,32 @@ pub(crate) fn payload(
         written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
         Ok((out, "application/json"))
     }
+}
+
+/// Returns the value of a column, or `None` for an empty optional.
+pub(crate) fn column(value: &dyn Val) -> Result<Option<ColumnValue>, EvalProblem> {
+    let optional = value.downcast_ref::<CelOptional<'_>>();
+    if optional.is_some_and(|optional| optional.option().is_none()) {
+        return Ok(None);
+    }
+    let value = unwrap_optional(value);
+    if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+        let elements = || list.inner().iter().map(|element| element.as_ref());
+        if elements().any(|element| element.downcast_ref::<CelBytes<'_>>().is_some()) {
+            let elements = elements().map(bytes_or_json).collect::<Result<_, _>>()?;
+            return Ok(Some(ColumnValue::List(elements)));
+        }
+    }
+    bytes_or_json(value).map(Some)
+}
+
+fn bytes_or_json(value: &dyn Val) -> Result<ColumnValue, EvalProblem> {
+    if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
+        return Ok(ColumnValue::Bytes(bytes.inner().to_vec()));
+    }
+    serde_json::to_string(&Encoder::new(value))
+        .map(ColumnValue::Json)
+        .map_err(|error| EvalProblem::Encode(error.to_string()))
 }
 
 /// Encodes a value so that equal values have equal bytes. Unlike JSON, CBOR has every number.

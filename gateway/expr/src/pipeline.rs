@@ -4,7 +4,9 @@ use std::fmt;
 
 use cel::common::value::Val;
 use weida_engine::message::fields;
-use weida_engine::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected};
+use weida_engine::{
+    ColumnEvaluator, ColumnValue, Envelope, Headers, HeadersError, NameEvaluator, NameRejected,
+};
 
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
@@ -35,6 +37,8 @@ pub struct Expressions {
     pub headers: Vec<(String, Expression)>,
     /// The new payload.
     pub transform: Option<Expression>,
+    /// The columns of the destination, by name. Unlike the others, they read the changed message.
+    pub columns: Vec<(String, Expression)>,
     /// The value of the variable `lookup`.
     pub lookup: Option<Lookup>,
     /// The type of the variable `protobuf`.
@@ -113,6 +117,7 @@ impl Pipeline {
             on_change,
             headers,
             transform,
+            columns,
             ..
         } = &expressions;
         let all = when
@@ -122,7 +127,8 @@ impl Pipeline {
             .chain(ordering_key)
             .chain(on_change)
             .chain(transform);
-        let mut all = all.chain(headers.iter().map(|(_, expression)| expression));
+        let named = headers.iter().chain(columns);
+        let mut all = all.chain(named.map(|(_, expression)| expression));
         let texts = Vec::from_iter(all.clone().map(Expression::as_str));
         let is_mentioned = |name: &&str| texts.iter().any(|text| text.contains(*name));
         let field_names = Vec::from_iter(fields::all_names().filter(is_mentioned));
@@ -392,12 +398,32 @@ impl NameEvaluator for Pipeline {
             ..self.run(envelope, None)
         };
         let mut values = envelope.name_values.clone();
-        match run.name_values("to", &self.expressions.destination, &mut values) {
-            Ok(_) => Ok(values),
-            Err(error) => Err(NameRejected {
-                cause: error.cause(),
-                reason: error.to_string(),
-            }),
+        run.name_values("to", &self.expressions.destination, &mut values)?;
+        Ok(values)
+    }
+}
+
+impl ColumnEvaluator for Pipeline {
+    fn columns(&self, envelope: &Envelope) -> Result<Vec<(&str, ColumnValue)>, NameRejected> {
+        let mut run = self.run(envelope, None);
+        run.is_deletion = false;
+        run.scope.has_microsecond_times = true;
+        let mut values = Vec::with_capacity(self.expressions.columns.len());
+        for (name, expression) in &self.expressions.columns {
+            let key = format_args!("to.columns.{name}");
+            if let Some(value) = run.step(&key, expression, output::column)?.flatten() {
+                values.push((name.as_str(), value));
+            }
+        }
+        Ok(values)
+    }
+}
+
+impl From<EvalError> for NameRejected {
+    fn from(error: EvalError) -> Self {
+        Self {
+            cause: error.cause(),
+            reason: error.to_string(),
         }
     }
 }

@@ -19,6 +19,8 @@ use crate::{Expression, Lookup, MessageType, failure, time};
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
     envelope: &'a Envelope,
+    /// Whether the destination keeps only the microseconds of `received_at`.
+    pub(crate) has_microsecond_times: bool,
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
     /// The names of message fields that the route's expressions mention.
@@ -44,6 +46,7 @@ impl<'a> Scope<'a> {
     ) -> Self {
         Self {
             envelope,
+            has_microsecond_times: false,
             reads,
             field_names,
             lookup,
@@ -168,6 +171,17 @@ impl<'a> Scope<'a> {
         headers.into()
     }
 
+    fn arrival_nanos(&self) -> u64 {
+        let nanos = self.envelope.arrival_nanos();
+        if !self.has_microsecond_times {
+            return nanos;
+        }
+        // The messages of one millisecond differ in their last digits. If those were cut off, a
+        // unique index on the time would take a burst for duplicates.
+        let counter = nanos % 1_000_000;
+        nanos - counter + counter % 1000 * 1000
+    }
+
     fn principal(&self) -> String {
         let session = self.envelope.session.as_ref();
         let client = session.and_then(|session| session.principal.as_ref());
@@ -207,7 +221,7 @@ impl VariableResolver for Resolver<'_, '_> {
             "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
             "principal" => CowVal::owned(CelString::from(scope.principal())),
             "lookup" => CowVal::Borrowed(&*scope.lookup?.0),
-            "received_at" => CowVal::owned(time::from_nanos(envelope.arrival_nanos())),
+            "received_at" => CowVal::owned(time::from_nanos(scope.arrival_nanos())),
             _ => {
                 let index: usize = name.strip_prefix('@')?.parse().ok()?;
                 CowVal::Borrowed(self.patterns.get(index)?)

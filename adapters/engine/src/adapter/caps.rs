@@ -375,6 +375,9 @@ pub struct SinkCaps {
     /// The expression that reads outcomes from a response: the key `outcome` of the `to` table, or
     /// its default.
     pub outcome_expression: Option<String>,
+    /// The names and expressions in the key `columns` of the `to` table. The gateway compiles them
+    /// into [`Route::column_evaluator`].
+    pub columns: Vec<(String, String)>,
     /// Whether all messages go to one destination, regardless of their topic.
     pub fixed_destination: bool,
     /// The destination names that messages must not be mapped to.
@@ -457,6 +460,7 @@ impl SinkCaps {
             payload_encoder: None,
             preview: None,
             outcome_expression: None,
+            columns: Vec::new(),
             fixed_destination: false,
             reserved: ReservedNames::NONE,
             reliable: Support::Yes,

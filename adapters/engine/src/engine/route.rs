@@ -51,6 +51,8 @@ pub struct Route {
     /// Reads the outcomes of messages from the destination's response, if the sink has an
     /// [expression](crate::adapter::SinkCaps::outcome_expression) for that.
     pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
+    /// Computes the [columns](crate::adapter::SinkCaps::columns) of the sink, if it has any.
+    pub column_evaluator: Option<Arc<dyn ColumnEvaluator>>,
     /// The tenant that owns the route.
     pub tenant: Option<Arc<str>>,
     /// How MQTT topics map to the names of the other protocol.
@@ -87,6 +89,36 @@ impl PartialEq for dyn NameEvaluator {
 }
 
 impl Eq for dyn NameEvaluator {}
+
+/// Evaluates a route's `to.columns`. The sink calls it, so that a corrected expression also applies
+/// to the messages in the spool.
+pub trait ColumnEvaluator: Send + Sync + fmt::Debug {
+    /// Returns the name and value of each column, except those whose result is an empty optional.
+    ///
+    /// # Errors
+    /// Fails if an expression fails for this message.
+    fn columns(&self, envelope: &Envelope) -> Result<Vec<(&str, ColumnValue)>, NameRejected>;
+}
+
+/// All evaluators compare equal, because the sink's configuration determines its evaluator.
+impl PartialEq for dyn ColumnEvaluator {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn ColumnEvaluator {}
+
+/// The result of an expression in `to.columns`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ColumnValue {
+    /// Any other value, as JSON. A time is RFC 3339 text.
+    Json(String),
+    /// Bytes.
+    Bytes(Vec<u8>),
+    /// A list with bytes among its elements.
+    List(Vec<Self>),
+}
 
 /// Evaluates a route's `to.outcome` for the response to a request.
 pub trait ResponseEvaluator: Send + Sync + fmt::Debug {
@@ -157,6 +189,7 @@ impl Route {
             topic,
             name_evaluator: None,
             response_evaluator: None,
+            column_evaluator: None,
             tenant: None,
             topic_mapping: TopicMapping::Reversible,
             add_client_headers: false,

@@ -12,8 +12,8 @@ use weida_engine::engine::{End, Ordering, Unroutable};
 use weida_engine::message::names::TEXT;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{
-    DeliveryClass, Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax,
-    WEIDA, report,
+    ColumnEvaluator, DeliveryClass, Level, NameEvaluator, Route, RouteId, Template, TopicMapping,
+    TopicSyntax, WEIDA, report,
 };
 
 use super::guarantee::RouteDraft;
@@ -304,6 +304,7 @@ impl<'a> RouteLoader<'a> {
             .iter()
             .flat_map(|(template, _)| template.expressions());
         let name_evaluator = in_destination.next().and_then(|_| pipeline.clone());
+        let column_evaluator = sink.columns.first().and_then(|_| pipeline.clone());
 
         let route = Route {
             id: RouteId::new(options.id.as_deref().unwrap_or(name)),
@@ -316,6 +317,7 @@ impl<'a> RouteLoader<'a> {
             topic,
             name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
             response_evaluator: expressions::compile_outcome(&draft, out),
+            column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
             tenant,
             topic_mapping: options.topic_mapping,
             add_client_headers: options.add_client_headers.unwrap_or_else(|| {

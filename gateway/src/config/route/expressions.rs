@@ -74,6 +74,11 @@ pub(super) fn compile_route(
         Some((name.clone(), compile_key(key, Some(text), Types::TEXT)?))
     });
     let headers = headers.collect();
+    let columns = draft.sink.columns.iter().filter_map(|(name, text)| {
+        let location = draft.to.section.section("columns").value(name);
+        Some((name.clone(), compile(text, Types::ANY, location, out)?))
+    });
+    let columns = columns.collect();
     let mut compile_template = |template: Option<&Template>, location: Location| {
         let texts = template.into_iter().flat_map(Template::expressions);
         texts
@@ -96,6 +101,7 @@ pub(super) fn compile_route(
         on_change,
         headers,
         transform,
+        columns,
         lookup: lookup(draft, out),
         input_type,
         output_type,
@@ -320,13 +326,15 @@ fn check_withheld_headers(
                        add `headers.remove = [{name:?}]` and read it as `headers[{name:?}]`");
         }
     };
+    let columns = draft.sink.columns.iter();
     let computed = options.headers.compute.values();
     let on_change = options.report.iter().flat_map(|report| &report.on_change);
     let texts = (options.when.iter().map(|text| ("when", text)))
         .chain(options.split.iter().map(|text| ("split", text)))
         .chain(on_change.map(|text| ("report.on_change", text)))
         .chain(options.transform.iter().map(|text| ("transform", text)))
-        .chain(computed.map(|text| ("headers.compute", text)));
+        .chain(computed.map(|text| ("headers.compute", text)))
+        .chain(columns.map(|(_, text)| ("to.columns", text)));
     for (key, text) in texts {
         named_headers(text).for_each(|name| check(name, section.value(key)));
     }
