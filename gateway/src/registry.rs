@@ -27,6 +27,8 @@ pub fn adapters() -> Vec<AnyAdapter> {
         weida_http::adapters,
         #[cfg(feature = "kafka")]
         weida_kafka::adapters,
+        #[cfg(feature = "postgres")]
+        weida_postgres::adapters,
         #[cfg(feature = "weida")]
         weida_native::adapters,
     ];
@@ -44,6 +46,7 @@ pub(crate) fn protocol_versions() -> serde_json::Map<String, serde_json::Value> 
         (cfg!(feature = "zmq"), "zmtp", ["3.0", "3.1"].into()),
         (cfg!(feature = "http"), "http", ["1.1"].into()),
         (cfg!(feature = "kafka"), "kafka", ["3.9", "4"].into()),
+        (cfg!(feature = "postgres"), "postgres", ["3.0"].into()),
     ];
     let built = protocols.into_iter().filter(|(is_built, ..)| *is_built);
     built

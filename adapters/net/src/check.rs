@@ -132,7 +132,7 @@ fn urls(
 }
 
 /// Checks the files of a client. `section` is the `tls` table.
-fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
+pub fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
     match &config.ca_file {
         Some(path) if config.pin.is_empty() => {
             drop(certificates(path, section.value("ca_file"), out))

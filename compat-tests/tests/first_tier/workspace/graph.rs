@@ -22,6 +22,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-amqp", &["weida-core", "weida-engine", "weida-net"]),
     ("weida-http", &["weida-core", "weida-engine", "weida-net"]),
     ("weida-kafka", &["weida-core", "weida-engine", "weida-net"]),
+    ("weida-postgres", &["weida-engine", "weida-net"]),
     ("weida-zmq", &["weida-core", "weida-engine"]),
     // The only adapter that may depend on the runtime.
     (
@@ -50,6 +51,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "weida-mqtt",
             "weida-nats",
             "weida-net",
+            "weida-postgres",
             "weida-store",
             "weida-zmq",
         ],

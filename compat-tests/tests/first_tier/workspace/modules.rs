@@ -210,9 +210,10 @@ fn sibling_modules_have_no_import_cycles() {
 
 #[test]
 fn only_the_registry_and_the_demo_name_a_protocol() {
-    let protocol =
-        Regex::new("(?i)mqtt|amqp|nats|zmq|zeromq|jetstream|rabbit|mosquitto|weida_native")
-            .unwrap();
+    let protocol = Regex::new(
+        "(?i)mqtt|amqp|nats|zmq|zeromq|jetstream|rabbit|mosquitto|postgres|weida_native",
+    )
+    .unwrap();
     let allowed = Regex::new("^gateway/src/(registry.rs|cli/demo)").unwrap();
     let mut paths = files("gateway/src");
     paths.retain(|path| protocol.is_match(&read(path)));

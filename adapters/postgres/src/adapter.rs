@@ -1,0 +1,170 @@
+//! The [`Adapter`] for PostgreSQL servers, which are destinations only.
+
+mod probe;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tracing::{Instrument, error_span, field};
+use weida_engine::adapter::{
+    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext,
+    GatewaySettings, Incident, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support,
+    Task,
+};
+use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::message::names::TEXT;
+use weida_engine::{Level, TaskScope, report};
+use weida_net::{ServerPool, keep_connected};
+
+use crate::client::connect::Server;
+use crate::codec::row::RowPreview;
+use crate::config::{SinkConfig, check_broker};
+use crate::routes::sink::{RouteConnector, Writer};
+use crate::state::duplicates::DuplicateShare;
+
+/// How long a route waits for a commit before its status says so.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
+
+/// Returns the adapter for PostgreSQL servers.
+#[must_use]
+pub fn adapters() -> Vec<AnyAdapter> {
+    vec![AnyAdapter::new::<PostgresAdapter>()]
+}
+
+/// The adapter for a `[[broker]]` with a `postgres://` or `postgresql://` URL.
+#[derive(Debug)]
+struct PostgresAdapter;
+
+/// The handle to the running routes of one server.
+#[derive(Debug)]
+struct PostgresHandle {
+    /// The name of each route, and its duplicates.
+    routes: Vec<(Arc<str>, Arc<Mutex<DuplicateShare>>)>,
+}
+
+impl Component<PostgresAdapter> for PostgresHandle {
+    fn incidents(&self) -> Vec<Incident> {
+        let incidents = self.routes.iter().filter_map(|(route, duplicates)| {
+            Some(Incident {
+                code: "rows_skipped",
+                subject: Arc::clone(route),
+                message: "a unique index of the table skips most rows of the route as duplicates",
+                count: duplicates.lock().alarming_total()?,
+            })
+        });
+        incidents.collect()
+    }
+}
+
+impl Adapter for PostgresAdapter {
+    const PROTOCOL: &'static str = "postgres";
+    const TITLE: &'static str = "PostgreSQL";
+    const SCHEMES: &'static [&'static str] = &["postgres", "postgresql"];
+    const SYSTEM: &'static str = "postgresql";
+    const QUIET_CRATES: &'static [&'static str] = &["tokio_postgres"];
+
+    type Role = BrokerConfig;
+    type Options = Empty;
+    type Source = Empty;
+    type Sink = SinkConfig;
+    type Component = PostgresHandle;
+
+    fn check_instance(
+        broker: &mut Instance<Self>,
+        _: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        check_broker(&broker.common, &broker.section, out);
+        InstanceCaps::default()
+    }
+
+    fn source_caps(_: &mut Empty, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SourceCaps {
+        report!(out, error "E031" at cx.section.location(),
+            "the gateway does not read from PostgreSQL";
+            help: "use this broker only as a destination, in `to`");
+        SourceCaps::new(&TEXT)
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        sink.check(cx.section, out);
+        let is_valid = !sink.table.is_empty() && !sink.has_placeholder();
+        let preview = Arc::new(RowPreview {
+            key: sink.key.to_vec(),
+        });
+        SinkCaps {
+            template: is_valid.then(|| sink.table.clone()),
+            template_key: "table",
+            columns: Vec::from_iter(sink.columns.clone()),
+            payload_encoder: Some(preview),
+            fixed_destination: true,
+            names_senders: Support::No("a row has no headers"),
+            confirms: Level::Stored,
+            max_ack: (Level::Stored, "a commit does not say who has read a row"),
+            attempt_timeout: UNRESPONSIVE_AFTER,
+            initial_status: Some("the server was not reached yet"),
+            ..SinkCaps::new(&TEXT)
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<(PostgresHandle, Task), ComponentError> {
+        let broker = spec.instance();
+        let server = Arc::new(Server::new(&broker.common)?);
+        let mut routes = Vec::new();
+        let mut writers = Vec::new();
+        for end in &spec.sinks {
+            let route = &end.spec.route;
+            let writer = Writer::new(cx.sink(&route.id)?, end);
+            routes.push((route.name.as_str().into(), Arc::clone(&writer.duplicates)));
+            writers.push((Some(route.name.clone()), Some(writer)));
+        }
+        if writers.is_empty() {
+            writers.push((None, None));
+        }
+        let pool = ServerPool::new(server.urls(), broker.common.reconnect.into());
+        let name = Arc::clone(&broker.name);
+        let drain = spec.settings.drain_timeout;
+        let task = Task::new(move |shutdown| async move {
+            let mut tasks = TaskScope::new(&shutdown, drain);
+            for (route, writer) in writers {
+                let span = error_span!("broker", broker = %name, route = route.map(field::display));
+                let server = Arc::clone(&server);
+                let mut connector = RouteConnector { server, writer };
+                let pool = pool.clone();
+                let status = cx.status.connection();
+                let stop = tasks.token().clone();
+                let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };
+                tasks.spawn(run.instrument(span));
+            }
+            // A task also ends when a reload closes its route, which is not a failure.
+            loop {
+                tokio::select! {
+                    () = shutdown.cancelled() => break,
+                    Some(result) = tasks.join_next() => result?,
+                }
+            }
+            match tasks.finish().await.panicked {
+                0 => Ok(()),
+                _ => Err(ComponentError::new(
+                    "the task of a PostgreSQL route panicked",
+                )),
+            }
+        });
+        Ok((PostgresHandle { routes }, task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        Box::pin(probe::probe(&spec.instance().common, &spec.sinks)).await
+    }
+}

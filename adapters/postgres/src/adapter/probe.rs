@@ -1,0 +1,221 @@
+//! `check --connect`: compares each route with the catalogue, and suggests the SQL that is missing.
+
+use weida_engine::adapter::status::NOT_CONNECTED;
+use weida_engine::adapter::{ComponentError, ProbeResult, RouteEndSpec};
+use weida_engine::config::BrokerConfig;
+
+use crate::client::connect::Server;
+use crate::client::connection::Connection;
+use crate::client::error::Failure;
+use crate::codec::table::{Column, Mismatch, Table, quote, quote_all};
+use crate::config::SinkConfig;
+
+pub(super) async fn probe(
+    broker: &BrokerConfig,
+    sinks: &[RouteEndSpec<SinkConfig>],
+) -> Vec<ProbeResult> {
+    let of_server = |result| ProbeResult {
+        route: None,
+        result,
+    };
+    let (connection, summary) = match connect(broker).await {
+        Ok(connected) => connected,
+        Err(error) => return vec![of_server(Err(error))],
+    };
+    let mut results = vec![of_server(Ok(summary))];
+    for sink in sinks {
+        let found = probe_table(&connection, &sink.config).await;
+        results.extend(found.into_iter().map(|result| ProbeResult {
+            route: Some(sink.spec.route.name.clone()),
+            result,
+        }));
+    }
+    results
+}
+
+/// Connects to the first address that accepts writes, and describes it.
+async fn connect(broker: &BrokerConfig) -> Result<(Connection, String), ComponentError> {
+    let server = Server::new(broker)?;
+    let mut failure = ComponentError::new(NOT_CONNECTED);
+    for url in server.urls() {
+        match server.connect(&url).await {
+            Ok(connection) => {
+                let version = connection.version.as_deref().unwrap_or("server");
+                let summary = format!("PostgreSQL {version} at {url}");
+                return Ok((connection, summary));
+            }
+            Err(error) => failure = ComponentError::new(format!("{error} ({url})")),
+        }
+    }
+    Err(failure)
+}
+
+/// Returns the problems of a route's table, or else a summary.
+async fn probe_table(
+    connection: &Connection,
+    config: &SinkConfig,
+) -> Vec<Result<String, ComponentError>> {
+    let name = quote_all(config.table_path(), ".");
+    let explain = |mismatch: Mismatch| {
+        let error = ComponentError::new(format!("the table {name} {mismatch}"));
+        error.with_help(remedy(&mismatch, &name, config))
+    };
+    let table = match connection.table(&name).await {
+        Ok(Some(table)) => table,
+        Ok(None) => return vec![Err(explain(Mismatch::NoTable))],
+        Err(Failure::Disconnected(disconnect)) => return vec![Err(disconnect.into())],
+        Err(Failure::Refused(error)) => {
+            let message = format!("the table {name} cannot be used: {}", error.text);
+            let help = "give the user access with `GRANT USAGE ON SCHEMA`";
+            return vec![Err(ComponentError::new(message).with_help(help))];
+        }
+    };
+    let mut problems = Vec::from_iter(table.check(config).err().map(explain));
+    problems.extend(missing_permissions(&table, config));
+    problems.extend(missing_values(&table, config));
+    if problems.is_empty() {
+        return vec![Ok(summary(&table, config))];
+    }
+    problems.into_iter().map(Err).collect()
+}
+
+fn may_fill(column: &Column, config: &SinkConfig) -> bool {
+    if config.columns.is_empty() {
+        column.takes_field()
+    } else {
+        config.columns.contains_key(&column.name)
+    }
+}
+
+fn names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
+    quote_all(columns.into_iter().map(|column| &column.name), ", ")
+}
+
+fn summary(table: &Table, config: &SinkConfig) -> String {
+    let is_filled = |column: &Column| may_fill(column, config) && column.allows("INSERT");
+    let filled = names(table.columns.iter().filter(|column| is_filled(column)));
+    let mut text = format!("the table {} accepts {filled}", table.sql_name());
+    if !config.key.is_empty() {
+        return format!(
+            "{text}; rows are updated by {}",
+            quote_all(&config.key, ", ")
+        );
+    }
+    for index in &table.indexes {
+        let mut columns = index.columns.iter().filter_map(|name| table.column(name));
+        if index.is_unique && columns.all(is_filled) {
+            let columns = quote_all(&index.columns, ", ");
+            text += &format!("; a row that repeats {columns} is skipped");
+        }
+    }
+    text
+}
+
+fn missing_permissions(table: &Table, config: &SinkConfig) -> Vec<ComponentError> {
+    let name = table.sql_name();
+    let user = quote(&table.user);
+    let lacks = |what: String| {
+        ComponentError::new(format!("the user {user} lacks the permission {what}"))
+            .with_help(format!("GRANT {what} TO {user};"))
+    };
+    let (mut filled, others): (Vec<_>, Vec<_>) = table
+        .columns
+        .iter()
+        .partition(|column| may_fill(column, config));
+    // A grant for some columns is enough for messages that have only those fields.
+    if config.columns.is_empty() && filled.iter().any(|column| column.allows("INSERT")) {
+        filled.retain(|column| column.allows("INSERT") || config.key.contains(&column.name));
+    }
+    let mut missing = vec!["INSERT"];
+    if !config.key.is_empty() {
+        missing.extend(["SELECT", "UPDATE"]);
+    }
+    missing.retain(|&privilege| {
+        let is_needed =
+            |column: &Column| privilege != "UPDATE" || !config.key.contains(&column.name);
+        filled
+            .iter()
+            .any(|column| is_needed(column) && !column.allows(privilege))
+    });
+    let mut problems = Vec::new();
+    if !missing.is_empty() {
+        problems.push(lacks(format!("{} ON {name}", missing.join(", "))));
+    }
+    for sequence in others.iter().flat_map(|column| &column.denied_sequence) {
+        problems.push(lacks(format!("USAGE ON SEQUENCE {sequence}")));
+    }
+    if table.has_row_security && !table.has_policies {
+        let message = format!("the row-level security of {name} permits no insert");
+        let help = format!("CREATE POLICY gateway ON {name} TO {user} USING (true);");
+        problems.push(ComponentError::new(message).with_help(help));
+    }
+    problems
+}
+
+/// Reports the required columns that get a value neither from the route nor from the table.
+fn missing_values(table: &Table, config: &SinkConfig) -> Option<ComponentError> {
+    let is_missing =
+        |column: &&Column| column.is_required && !column.has_default && !may_fill(column, config);
+    let missing = names(table.columns.iter().filter(is_missing));
+    if missing.is_empty() || table.has_triggers {
+        return None;
+    }
+    let message = format!(
+        "a new row of {} needs a value for {missing}",
+        table.sql_name()
+    );
+    Some(ComponentError::new(message).with_help("add it to `to.columns`, or give it a default"))
+}
+
+fn remedy(mismatch: &Mismatch, table: &str, config: &SinkConfig) -> String {
+    match mismatch {
+        Mismatch::NoTable => create_table(table, config),
+        Mismatch::NoColumn(name) => format!(
+            "correct the name, which is case-sensitive, or run: ALTER TABLE {table} ADD {};",
+            definition(name, config)
+        ),
+        Mismatch::Generated(_) => "remove it from `to.columns` and `to.key`".to_owned(),
+        Mismatch::SerialKey(_) => "fill it in `to.columns`, or choose another key".to_owned(),
+        Mismatch::NoIndex(columns) => format!("CREATE UNIQUE INDEX ON {table} ({columns});"),
+    }
+}
+
+fn create_table(table: &str, config: &SinkConfig) -> String {
+    let mut parts = Vec::from_iter(config.columns.keys().map(|name| definition(name, config)));
+    let mut advice = "adjust the types";
+    if parts.is_empty() {
+        advice = "add a column for each JSON field to keep";
+        parts.extend(config.key.iter().map(|name| definition(name, config)));
+        parts.push("created_at timestamptz DEFAULT now()".to_owned());
+    }
+    if !config.key.is_empty() {
+        parts.push(format!("PRIMARY KEY ({})", quote_all(&config.key, ", ")));
+    }
+    format!(
+        "{advice}, and run: CREATE TABLE {table} ({});",
+        parts.join(", ")
+    )
+}
+
+/// Suggests a column. Unless its expression shows the type, that is `text`, which takes any value.
+fn definition(name: &str, config: &SinkConfig) -> String {
+    let expression = config.columns.get(name).map_or("", |text| text.trim());
+    let call = expression
+        .strip_suffix(')')
+        .and_then(|call| call.split_once('('));
+    let outermost = match call {
+        Some((function, arguments)) if !arguments.contains(").") => function,
+        Some(_) | None => expression,
+    };
+    let type_name = match outermost {
+        "received_at" | "timestamp" => "timestamptz",
+        "json" | "cbor" | "protobuf" | "headers" => "jsonb",
+        "payload" | "bytes" => "bytea",
+        "segments" => "text[]",
+        "int" | "size" => "bigint",
+        "double" => "double precision",
+        "bool" | "has" => "boolean",
+        _ => "text",
+    };
+    format!("{} {type_name}", quote(name))
+}

@@ -1,0 +1,173 @@
+//! The requests on one open connection.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::tls::NoTlsStream;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error};
+use weida_net::{Disconnect, DisconnectKind, Progress, Stream};
+
+use super::error::{Failure, LOST, SILENT};
+use crate::codec::statement::Statement;
+use crate::codec::table::Table;
+
+/// The time for an answer after its request has left.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Starts a transaction.
+///
+/// The timeouts end one that waits for a lock, or whose client has vanished while it holds locks.
+/// With `synchronous_commit = off`, a crash would lose rows that were acknowledged.
+const BEGIN: &str = "BEGIN;\
+    SET LOCAL lock_timeout='3s';\
+    SET LOCAL idle_in_transaction_session_timeout='30s';\
+    SET LOCAL tcp_keepalives_idle=30;\
+    SET LOCAL timezone='UTC';\
+    SELECT set_config('synchronous_commit','local',true) \
+    WHERE current_setting('synchronous_commit')='off'";
+
+/// Returns a [`Table`] as JSON. It calls no function that waits for a lock on the table.
+const TABLE_QUERY: &str = include_str!("table.sql");
+
+/// A session at a server. Dropping it closes the socket, which rolls back an open transaction.
+pub(crate) struct Connection {
+    client: Client,
+    driver: JoinSet<Result<(), Error>>,
+    pub(crate) progress: Progress,
+    pub(crate) version: Option<String>,
+}
+
+impl Connection {
+    pub(super) fn new(
+        client: Client,
+        driver: tokio_postgres::Connection<Stream, NoTlsStream>,
+        progress: Progress,
+    ) -> Self {
+        let version = driver.parameter("server_version");
+        let version = version.and_then(|text| text.split(' ').next());
+        Self {
+            client,
+            version: version.map(str::to_owned),
+            driver: JoinSet::from_iter([driver]),
+            progress,
+        }
+    }
+
+    /// Waits until the connection has ended.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(crate) async fn closed(&mut self) -> Disconnect {
+        match self.driver.join_next().await {
+            Some(Ok(Err(error))) => Failure::from(error).into(),
+            Some(Ok(Ok(())) | Err(_)) | None => LOST,
+        }
+    }
+
+    pub(super) async fn is_read_only(&self) -> Result<bool, Failure> {
+        let setting = self.query_text("SHOW transaction_read_only", &[]).await?;
+        Ok(setting.as_deref() == Some("on"))
+    }
+
+    /// Describes the table with this quoted name, if it exists.
+    pub(crate) async fn table(&self, name: &str) -> Result<Option<Table>, Failure> {
+        let Some(json) = self.query_text(TABLE_QUERY, &[(&name, Type::TEXT)]).await? else {
+            return Ok(None);
+        };
+        serde_json::from_str(&json).map_err(|error| {
+            let reason = "the server's description of the table is invalid";
+            let disconnect = Disconnect::new(DisconnectKind::ProtocolError, reason);
+            Failure::Disconnected(disconnect.with_detail(error))
+        })
+    }
+
+    /// Runs `statements` in one transaction, and returns how many duplicates they have skipped.
+    /// `limit` is the time for each answer.
+    ///
+    /// # Cancel safety
+    /// The connection must not be used after this future was dropped.
+    pub(crate) async fn write(
+        &self,
+        statements: &[Statement<'_>],
+        limit: Duration,
+    ) -> Result<u64, Failure> {
+        let result = self.begin(statements, limit).await;
+        // `COMMIT` is not pipelined. The server would run it even after the gateway has given up
+        // the connection, and an old value could then overwrite a newer one.
+        let end = match &result {
+            Ok(_) => "COMMIT",
+            Err(Failure::Refused(_)) => "ROLLBACK",
+            Err(Failure::Disconnected(_)) => return result,
+        };
+        self.answer(self.client.batch_execute(end), limit).await?;
+        result
+    }
+
+    /// Sends `BEGIN` and all statements in one round trip.
+    async fn begin(&self, statements: &[Statement<'_>], limit: Duration) -> Result<u64, Failure> {
+        // A request is sent when its future is first polled, which happens in this order.
+        let mut requests = FuturesOrdered::new();
+        requests.push_back(self.client.batch_execute(BEGIN).map_ok(|()| 0).boxed());
+        for statement in statements {
+            requests.push_back(self.execute(statement).boxed());
+        }
+        let mut duplicates = 0;
+        while let Some(skipped) = self.answer(requests.try_next(), limit).await? {
+            duplicates += skipped;
+        }
+        Ok(duplicates)
+    }
+
+    async fn execute(&self, statement: &Statement<'_>) -> Result<u64, Error> {
+        let parameters = statement
+            .parameters
+            .iter()
+            .zip(std::iter::repeat(Type::TEXT_ARRAY));
+        let mut response = pin!(
+            self.client
+                .query_typed_raw(&statement.sql, parameters)
+                .await?
+        );
+        while response.try_next().await?.is_some() {}
+        Ok(match response.rows_affected() {
+            Some(inserted) if statement.skips_duplicates => {
+                (statement.rows as u64).saturating_sub(inserted)
+            }
+            Some(_) | None => 0,
+        })
+    }
+
+    async fn query_text(
+        &self,
+        sql: &str,
+        parameters: &[(&(dyn ToSql + Sync), Type)],
+    ) -> Result<Option<String>, Failure> {
+        let query = self.client.query_typed(sql, parameters);
+        let rows = self.answer(query, ANSWER_TIMEOUT).await?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+    }
+
+    /// Awaits an answer until no byte has moved for `limit`.
+    async fn answer<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>>,
+        limit: Duration,
+    ) -> Result<T, Failure> {
+        let mut request = pin!(request);
+        let mut active_at = Instant::now();
+        loop {
+            if let Ok(result) = timeout_at(active_at + limit, &mut request).await {
+                return Ok(result?);
+            }
+            match self.progress.last() {
+                Some(moved_at) if moved_at > active_at => active_at = moved_at,
+                Some(_) | None => return Err(Failure::Disconnected(SILENT)),
+            }
+        }
+    }
+}

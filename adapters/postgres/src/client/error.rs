@@ -1,0 +1,169 @@
+//! Sorts errors into the failure classes of `docs/guides/delivery.md`.
+
+use std::error::Error as _;
+
+use tokio_postgres::error::{DbError, SqlState};
+use weida_net::{Disconnect, DisconnectKind};
+
+/// The most characters of a server's message that are quoted. It may repeat a long value.
+const MAX_MESSAGE_CHARS: usize = 300;
+
+pub(crate) const LOST: Disconnect = Disconnect::new(
+    DisconnectKind::Lost,
+    "the connection to the server was lost",
+);
+pub(crate) const READ_ONLY: Disconnect =
+    Disconnect::new(DisconnectKind::Refused, "the server is read-only");
+pub(crate) const SILENT: Disconnect =
+    Disconnect::new(DisconnectKind::Stalled, "the server stopped answering");
+
+/// The reason why a request has failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// The server has refused it, and the connection is still usable.
+    Refused(Box<ServerError>),
+    /// The connection must be replaced.
+    Disconnected(Disconnect),
+}
+
+/// An error response.
+#[derive(Debug)]
+pub(crate) struct ServerError {
+    pub(crate) class: ErrorClass,
+    /// The server's words and the SQLSTATE.
+    pub(crate) text: String,
+    pub(crate) violation: Option<UniqueViolation>,
+}
+
+/// The unique index that a row has violated.
+#[derive(Debug)]
+pub(crate) struct UniqueViolation {
+    pub(crate) schema: String,
+    pub(crate) table: String,
+    pub(crate) index: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorClass {
+    /// A value does not fit its type.
+    BadValue,
+    /// No row can be written now.
+    Outage,
+    /// A row or the table may be at fault.
+    Uncertain,
+}
+
+impl ErrorClass {
+    fn of(code: &SqlState) -> Self {
+        match *code {
+            // This one is in class 22, but no row is at fault.
+            SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED => Self::Uncertain,
+            SqlState::UNDEFINED_TABLE
+            | SqlState::INVALID_SCHEMA_NAME
+            | SqlState::LOCK_NOT_AVAILABLE
+            | SqlState::T_R_DEADLOCK_DETECTED
+            | SqlState::T_R_SERIALIZATION_FAILURE
+            | SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT
+            | SqlState::DISK_FULL => Self::Outage,
+            _ if code.code().starts_with("22") => Self::BadValue,
+            _ => Self::Uncertain,
+        }
+    }
+}
+
+impl From<tokio_postgres::Error> for Failure {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let text = describe(&error);
+        let Some(response) = error.as_db_error() else {
+            return Self::Disconnected(LOST.with_detail(text));
+        };
+        if *response.code() == SqlState::READ_ONLY_SQL_TRANSACTION {
+            // After a failover, the same name or the next URL leads to the new primary.
+            return Self::Disconnected(READ_ONLY.with_detail(text));
+        }
+        let class = ErrorClass::of(response.code());
+        if !ends_session(response) {
+            let violation = unique_violation(response);
+            return Self::Refused(Box::new(ServerError {
+                class,
+                text,
+                violation,
+            }));
+        }
+        let kind = match class {
+            ErrorClass::Outage => DisconnectKind::Refused,
+            ErrorClass::BadValue | ErrorClass::Uncertain => DisconnectKind::Lost,
+        };
+        let disconnect = Disconnect::new(kind, "the server closed the connection");
+        Self::Disconnected(disconnect.with_detail(text))
+    }
+}
+
+impl From<Failure> for Disconnect {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Disconnected(disconnect) => disconnect,
+            Failure::Refused(error) => {
+                Self::new(DisconnectKind::Refused, "the server refused a query")
+                    .with_detail(error.text)
+            }
+        }
+    }
+}
+
+fn ends_session(response: &DbError) -> bool {
+    // PgBouncer sends only the field that a server would translate.
+    let untranslated = response
+        .parsed_severity()
+        .map(|severity| severity.to_string());
+    untranslated
+        .as_deref()
+        .unwrap_or_else(|| response.severity())
+        != "ERROR"
+}
+
+fn unique_violation(response: &DbError) -> Option<UniqueViolation> {
+    if *response.code() != SqlState::UNIQUE_VIOLATION {
+        return None;
+    }
+    Some(UniqueViolation {
+        schema: response.schema()?.to_owned(),
+        table: response.table()?.to_owned(),
+        index: response.constraint()?.to_owned(),
+    })
+}
+
+/// Describes an error on one line. The server's detail is left out, because it repeats the row.
+pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
+    let Some(response) = error.as_db_error() else {
+        return error.source().unwrap_or(error).to_string();
+    };
+    let message = String::from_iter(response.message().chars().take(MAX_MESSAGE_CHARS));
+    let message = message.replace(char::is_control, " ");
+    format!("{message} (SQLSTATE {})", response.code().code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_bad_value_is_the_fault_of_its_row() {
+        for (codes, expected) in [
+            ("22001 22003 22P02", ErrorClass::BadValue),
+            ("42P01 55P03 40P01 53100", ErrorClass::Outage),
+            (
+                "2200H 23502 23505 23514 42501 42703 P0001",
+                ErrorClass::Uncertain,
+            ),
+        ] {
+            for code in codes.split(' ') {
+                assert_eq!(
+                    ErrorClass::of(&SqlState::from_code(code)),
+                    expected,
+                    "{code}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+SELECT json_build_object(
+  'id', c.oid::int8,
+  'schema', n.nspname,
+  'name', c.relname,
+  'user', current_user,
+  'is_view', c.relkind = 'v',
+  'has_rules', c.relhasrules,
+  'has_triggers', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 7 = 7),
+  'has_row_security', row_security_active(c.oid),
+  'has_policies', EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid AND polcmd IN ('a', '*')),
+  'ancestors', ARRAY(
+    WITH RECURSIVE up(id) AS (
+      SELECT c.oid UNION SELECT inhparent FROM pg_inherits JOIN up ON inhrelid = id)
+    SELECT id::int8 FROM up),
+  'columns', ARRAY(
+    SELECT json_build_object(
+      'name', attname,
+      'type_name', format_type(b.oid, -1),
+      'kind', (SELECT proname FROM pg_proc WHERE oid = coalesce(e.typoutput, b.typoutput)),
+      'is_array', e.oid IS NOT NULL,
+      'is_required', attnotnull,
+      'has_default', atthasdef OR attidentity <> '' OR t.typdefault IS NOT NULL OR c.relkind = 'v',
+      'is_serial', attidentity <> '' OR s.oid IS NOT NULL,
+      'is_generated', attgenerated <> '',
+      'denied_sequence',
+        CASE WHEN NOT has_sequence_privilege(s.oid, 'USAGE, UPDATE') THEN s.oid::regclass END,
+      'privileges', ARRAY(
+        SELECT p FROM unnest('{SELECT,INSERT,UPDATE}'::text[]) p
+        WHERE has_column_privilege(c.oid, attnum, p)))
+    FROM pg_attribute
+    JOIN pg_type t ON t.oid = atttypid
+    JOIN pg_type b ON b.oid = (
+      WITH RECURSIVE up(id, base) AS (
+        SELECT t.oid, t.typbasetype
+        UNION SELECT base, (SELECT typbasetype FROM pg_type WHERE oid = base) FROM up WHERE base <> 0)
+      SELECT id FROM up WHERE base = 0)
+    LEFT JOIN pg_type e ON e.oid = b.typelem AND b.typcategory = 'A'
+    LEFT JOIN LATERAL (
+      SELECT seqrelid AS oid FROM pg_attrdef d
+      JOIN pg_depend ON classid = d.tableoid AND objid = d.oid
+      JOIN pg_sequence ON seqrelid = refobjid
+      WHERE adrelid = c.oid AND adnum = attnum LIMIT 1) s ON true
+    WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+    ORDER BY attnum),
+  'indexes', ARRAY(
+    SELECT json_build_object(
+      'name', (SELECT relname FROM pg_class WHERE oid = indexrelid),
+      'is_unique', indisunique,
+      'is_immediate', indimmediate,
+      'is_plain', indisvalid AND indexprs IS NULL AND indpred IS NULL,
+      'columns', ARRAY(
+        SELECT attname FROM pg_attribute
+        WHERE attrelid = c.oid AND (attnum = ANY (indkey[0:indnkeyatts - 1])
+          OR indexprs::text LIKE '%:varattno ' || attnum || ' %')
+        ORDER BY attnum))
+    FROM pg_index
+    WHERE indrelid = c.oid AND (indisunique OR indisexclusion)
+    ORDER BY indexrelid)
+)::text
+FROM pg_class c
+JOIN pg_namespace n ON n.oid = relnamespace
+WHERE c.oid = to_regclass($1) AND relkind IN ('r', 'p', 'v', 'f')

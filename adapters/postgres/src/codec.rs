@@ -1,0 +1,8 @@
+//! Converts messages to rows, and rows to SQL statements, without I/O.
+
+pub(crate) mod row;
+pub(crate) mod statement;
+pub(crate) mod table;
+#[cfg(test)]
+mod tests;
+pub(crate) mod value;

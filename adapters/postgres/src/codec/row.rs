@@ -1,0 +1,225 @@
+//! Converts a message to a row of a table.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::de::{Deserializer as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
+use weida_engine::adapter::PayloadEncoder;
+use weida_engine::message::json;
+use weida_engine::{DropCause, Envelope, NameRejected, Route};
+
+use super::table::{Column, Index, Table, quote, quote_all};
+use super::value::{self, ValueError};
+
+/// The bytes that a value takes in memory, besides its text.
+const VALUE_OVERHEAD: usize = size_of::<(usize, Option<String>)>();
+
+/// The values that a message names, ordered by the positions of their columns. `None` is NULL.
+#[derive(Debug, Default)]
+pub(crate) struct Row(Vec<(usize, Option<String>)>);
+
+/// The reason why a message is not a row.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RowError {
+    #[error(transparent)]
+    Expression(#[from] NameRejected),
+    #[error("the payload is not a JSON object, so it fills no column; set `to.columns`")]
+    NotObject,
+    #[error("the message fills none of the columns {0}; see `to.columns`")]
+    Empty(String),
+    #[error("the message has no value for the key column {}", quote(.0))]
+    NoKey(String),
+    #[error("the value does not fit the column {} ({type_name}): {problem}", quote(.column))]
+    Value {
+        column: String,
+        type_name: String,
+        problem: ValueError,
+    },
+}
+
+impl RowError {
+    fn unfit(column: &Column, problem: ValueError) -> Self {
+        Self::Value {
+            column: column.name.clone(),
+            type_name: column.type_name.clone(),
+            problem,
+        }
+    }
+
+    /// Returns whether the message might fit after a change of the table.
+    pub(crate) const fn depends_on_table(&self) -> bool {
+        !matches!(self, Self::Expression(_) | Self::NotObject)
+    }
+}
+
+impl From<RowError> for NameRejected {
+    fn from(error: RowError) -> Self {
+        match error {
+            RowError::Expression(rejected) => rejected,
+            other => Self {
+                cause: DropCause::BadPayload,
+                reason: other.to_string(),
+            },
+        }
+    }
+}
+
+impl Row {
+    /// Converts a message for a table that has passed [`Table::check`].
+    pub(crate) fn new(
+        envelope: &Envelope,
+        route: &Route,
+        table: &Table,
+        key: &[String],
+    ) -> Result<Self, RowError> {
+        let mut row = Self::default();
+        if let Some(evaluator) = &route.column_evaluator {
+            for (name, result) in evaluator.columns(envelope)? {
+                if let Some(position) = table.position(name) {
+                    let column = &table.columns[position];
+                    let value = value::from_result(&result, column);
+                    row.set(
+                        position,
+                        value.map_err(|error| RowError::unfit(column, error))?,
+                    );
+                }
+            }
+        } else {
+            for_each_field(&envelope.payload, |name, json| {
+                if let Some(position) = table.position(name)
+                    && let column = &table.columns[position]
+                    && column.takes_field()
+                {
+                    let value = value::from_json(json, column);
+                    row.set(
+                        position,
+                        value.map_err(|error| RowError::unfit(column, error))?,
+                    );
+                }
+                Ok(())
+            })?;
+        }
+        if row.0.is_empty() {
+            let columns = table.columns.iter().filter(|column| column.takes_field());
+            let names = columns.map(|column| &column.name);
+            return Err(RowError::Empty(quote_all(names, ", ")));
+        }
+        for name in key {
+            if table.position(name).and_then(|at| row.value(at)).is_none() {
+                return Err(RowError::NoKey(name.clone()));
+            }
+        }
+        Ok(row)
+    }
+
+    fn find(&self, position: usize) -> Result<usize, usize> {
+        self.0
+            .binary_search_by_key(&position, |(column, _)| *column)
+    }
+
+    fn set(&mut self, position: usize, value: Option<String>) {
+        match self.find(position) {
+            Ok(index) => self.0[index].1 = value,
+            Err(index) => self.0.insert(index, (position, value)),
+        }
+    }
+
+    /// Returns the positions of the columns that the row names.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
+        self.0.iter().map(|(position, _)| *position)
+    }
+
+    /// Returns the value of a column, unless it is NULL or the row does not name it.
+    pub(crate) fn value(&self, position: usize) -> Option<&str> {
+        self.0[self.find(position).ok()?].1.as_deref()
+    }
+
+    /// Returns whether the row fills all columns of a unique index, so that a violation of it is a
+    /// duplicate.
+    pub(crate) fn fills(&self, index: &Index, table: &Table) -> bool {
+        let is_named = |name: &String| table.position(name).is_some_and(|at| self.find(at).is_ok());
+        index.is_unique && !index.columns.is_empty() && index.columns.iter().all(is_named)
+    }
+
+    /// Returns the row's size in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        let texts = self.0.iter().flat_map(|(_, value)| value);
+        texts.map(String::len).sum::<usize>() + self.0.len() * VALUE_OVERHEAD
+    }
+}
+
+/// Calls `visit` with the name and the JSON of each field of an object.
+fn for_each_field(
+    payload: &[u8],
+    mut visit: impl FnMut(&str, &str) -> Result<(), RowError>,
+) -> Result<(), RowError> {
+    let text = json::text(payload).ok_or(RowError::NotObject)?;
+    let finite;
+    let fields = if let Some(fields) = parse_object(text) {
+        fields
+    } else {
+        finite = json::replace_non_finite(text, "null").ok_or(RowError::NotObject)?;
+        parse_object(&finite).ok_or(RowError::NotObject)?
+    };
+    for (name, value) in fields {
+        // A name that is not Unicode is the name of no column.
+        if let Ok(name) = value::unquote(name.get()) {
+            visit(&name, value.get())?;
+        }
+    }
+    Ok(())
+}
+
+fn parse_object(text: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
+    struct Fields;
+
+    impl<'de> Visitor<'de> for Fields {
+        type Value = Vec<(&'de RawValue, &'de RawValue)>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+            std::iter::from_fn(|| object.next_entry().transpose()).collect()
+        }
+    }
+
+    let mut parser = serde_json::Deserializer::from_str(text);
+    let fields = parser.deserialize_map(Fields).ok()?;
+    parser.end().ok()?;
+    Some(fields)
+}
+
+/// Shows the row of a message as a JSON object, as far as it is known without the table.
+#[derive(Debug)]
+pub(crate) struct RowPreview {
+    pub(crate) key: Vec<String>,
+}
+
+impl PayloadEncoder for RowPreview {
+    fn encode(&self, route: &Route, envelope: &Envelope) -> Result<Option<Bytes>, NameRejected> {
+        let mut fields = Vec::new();
+        let mut missing = Vec::from_iter(&self.key);
+        let mut add = |name: &str, json: &str| {
+            missing.retain(|key| *key != name || json == "null");
+            fields.push(format!("{}:{json}", serde_json::Value::from(name)));
+            Ok(())
+        };
+        if let Some(evaluator) = &route.column_evaluator {
+            for (name, result) in evaluator.columns(envelope)? {
+                add(name, &value::to_json(&result, value::hex))?;
+            }
+        } else {
+            for_each_field(&envelope.payload, add)?;
+        }
+        if fields.is_empty() {
+            return Err(RowError::Empty("of the table".to_owned()).into());
+        }
+        if let Some(&name) = missing.first() {
+            return Err(RowError::NoKey(name.clone()).into());
+        }
+        Ok(Some(format!("{{{}}}", fields.join(",")).into()))
+    }
+}

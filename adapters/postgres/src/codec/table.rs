@@ -1,0 +1,165 @@
+//! A table as the catalogue describes it. `client/table.sql` produces these fields.
+
+use serde::Deserialize;
+
+use crate::config::SinkConfig;
+
+/// Quotes a name for use in SQL.
+pub(crate) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Quotes each name, and puts `separator` between them.
+pub(crate) fn quote_all(names: impl IntoIterator<Item: AsRef<str>>, separator: &str) -> String {
+    Vec::from_iter(names.into_iter().map(|name| quote(name.as_ref()))).join(separator)
+}
+
+/// A table or view, and what the gateway's user may do with it.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Table {
+    pub(crate) id: u32,
+    pub(crate) schema: String,
+    pub(crate) name: String,
+    /// The role that the gateway has.
+    pub(crate) user: String,
+    pub(crate) is_view: bool,
+    pub(crate) has_rules: bool,
+    /// Whether a trigger can change a row before it is inserted.
+    pub(crate) has_triggers: bool,
+    pub(crate) has_row_security: bool,
+    /// Whether a policy of row-level security applies to inserts.
+    pub(crate) has_policies: bool,
+    /// The IDs of this table, and of all tables that it is a partition or a child of.
+    pub(crate) ancestors: Vec<u32>,
+    pub(crate) columns: Vec<Column>,
+    pub(crate) indexes: Vec<Index>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Column {
+    pub(crate) name: String,
+    /// The type in SQL, without its domain and its length. A cast to those would truncate text.
+    pub(crate) type_name: String,
+    /// The kind of the type, or of its elements.
+    pub(crate) kind: TypeKind,
+    pub(crate) is_array: bool,
+    pub(crate) is_required: bool,
+    pub(crate) has_default: bool,
+    /// Whether a sequence provides the default, as in serial and identity columns.
+    pub(crate) is_serial: bool,
+    pub(crate) is_generated: bool,
+    /// The sequence of the default, if the user may not use it.
+    pub(crate) denied_sequence: Option<String>,
+    privileges: Vec<String>,
+}
+
+/// The types whose values need a conversion. Each is known by its output function, which a domain
+/// shares with its base type.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+pub(crate) enum TypeKind {
+    #[serde(alias = "int2out", alias = "int4out", alias = "int8out")]
+    Integer,
+    #[serde(alias = "float4out", alias = "float8out", alias = "numeric_out")]
+    Number,
+    #[serde(alias = "timestamp_out", alias = "timestamptz_out")]
+    Timestamp,
+    #[serde(alias = "date_out")]
+    Date,
+    #[serde(alias = "time_out", alias = "timetz_out")]
+    TimeOfDay,
+    #[serde(alias = "json_out", alias = "jsonb_out")]
+    Json,
+    #[serde(alias = "byteaout")]
+    Bytes,
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// A unique index, or the index of an exclusion constraint.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct Index {
+    pub(crate) name: String,
+    pub(crate) is_unique: bool,
+    /// False for a deferrable constraint, which `ON CONFLICT` does not support.
+    pub(crate) is_immediate: bool,
+    /// Whether the index is valid, and has neither expressions nor a condition.
+    pub(crate) is_plain: bool,
+    /// The indexed columns, including those that its expressions read.
+    pub(crate) columns: Vec<String>,
+}
+
+/// The reason why a route can write no row to its table.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Mismatch {
+    #[error("does not exist")]
+    NoTable,
+    #[error("has no column {}", quote(.0))]
+    NoColumn(String),
+    #[error("generates the column {} itself", quote(.0))]
+    Generated(String),
+    #[error("numbers the key column {} itself, so no field fills it", quote(.0))]
+    SerialKey(String),
+    #[error("has no unique index on exactly the columns of `key` ({0})")]
+    NoIndex(String),
+}
+
+impl Column {
+    /// Returns whether a JSON field of the column's name fills it.
+    pub(crate) const fn takes_field(&self) -> bool {
+        !self.is_serial && !self.is_generated
+    }
+
+    pub(crate) fn allows(&self, privilege: &str) -> bool {
+        self.privileges.iter().any(|granted| granted == privilege)
+    }
+}
+
+impl Index {
+    /// Returns whether `ON CONFLICT` can name this index by its columns.
+    pub(crate) const fn can_be_named(&self) -> bool {
+        self.is_unique && self.is_immediate && self.is_plain
+    }
+}
+
+impl Table {
+    /// Returns the quoted name with its schema.
+    pub(crate) fn sql_name(&self) -> String {
+        quote_all([&self.schema, &self.name], ".")
+    }
+
+    pub(crate) fn position(&self, name: &str) -> Option<usize> {
+        self.columns.iter().position(|column| column.name == name)
+    }
+
+    pub(crate) fn column(&self, name: &str) -> Option<&Column> {
+        self.columns.get(self.position(name)?)
+    }
+
+    /// Checks that the table has the columns and the index that a route names.
+    pub(crate) fn check(&self, config: &SinkConfig) -> Result<(), Mismatch> {
+        for name in config.columns.keys().chain(config.key.iter()) {
+            let Some(column) = self.column(name) else {
+                return Err(Mismatch::NoColumn(name.clone()));
+            };
+            if column.is_generated {
+                return Err(Mismatch::Generated(name.clone()));
+            }
+            if column.is_serial && config.columns.is_empty() {
+                return Err(Mismatch::SerialKey(name.clone()));
+            }
+        }
+        let is_key = |index: &Index| {
+            index.can_be_named()
+                && index.columns.len() == config.key.len()
+                && index.columns.iter().all(|name| config.key.contains(name))
+        };
+        if config.key.is_empty() || self.indexes.iter().any(is_key) {
+            Ok(())
+        } else {
+            Err(Mismatch::NoIndex(quote_all(&config.key, ", ")))
+        }
+    }
+}

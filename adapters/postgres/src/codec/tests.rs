@@ -1,0 +1,176 @@
+//! `compat-tests/tests/second_tier/postgres` runs the statements on a real server.
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use weida_engine::{Envelope, Route, Template, Topic, WEIDA};
+
+use super::row::{Row, RowError};
+use super::statement::statements;
+use super::table::{Column, Mismatch, Table};
+use super::value::{ValueError, from_json};
+use crate::config::tests::sink;
+
+fn convert(kind: &str, json: &str) -> Result<String, ValueError> {
+    let column = json!({ "kind": kind.trim_end_matches("[]"), "is_array": kind.ends_with("[]") });
+    let column: Column = serde_json::from_value(column).unwrap();
+    from_json(json, &column).map(Option::unwrap)
+}
+
+/// Returns a table that has a unique index on each of the `indexed` columns.
+fn table(indexed: &[&str]) -> Table {
+    let index = |name| {
+        json!({
+            "name": name, "columns": [name],
+            "is_unique": true, "is_immediate": true, "is_plain": true,
+        })
+    };
+    let table = json!({
+        "indexes": Value::from_iter(indexed.iter().map(index)),
+        "columns": [
+            { "name": "id", "is_serial": true, "has_default": true },
+            { "name": "a", "privileges": ["SELECT"] },
+            { "name": "b" },
+            { "name": "unit", "has_default": true },
+            { "name": "twice", "is_generated": true },
+        ],
+    });
+    serde_json::from_value(table).unwrap()
+}
+
+fn row(payload: &'static str, key: &[String]) -> Result<Row, RowError> {
+    let route = Route::new("r".into(), Template::parse("t", &WEIDA).unwrap());
+    let envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
+    Row::new(&envelope, &route, &table(&[]), key)
+}
+
+#[test]
+fn whole_numbers_fit_an_integer_exactly() {
+    for (json, expected) in [
+        ("21.0", "21"),
+        ("-2.10e1", "-21"),
+        ("2100E-2", "21"),
+        ("0.05e+3", "50"),
+        ("-0.0", "0"),
+        ("9007199254740993.0", "9007199254740993"),
+        ("-9223372036854775808", "-9223372036854775808"),
+    ] {
+        assert_eq!(convert("int8out", json).unwrap(), expected);
+    }
+    for json in [
+        "21.5",
+        "-1e-1",
+        "1e-9",
+        "1e999999999999",
+        "9223372036854775808",
+    ] {
+        assert_eq!(
+            convert("int8out", json),
+            Err(ValueError::NotWhole),
+            "{json}"
+        );
+    }
+}
+
+#[test]
+fn times_are_unix_seconds_up_to_the_year_9999() {
+    let time = |json| convert("timestamptz_out", json);
+    assert_eq!(
+        time("1700000000.000001").unwrap(),
+        "2023-11-14 22:13:20.000001 UTC"
+    );
+    assert_eq!(time("-0.5").unwrap(), "1969-12-31 23:59:59.500 UTC");
+    assert_eq!(time("253402300799").unwrap(), "9999-12-31 23:59:59 UTC");
+    for json in [
+        "253402300800",
+        "1e999",
+        r#""1700000000000""#,
+        r#""10000-01-01""#,
+    ] {
+        assert_eq!(time(json), Err(ValueError::TooLate), "{json}");
+    }
+    assert_eq!(time("-1e999"), Err(ValueError::TooEarly));
+}
+
+#[test]
+fn lists_become_array_literals() {
+    let texts = convert("textout[]", r#"["a\",\\", null, "NULL"]"#);
+    assert_eq!(texts.unwrap(), r#"{"a\",\\",NULL,"NULL"}"#);
+    assert_eq!(
+        convert("int4out[]", "[[1.0], [2]]").unwrap(),
+        r#"{{"1"},{"2"}}"#
+    );
+    assert_eq!(convert("jsonb_out[]", "[[1]]").unwrap(), r#"{"[1]"}"#);
+    assert_eq!(
+        convert("int4out[]", "[[[[[[[1]]]]]]]"),
+        Err(ValueError::TooDeep)
+    );
+}
+
+#[test]
+fn fields_fill_only_ordinary_columns() {
+    let filled = row(
+        r#"{"b": nan, "id": 1, "twice": 2, "x": 3, "\u0061": 4}"#,
+        &[],
+    )
+    .unwrap();
+    assert_eq!(Vec::from_iter(filled.positions()), [1, 2]);
+    assert_eq!((filled.value(1), filled.value(2)), (Some("4"), None));
+    assert!(matches!(row(r#"{"id": 1}"#, &[]), Err(RowError::Empty(_))));
+    assert!(matches!(row("[1]", &[]), Err(RowError::NotObject)));
+    let without_key = row(r#"{"a": null}"#, &["a".to_owned()]);
+    assert!(matches!(without_key, Err(RowError::NoKey(_))));
+}
+
+#[test]
+fn rows_share_a_statement_unless_that_changes_the_result() {
+    let payloads = [
+        r#"{"a": 1}"#,
+        r#"{"a": 2}"#,
+        r#"{"a": 1}"#,
+        r#"{"a": 3, "b": 1}"#,
+        r#"{"a": 4, "unit": "F"}"#,
+    ];
+    let rows = payloads.map(|payload| row(payload, &[]).unwrap());
+    let sizes = |key: &[String]| {
+        let statements = statements(&rows.each_ref(), &table(&["a"]), key);
+        Vec::from_iter(statements.iter().map(|statement| statement.rows))
+    };
+    assert_eq!(sizes(&[]), [4, 1]);
+    assert_eq!(sizes(&["a".to_owned()]), [2, 1, 1, 1]);
+}
+
+#[test]
+fn conflicts_are_skipped_only_in_indexes_that_the_row_fills() {
+    let row = row(r#"{"a": 1, "b": 2}"#, &[]).unwrap();
+    for (indexed, expected) in [
+        (&["id", "unit"][..], None),
+        (&["id", "a"], Some(r#"("a") DO NOTHING"#)),
+        (&["a", "b"], Some(" DO NOTHING")),
+        // The user may not read `b`.
+        (&["b"], Some(" DO NOTHING")),
+        (&["id", "b"], None),
+    ] {
+        let sql = statements(&[&row], &table(indexed), &[]).remove(0).sql;
+        assert_eq!(sql.split("ON CONFLICT").nth(1), expected, "{indexed:?}");
+    }
+}
+
+#[test]
+fn table_must_have_what_the_route_names() {
+    let check = |keys| table(&["id", "a"]).check(&sink(keys));
+    assert_eq!(check("key = 'a'"), Ok(()));
+    assert_eq!(check("key = 'id'\ncolumns.id = '1'"), Ok(()));
+    assert!(matches!(check("key = 'id'"), Err(Mismatch::SerialKey(_))));
+    assert!(matches!(
+        check("key = ['a', 'b']"),
+        Err(Mismatch::NoIndex(_))
+    ));
+    assert!(matches!(
+        check("columns.A = '1'"),
+        Err(Mismatch::NoColumn(_))
+    ));
+    assert!(matches!(
+        check("columns.twice = '1'"),
+        Err(Mismatch::Generated(_))
+    ));
+}

@@ -1,0 +1,239 @@
+//! Converts a value to the text that PostgreSQL parses as the type of its column.
+//!
+//! Numbers stay text, so that none loses digits. `None` stands for NULL.
+
+use std::borrow::Cow;
+
+use chrono::{DateTime, Datelike as _};
+use data_encoding::{BASE64, HEXLOWER};
+use serde_json::value::RawValue;
+use weida_engine::ColumnValue;
+
+use super::table::{Column, TypeKind};
+
+/// PostgreSQL's limit for arrays.
+const MAX_DIMENSIONS: usize = 6;
+/// The digits of the largest `bigint`.
+const MAX_INTEGER_DIGITS: usize = 19;
+const LAST_YEAR: u64 = 9999;
+/// The Unix time at which [`LAST_YEAR`] ends.
+const END_OF_TIME: u64 = 253_402_300_800;
+
+/// The reason why a value does not fit its column.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ValueError {
+    #[error("it is not a whole number of at most 64 bits")]
+    NotWhole,
+    #[error("it is not a number")]
+    NotNumber,
+    #[error(
+        "the time is after the year 9999; a number counts seconds, so divide milliseconds by \
+         1000.0 in `to.columns`"
+    )]
+    TooLate,
+    #[error("the time is before the year 1")]
+    TooEarly,
+    #[error("it is not valid Unicode text")]
+    NotText,
+    #[error("it contains the character U+0000")]
+    Nul,
+    #[error("the list nests more than {MAX_DIMENSIONS} levels deep")]
+    TooDeep,
+}
+
+type Converted = Result<Option<String>, ValueError>;
+
+/// Converts valid JSON without surrounding white space.
+pub(crate) fn from_json(json: &str, column: &Column) -> Converted {
+    if !column.is_array {
+        scalar(json, column.kind)
+    } else if json.starts_with('[') {
+        array(json, column.kind, 1).map(Some)
+    } else {
+        scalar(json, TypeKind::Other)
+    }
+}
+
+/// Converts the result of an expression.
+pub(crate) fn from_result(value: &ColumnValue, column: &Column) -> Converted {
+    match value {
+        ColumnValue::Json(json) => from_json(json, column),
+        ColumnValue::List(values) if column.is_array => {
+            let items = values
+                .iter()
+                .map(|value| scalar_result(value, column.kind).map(item));
+            array_literal(items).map(Some)
+        }
+        ColumnValue::Bytes(_) | ColumnValue::List(_) => scalar_result(value, column.kind),
+    }
+}
+
+/// Returns the result of an expression as JSON, in which `encode` gives the text of bytes.
+pub(crate) fn to_json(value: &ColumnValue, encode: fn(&[u8]) -> String) -> String {
+    match value {
+        ColumnValue::Json(json) => json.clone(),
+        ColumnValue::Bytes(bytes) => serde_json::Value::from(encode(bytes)).to_string(),
+        ColumnValue::List(values) => {
+            let values = Vec::from_iter(values.iter().map(|value| to_json(value, encode)));
+            format!("[{}]", values.join(","))
+        }
+    }
+}
+
+/// Returns bytes in the hex format of `bytea`.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    let mut text = String::from("\\x");
+    HEXLOWER.encode_append(bytes, &mut text);
+    text
+}
+
+fn scalar_result(value: &ColumnValue, kind: TypeKind) -> Converted {
+    match value {
+        ColumnValue::Json(json) => scalar(json, kind),
+        ColumnValue::Bytes(bytes) if kind == TypeKind::Bytes => Ok(Some(hex(bytes))),
+        ColumnValue::Bytes(bytes) => {
+            let decoded = str::from_utf8(bytes).map_err(|_| ValueError::NotText)?;
+            text(decoded.into(), kind).map(Some)
+        }
+        ColumnValue::List(_) => scalar(&to_json(value, |bytes| BASE64.encode(bytes)), kind),
+    }
+}
+
+fn scalar(json: &str, kind: TypeKind) -> Converted {
+    let converted = match json.as_bytes().first() {
+        Some(b'n') => return Ok(None),
+        Some(b'"') => {
+            let content = unquote(json)?;
+            if kind == TypeKind::Json && !is_document(&content) {
+                json.to_owned()
+            } else {
+                text(content, kind)?
+            }
+        }
+        Some(b'-' | b'0'..=b'9') => number(json, kind)?,
+        // `bytea` would read the backslashes as its own escapes.
+        _ if kind == TypeKind::Bytes => hex(json.as_bytes()),
+        _ => text(json.into(), kind)?,
+    };
+    Ok(Some(converted))
+}
+
+/// Returns the content of a JSON string.
+pub(crate) fn unquote(json: &str) -> Result<Cow<'_, str>, ValueError> {
+    if json.contains('\\') {
+        serde_json::from_str(json).map_err(|_| ValueError::NotText)
+    } else {
+        Ok(json.trim_matches('"').into())
+    }
+}
+
+/// Returns whether `text` is a JSON object or list.
+fn is_document(text: &str) -> bool {
+    text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<&RawValue>(text).is_ok()
+}
+
+fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<String, ValueError> {
+    if text.contains('\0') {
+        return Err(ValueError::Nul);
+    }
+    match kind {
+        // Sensors often report a word such as `unavailable`. The server would reject it too, but
+        // at the cost of splitting the batch.
+        TypeKind::Integer | TypeKind::Number if is_word(&text) => Err(ValueError::NotNumber),
+        TypeKind::Timestamp | TypeKind::Date if is_too_late(&text) => Err(ValueError::TooLate),
+        // These types skip a date only if a space follows it.
+        TypeKind::TimeOfDay if text.get(10..11) == Some("T") && text.get(4..5) == Some("-") => {
+            Ok(text.replacen('T', " ", 1))
+        }
+        _ => Ok(text.into_owned()),
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.bytes().any(|byte| byte.is_ascii_digit()) && text.trim().parse::<f64>().is_err()
+}
+
+/// Returns whether `text` starts with a year, or is a Unix time, after [`LAST_YEAR`].
+fn is_too_late(text: &str) -> bool {
+    match text.trim().split_once('-') {
+        Some((year, _)) => year.parse().is_ok_and(|year: u64| year > LAST_YEAR),
+        None => text.parse().is_ok_and(|time: u64| time >= END_OF_TIME),
+    }
+}
+
+fn number(json: &str, kind: TypeKind) -> Result<String, ValueError> {
+    match kind {
+        TypeKind::Integer => {
+            let integer = json.parse().ok().or_else(|| whole_number(json));
+            Ok(integer.ok_or(ValueError::NotWhole)?.to_string())
+        }
+        TypeKind::Timestamp | TypeKind::Date | TypeKind::TimeOfDay => unix_time(json),
+        TypeKind::Number | TypeKind::Json | TypeKind::Bytes | TypeKind::Other => {
+            Ok(json.to_owned())
+        }
+    }
+}
+
+/// Returns the exact value of a number such as `21.0` or `2.1e1`, if it is whole.
+fn whole_number(json: &str) -> Option<i64> {
+    let (mantissa, exponent) = json.split_once(['e', 'E']).unwrap_or((json, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = format!("{whole}{fraction}");
+    let significant = digits.trim_end_matches('0');
+    if matches!(significant, "" | "-") {
+        return Some(0);
+    }
+    let point = whole.len().checked_add_signed(exponent.parse().ok()?)?;
+    let zeros = point.checked_sub(significant.len())?;
+    if zeros > MAX_INTEGER_DIGITS {
+        return None;
+    }
+    format!("{significant}{}", "0".repeat(zeros)).parse().ok()
+}
+
+fn unix_time(json: &str) -> Result<String, ValueError> {
+    let seconds: f64 = json.parse().map_err(|_| ValueError::NotNumber)?;
+    if seconds >= END_OF_TIME as f64 {
+        return Err(ValueError::TooLate);
+    }
+    // The product of a distant time and a million would not be exact as a double.
+    let whole = (seconds.trunc() as i64).saturating_mul(1_000_000);
+    let micros = whole.saturating_add((seconds.fract() * 1e6).round() as i64);
+    let time = DateTime::from_timestamp_micros(micros).filter(|time| time.year() >= 1);
+    Ok(time.ok_or(ValueError::TooEarly)?.to_string())
+}
+
+fn array(json: &str, kind: TypeKind, dimension: usize) -> Result<String, ValueError> {
+    if dimension > MAX_DIMENSIONS {
+        return Err(ValueError::TooDeep);
+    }
+    let elements: Vec<&RawValue> = serde_json::from_str(json).map_err(|_| ValueError::NotText)?;
+    array_literal(elements.into_iter().map(RawValue::get).map(|element| {
+        if element.starts_with('[') && kind != TypeKind::Json {
+            array(element, kind, dimension + 1)
+        } else {
+            scalar(element, kind).map(item)
+        }
+    }))
+}
+
+fn array_literal(
+    items: impl Iterator<Item = Result<String, ValueError>>,
+) -> Result<String, ValueError> {
+    let mut literal = String::from("{");
+    for item in items {
+        if literal.len() > 1 {
+            literal.push(',');
+        }
+        literal += &item?;
+    }
+    Ok(literal + "}")
+}
+
+/// Quotes an element of an array literal.
+fn item(value: Option<String>) -> String {
+    match value {
+        Some(text) => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
+        None => "NULL".to_owned(),
+    }
+}

@@ -1,0 +1,146 @@
+//! Connection URLs as libpq reads them, and as providers hand them out.
+
+use percent_encoding::percent_decode_str;
+use weida_engine::config::BrokerConfig;
+use weida_net::{BrokerUrl, UrlError, UrlSyntax};
+
+/// The two schemes mean the same. [`Address::parse`] decides on TLS.
+const URLS: UrlSyntax = UrlSyntax {
+    plain_scheme: "postgres",
+    plain_port: 5432,
+    tls_scheme: "postgresql",
+    tls_port: 5432,
+    has_path: true,
+    websocket: None,
+};
+
+/// The parameters that providers add for other clients.
+const IGNORED: [&str; 9] = [
+    "channel_binding",
+    "connect_timeout",
+    "connection_limit",
+    "gssencmode",
+    "pgbouncer",
+    "pool_timeout",
+    "sslnegotiation",
+    "supa",
+    "target_session_attrs",
+];
+
+/// One URL of a server.
+#[derive(Debug)]
+pub(crate) struct Address {
+    /// The path is the database.
+    pub(crate) url: BrokerUrl,
+    pub(crate) user: Option<String>,
+    pub(crate) options: Option<String>,
+    pub(crate) application_name: String,
+    /// The parameters that have no effect.
+    pub(crate) ignored: Vec<String>,
+}
+
+/// The reason why a URL is invalid. It repeats no value, because that may be a password.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AddressError {
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error("the URL must not contain a password")]
+    Password,
+    #[error("the URL and `username` name different users")]
+    TwoUsers,
+    #[error("the URL has an unknown `sslmode`")]
+    Mode,
+    #[error("the URL must not name a certificate or key")]
+    File,
+    #[error("the URL has the unknown parameter {0:?}")]
+    Parameter(String),
+}
+
+impl AddressError {
+    pub(crate) const fn help(&self) -> &'static str {
+        match self {
+            Self::Url(_) => "write postgres://HOST:PORT/DATABASE, and several servers as a list",
+            Self::Password => "remove it from the URL, and set `password_env` or `password_file`",
+            Self::TwoUsers => "remove one of them",
+            Self::Mode => "write `sslmode=require` or `sslmode=disable`",
+            Self::File => "set `tls.ca_file`, `tls.cert_file` or `tls.key_file` instead",
+            Self::Parameter(_) => "use only `sslmode`, `options` and `application_name`",
+        }
+    }
+}
+
+impl Address {
+    /// Parses one of the URLs of `broker`.
+    pub(crate) fn parse(text: &str, broker: &BrokerConfig) -> Result<Self, AddressError> {
+        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        // A password may contain `?` or `/`, so the login is split off first.
+        let (user, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        if user.contains(':') || user.contains("password=") {
+            return Err(AddressError::Password);
+        }
+        if user.contains(['/', '?']) {
+            return Err(UrlError::Trailing.into());
+        }
+        let mut user = percent_decode_str(user).decode_utf8_lossy();
+        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let mut address = Self {
+            url: URLS.parse(&format!("{scheme}://{location}"))?,
+            user: broker.username.clone(),
+            options: None,
+            application_name: "weida-gateway".to_owned(),
+            ignored: Vec::new(),
+        };
+        address.url.tls = broker.tls.is_some();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            match (&*name, &*value) {
+                ("sslmode", "disable") => address.url.tls = false,
+                ("sslmode", "allow" | "prefer" | "require" | "verify-ca" | "verify-full")
+                | ("sslrootcert", "system")
+                | ("ssl", "true") => address.url.tls = true,
+                ("sslmode", _) => return Err(AddressError::Mode),
+                ("sslrootcert" | "sslcert" | "sslkey", _) => return Err(AddressError::File),
+                ("password", _) => return Err(AddressError::Password),
+                ("user", _) => user = value,
+                ("options", _) => address.options = Some(value.into_owned()),
+                ("application_name", _) => address.application_name = value.into_owned(),
+                (name, _) if IGNORED.contains(&name) => address.ignored.push(name.to_owned()),
+                (name, _) => return Err(AddressError::Parameter(name.to_owned())),
+            }
+        }
+        if !user.is_empty() && *address.user.get_or_insert_with(|| user.to_string()) != user {
+            return Err(AddressError::TwoUsers);
+        }
+        Ok(address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Address, AddressError> {
+        Address::parse(text, &BrokerConfig::default())
+    }
+
+    #[test]
+    fn url_of_a_provider_is_understood() {
+        let query = "sslmode=require&channel_binding=require&options=endpoint%3Dep-1";
+        let address = parse(&format!("postgresql://me%40corp@db/plant?{query}")).unwrap();
+        assert_eq!(address.url.to_string(), "postgresql://db:5432/plant");
+        assert_eq!(address.user.unwrap(), "me@corp");
+        assert_eq!(address.options.unwrap(), "endpoint=ep-1");
+        assert_eq!(address.ignored, ["channel_binding"]);
+    }
+
+    #[test]
+    fn every_mode_but_disable_means_tls_and_a_typo_is_an_error() {
+        let is_tls = |query: &str| parse(&format!("postgresql://db{query}")).map(|to| to.url.tls);
+        assert_eq!(is_tls(""), Ok(false));
+        assert_eq!(is_tls("?sslmode=disable"), Ok(false));
+        for mode in ["allow", "prefer", "require", "verify-ca", "verify-full"] {
+            assert_eq!(is_tls(&format!("?sslmode={mode}")), Ok(true));
+        }
+        assert_eq!(is_tls("?sslmode=required"), Err(AddressError::Mode));
+        assert!(is_tls("?ssl_mode=require").is_err());
+    }
+}

@@ -1,0 +1,4 @@
+//! The state of a sink that needs no I/O.
+
+pub(crate) mod batch_size;
+pub(crate) mod duplicates;
