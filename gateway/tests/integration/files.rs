@@ -414,6 +414,7 @@ fn cookbook_recipes_are_valid() {
         "kafka.password",
         "rabbitmq.password",
         "nats.password",
+        "postgres.password",
         "things.password",
         "webhook.token",
     ] {

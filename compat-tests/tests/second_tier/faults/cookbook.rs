@@ -322,6 +322,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| text.contains("[[route]]"))
         // `compat-tests/tests/second_tier/kafka/routes.rs` runs these.
         .filter(|text| !text.contains("kafka.example"))
+        // `compat-tests/tests/second_tier/postgres/setup.rs` runs these.
+        .filter(|text| !text.contains("postgres.example"))
         // These need JSON payloads. `gateway/tests/integration/config/expressions.rs` runs them.
         .filter(|text| !text.contains("weida-gateway routes test"))
         // This one needs Protocol Buffers. `gateway/tests/integration/cli/route_test.rs` runs it.
