@@ -8,7 +8,7 @@ pub(crate) mod script;
 use futures_util::future::LocalBoxFuture;
 
 /// The number of modules in `peers`.
-pub(crate) const ADAPTERS: usize = 8;
+pub(crate) const ADAPTERS: usize = 9;
 
 pub(crate) const NO_ACKS: &str = "ZeroMQ does not acknowledge or refuse messages";
 pub(crate) const ALL_URLS: &str = "ZeroMQ connects to all addresses at once";

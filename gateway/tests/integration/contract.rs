@@ -10,12 +10,12 @@ use crate::common::contract::checks::{
 use crate::common::contract::{NO_ACKS, ONE_URL, contract};
 
 contract! {
-    outage: mqtt, amqp091, amqp10, nats, kafka, http, zmq, weida.
-    bad_message: mqtt, amqp091, amqp10, nats, kafka, http, weida; except { zmq: NO_ACKS }.
-    lost_connection: mqtt, amqp091, amqp10, nats, kafka, http, weida; except {
+    outage: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq, weida.
+    bad_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
+    lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
     }.
-    failover_if_unreachable: mqtt, amqp091, amqp10, nats, kafka, http, zmq; except {
+    failover_if_unreachable: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
         weida: ONE_URL,
     }.
 }

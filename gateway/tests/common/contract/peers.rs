@@ -6,13 +6,14 @@ pub(crate) mod http;
 pub(crate) mod kafka;
 pub(crate) mod mqtt;
 pub(crate) mod nats;
+pub(crate) mod postgres;
 pub(crate) mod weida;
 pub(crate) mod zmq;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
@@ -78,11 +79,14 @@ fn listen<F: Future<Output = Option<()>> + Send + 'static>(
     })
 }
 
-async fn accept(socket: TcpStream, script: &mut Script) -> Option<Stream> {
+async fn accept(mut socket: TcpStream, script: &mut Script) -> Option<Stream> {
     socket.set_nodelay(true).ok()?;
     let Some(acceptor) = &script.tls else {
         return Some(Box::new(socket));
     };
+    let (length, answer) = script.tls_request;
+    socket.read_exact(&mut vec![0; length]).await.ok()?;
+    socket.write_all(answer).await.ok()?;
     let stream = acceptor.accept(socket).await.ok()?;
     script.certificate = Some(stream.get_ref().1.peer_certificates()?[0].to_vec());
     Some(Box::new(stream))

@@ -45,6 +45,8 @@ type Rule = Box<dyn FnMut(&str) -> Answer + Send>;
 pub(crate) struct Script {
     state: Arc<Mutex<State>>,
     pub(crate) tls: Option<TlsAcceptor>,
+    /// The length of the request that precedes the TLS handshake, and its answer.
+    pub(crate) tls_request: (usize, &'static [u8]),
     /// The client certificate of one connection, which takes the place of its password.
     pub(crate) certificate: Option<Vec<u8>>,
 }
