@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use weida_testkit::{Gateway, GatewayBuilder, bin};
 
-const BASE_CONFIG: &str = include_str!("bench_gateway.toml");
+/// The listeners and settings of [`start`].
+pub const BASE_CONFIG: &str = include_str!("bench_gateway.toml");
 
 /// Returns the gateway in the target directory.
 pub fn program() -> PathBuf {

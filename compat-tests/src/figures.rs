@@ -16,8 +16,8 @@ pub use plot::{PlotError, plots};
 pub use readme::readme;
 
 /// The benchmarks, in the order of the report.
-pub const BENCHMARKS: [&str; 9] = [
-    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster", "links", "lines",
+pub const BENCHMARKS: [&str; 10] = [
+    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster", "links", "lines", "postgres",
 ];
 
 /// The reason why results cannot be published.

@@ -9,5 +9,6 @@
 
 pub mod java;
 pub mod kafka;
+pub mod postgres;
 pub mod rabbit;
 pub mod rumqttd;

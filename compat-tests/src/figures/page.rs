@@ -103,6 +103,11 @@ and a round trip of 80 ms. The results count only payload. The line is a TCP rel
 headers would take a further 3.5 %. Each case runs once.
 ";
 
+const POSTGRES: &str = "
+A backlog of 300 000 JSON readings drains from the spool into PostgreSQL with its default settings.
+The reference is one `COPY` of the same rows from a prepared file.
+";
+
 /// Returns the paragraph that introduces a benchmark.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
@@ -115,6 +120,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "cluster" => CLUSTER,
         "links" => LINKS,
         "lines" => LINES,
+        "postgres" => POSTGRES,
         _ => "",
     }
 }

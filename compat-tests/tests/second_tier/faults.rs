@@ -31,6 +31,7 @@ mod kafka;
 mod limits;
 mod link;
 mod pairs;
+mod postgres;
 mod power_cuts;
 mod producer;
 mod site;

@@ -16,6 +16,7 @@ mod java;
 mod kafka;
 mod kubernetes;
 mod packaging;
+mod postgres;
 mod scenario;
 mod workers;
 mod zmq;

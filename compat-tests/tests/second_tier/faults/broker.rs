@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use tempfile::TempDir;
 use weida_compat_tests::peers::java::{Artemis, BrokerJ};
+use weida_compat_tests::peers::postgres::Postgres;
 use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_testkit::{NatsServer, Process, TIMEOUT, free_address, mosquitto};
 
@@ -13,6 +14,7 @@ pub(crate) enum Broker {
     Mosquitto(Box<Mosquitto>),
     Nats(Box<NatsServer>),
     Kafka(Box<weida_compat_tests::peers::kafka::Node>),
+    Postgres(Box<Postgres>),
     Rabbit(Box<Rabbit>),
 }
 
@@ -29,6 +31,7 @@ impl Broker {
             Self::Qpid(broker) => broker.kill_and_restart().await,
             Self::Nats(server) => server.kill_and_restart().await,
             Self::Rabbit(broker) => broker.kill_and_restart().await,
+            Self::Postgres(server) => server.crash_and_restart().await,
             Self::Kafka(node) => node.kill_and_restart().await,
         }
     }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weida::{ConsumerOptions, IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
+use weida_compat_tests::peers::postgres::Psql;
 use weida_zmq::{PullSocket, Security, SocketOptions, SubSocket};
 
 use crate::faults::TestResult;
@@ -51,6 +52,8 @@ pub(crate) enum Consumer {
     ZmqPull(SocketAddr),
     /// A Kafka client that reads a topic.
     Kafka(weida_compat_tests::peers::kafka::Client, &'static str),
+    /// A reader of a PostgreSQL table, and the ID of the last row that it has read.
+    Table(Psql, &'static str, Arc<AtomicU64>),
     /// An HTTP server.
     Http(SocketAddr),
 }
@@ -77,6 +80,9 @@ impl Consumer {
                 Self::Http(address) => crate::faults::http::serve(*address, flows).await,
                 Self::Kafka(client, topic) => {
                     crate::faults::kafka::consume(client, topic, flows).await
+                }
+                Self::Table(psql, table, last) => {
+                    crate::faults::postgres::consume(psql, table, last, flows).await
                 }
                 Self::Subscribe(url) => subscribe(url, flows).await,
                 Self::WeidaQueue(url) => weida_queue(url, flows).await,

@@ -6,12 +6,14 @@ use base64::Engine as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use weida_compat_tests::peers::kafka::Kafka;
+use weida_compat_tests::peers::postgres::Postgres;
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
 use weida_testkit::relay::Direction;
 use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, is_long, mosquitto, run_command};
 
 use crate::kafka::{api, copies, expect_reason, expect_values, numbered, produce, receive, until};
+use crate::postgres::fixture as postgres;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_from_and_to_kafka() {
@@ -398,4 +400,14 @@ async fn recipes_work(kafka: &Kafka) {
     until("the commands", status, is_done).await;
     let seen = mqtt("mosquitto_sub", &format!("{session} -v -C 1")).await;
     assert_eq!(seen, "devices/pump-7 start");
+
+    client.create("orders", 3).await;
+    let order = |id| json!({ "value": json!({ "id": id, "total": 9.5 }).to_string() });
+    produce(client, "orders", &[1, 1, 2].map(order)).await;
+    let db = Postgres::start("").await;
+    let config = postgres::follow(postgres::recipe("Store Kafka records in PostgreSQL"), &db).await;
+    let cluster = format!("kafka://{}", kafka.direct[0]);
+    let config = config.replace("kafkas://kafka.example:9093", &cluster);
+    let _orders = postgres::builder(&config).start().await;
+    postgres::expect_rows(&db, "TABLE orders ORDER BY id", &["1||9.5", "2||9.5"]).await;
 }

@@ -1,0 +1,6 @@
+//! Routes into the system's PostgreSQL, directly and through PgBouncer.
+
+mod failures;
+pub(crate) mod fixture;
+mod rows;
+mod setup;

@@ -1,0 +1,183 @@
+//! What a message becomes in a table.
+
+use weida_compat_tests::peers::postgres::Postgres;
+use weida_testkit::TIMEOUT;
+
+use super::fixture::{expect_count, expect_rows, expect_status, routes, send};
+
+#[tokio::test]
+async fn values_keep_their_meaning() {
+    const TIME: &str = r#""2024-01-01T12:00:00+02:00""#;
+    let fitting = [
+        ("int", "21.0", "21"),
+        ("int", r#""21""#, "21"),
+        ("bigint", "9223372036854775807", "9223372036854775807"),
+        ("numeric", "18446744073709551615", "18446744073709551615"),
+        ("bool", r#""ON""#, "t"),
+        ("char(3)", r#""abc""#, "abc"),
+        ("text", r#""'); \"\\""#, r#"'); "\"#),
+        ("timestamptz", "1700000000.5", "2023-11-14 22:13:20.5+00"),
+        ("timestamp", "1700000000", "2023-11-14 22:13:20"),
+        ("timestamp", TIME, "2024-01-01 10:00:00"),
+        ("time", TIME, "10:00:00"),
+        ("date", "1700000000", "2023-11-14"),
+        ("timestamp[]", "[0]", r#"{"1970-01-01 00:00:00"}"#),
+        ("int[]", "[[1.0], [null]]", "{{1},{NULL}}"),
+        ("mood[]", r#"["good"]"#, "{good}"),
+        ("jsonb", r#"{"a":[1]}"#, r#"{"a": [1]}"#),
+        ("jsonb", r#""on""#, r#""on""#),
+    ];
+    let unfit = [
+        ("int", "21.5"),
+        ("smallint", "70000"),
+        ("varchar(3)", r#""abcd""#),
+        ("code", r#""abcd""#),
+        ("mood", r#""bad""#),
+        ("jsonb", r#""\u0000""#),
+        ("timestamptz", "1700000000000"),
+    ];
+    let all = unfit
+        .into_iter()
+        .chain(fitting.map(|(name, json, _)| (name, json)));
+    let mut columns = String::new();
+    let mut names = Vec::new();
+    let mut payloads = Vec::new();
+    for (number, (type_name, json)) in all.enumerate() {
+        columns += &format!(", c{number} {type_name}");
+        names.push(format!("c{number}"));
+        payloads.push(format!(r#"{{"id": 0, "c{number}": {json}}}"#));
+    }
+    let db = Postgres::start(&format!(
+        r#"CREATE TYPE mood AS ENUM ('good'); CREATE DOMAIN code AS varchar(3);
+        CREATE TABLE typed (id int GENERATED ALWAYS AS IDENTITY {columns});
+        CREATE SCHEMA "A b"; GRANT USAGE ON SCHEMA "A b" TO gateway;
+        CREATE TABLE "A b"."x""y" ("Order" bytea, parts bytea[], unit text DEFAULT 'C',
+            note text DEFAULT 'none', time timestamptz PRIMARY KEY)"#
+    ))
+    .await;
+    let computed = r#"to.table = 'A b.x"y'
+        [route.to.columns]
+        Order = 'payload'
+        parts = '[payload]'
+        unit = 'headers.?unit'
+        note = 'null'
+        time = 'received_at'"#;
+    let gateway = routes(db.address, &[("typed", ""), ("raw", computed)])
+        .start()
+        .await;
+
+    send(gateway.mqtt_port, "typed", &payloads).await;
+    let query = format!("SELECT concat({}) FROM typed ORDER BY id", names.join(","));
+    expect_rows(&db, &query, &fitting.map(|(.., stored)| stored)).await;
+    expect_count(&gateway, "typed", "dead_lettered", unfit.len() as u64).await;
+    gateway
+        .wait_for_page("/api/v1/deadletters", "milliseconds", TIMEOUT)
+        .await;
+
+    // The messages of a burst must not get the same time.
+    send(gateway.mqtt_port, "raw", &[b"\0\xff"; 50]).await;
+    let query = r#"SELECT "Order", parts[1], unit, note FROM "A b"."x""y""#;
+    expect_rows(&db, query, &[r"\x00ff|\x00ff|C|"; 50]).await;
+}
+
+#[tokio::test]
+async fn batch_with_a_key_equals_its_messages_one_by_one() {
+    let db = Postgres::start(
+        "CREATE TABLE latest (id serial, k int UNIQUE, a int NOT NULL, b text DEFAULT 'none')",
+    )
+    .await;
+    let pooler = db.start_pooler().await;
+    let gateway = routes(pooler.address, &[("latest", "to.key = ['k']")])
+        .start()
+        .await;
+    let payloads = [
+        r#"{"k": 2, "a": 1}"#,
+        r#"{"k": 1, "a": 2}"#,
+        r#"{"k": 1, "a": 3}"#,
+        r#"{"k": 1, "b": "x"}"#,
+        r#"{"k": 1}"#,
+        r#"{"k": 3, "a": 4, "b": "y"}"#,
+        r#"{"k": 3, "b": null}"#,
+    ];
+    send(gateway.mqtt_port, "latest", &payloads).await;
+    expect_rows(
+        &db,
+        "TABLE latest ORDER BY id",
+        &["1|2|1|none", "2|1|3|x", "3|3|4|"],
+    )
+    .await;
+    let payloads = [
+        r#"{"k": 1, "a": "1x"}"#,
+        r#"{"k": 1, "a": 5}"#,
+        r#"{"k": "01", "a": 6}"#,
+        r#"{"a": 7}"#,
+    ];
+    send(gateway.mqtt_port, "latest", &payloads).await;
+    expect_rows(&db, "SELECT a, b FROM latest WHERE k = 1", &["6|x"]).await;
+    expect_count(&gateway, "latest", "dead_lettered", 2).await;
+}
+
+#[tokio::test]
+async fn only_an_index_that_the_message_fills_finds_duplicates() {
+    let db = Postgres::start(
+        "CREATE TABLE plain (id serial PRIMARY KEY, n int UNIQUE);
+         CREATE TABLE unread (id serial PRIMARY KEY, n int UNIQUE);
+         REVOKE SELECT ON unread FROM gateway;
+         CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED);
+         CREATE TABLE parted (n int) PARTITION BY LIST (n);
+         CREATE TABLE part PARTITION OF parted DEFAULT;
+         CREATE UNIQUE INDEX ON part (abs(n));
+         CREATE TABLE unfilled (id int PRIMARY KEY DEFAULT 1, n int UNIQUE)",
+    )
+    .await;
+    let tables = ["unfilled", "plain", "unread", "deferred", "parted"];
+    let gateway = routes(db.address, &tables.map(|name| (name, "")))
+        .start()
+        .await;
+    let payloads = [1, 2, 1, 3, 3].map(|n| format!(r#"{{"n": {n}}}"#));
+    for table in &tables[1..] {
+        send(gateway.mqtt_port, table, &payloads).await;
+        expect_rows(
+            &db,
+            &format!("SELECT n FROM {table} ORDER BY n"),
+            &["1", "2", "3"],
+        )
+        .await;
+        expect_count(&gateway, table, "duplicates_suppressed", 2).await;
+        expect_count(&gateway, table, "delivered", 3).await;
+    }
+    send(gateway.mqtt_port, "unfilled", &payloads[..2]).await;
+    expect_status(&gateway, "unfilled", "unfilled_pkey").await;
+    expect_count(&gateway, "unfilled", "duplicates_suppressed", 0).await;
+
+    assert!(!gateway.has_alarm("rows_skipped", "plain").await);
+    send(gateway.mqtt_port, "plain", &[r#"{"n": 1}"#; 20]).await;
+    gateway
+        .wait_for_page("/api/v1/status", "rows_skipped", TIMEOUT)
+        .await;
+    gateway.assert_counters_balance().await;
+}
+
+#[tokio::test]
+async fn changes_of_the_table_and_the_route_cost_no_message() {
+    let db = Postgres::start("CREATE TABLE a (n int); CREATE TABLE b (temp int)").await;
+    let gateway = routes(db.address, &[("a", ""), ("b", "to.columns.tmep = 'json'")])
+        .start()
+        .await;
+    let changes = [
+        ("SELECT 1", r#"{"n": 1}"#),
+        ("ALTER TABLE a ALTER n TYPE bigint", r#"{"n": 3000000000}"#),
+        ("ALTER TABLE a ALTER n TYPE numeric", r#"{"n": 1.5}"#),
+        ("ALTER TABLE a ADD m int", r#"{"m": 1}"#),
+        ("ALTER TABLE a DROP m", r#"{"n": 2, "m": 1}"#),
+    ];
+    for ((change, payload), count) in changes.into_iter().zip(1..) {
+        db.sql(change).await;
+        send(gateway.mqtt_port, "a", &[payload]).await;
+        expect_count(&gateway, "a", "delivered", count).await;
+    }
+    send(gateway.mqtt_port, "b", &["21"]).await;
+    expect_status(&gateway, "b", "has no column").await;
+    gateway.reload_with("tmep", "temp").await;
+    expect_rows(&db, "TABLE b", &["21"]).await;
+}
