@@ -300,7 +300,10 @@ impl RouteRules {
         changes: Changes<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), (Outcome, Reason)> {
-        remove_query(envelope);
+        // The sink evaluates its columns later, and writes no header.
+        if self.route.column_evaluator.is_none() {
+            remove_query(envelope);
+        }
         let key_result = if changes.lacks_ordering_key {
             Ok(())
         } else {

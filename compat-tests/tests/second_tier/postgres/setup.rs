@@ -1,7 +1,7 @@
 //! A user's first attempt: `check --connect`, TLS, the guide and the recipes.
 
-use weida_compat_tests::peers::postgres::Postgres;
-use weida_testkit::{GatewayBuilder, TestCa, free_port, mosquitto};
+use weida_compat_tests::peers::postgres::{Postgres, broker_table};
+use weida_testkit::{GatewayBuilder, TestCa, free_address, free_port, mosquitto};
 
 use super::fixture::{builder, expect_rows, follow, recipe, routes, send};
 
@@ -36,11 +36,7 @@ async fn check_suggests_the_sql_that_repairs_each_problem() {
         gateway.stdout_of("check --connect");
     }
     let row = gateway.stdout_of("routes test t --topic t/pump --message [21]");
-    assert!(
-        row.replace('\\', "")
-            .contains(r#""data":[21],"device":"pump""#),
-        "{row}"
-    );
+    assert!(row.contains(r#""data":[21],"device":"pump""#), "{row}");
     let running = gateway.start().await;
     send(running.mqtt_port, "t/pump", &["[20]", "[21]"]).await;
     expect_rows(&db, "SELECT id, device, data -> 0 FROM t", &["1|pump|21"]).await;
@@ -97,4 +93,16 @@ async fn guide_and_recipes_store_a_reading() {
         send(port, topic, &[r#"{"device": "7", "temp": 21.5}"#]).await;
         expect_rows(&db, query, &["21.5"]).await;
     }
+}
+
+#[test]
+fn columns_read_the_query_of_a_request() {
+    let gateway = builder(&format!(
+        "{}[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
+         auth = ['anonymous']\n[[route]]\nname = 'r'\nfrom = {{ listener = 'web', topic = 'in' }}\n\
+         to = {{ broker = 'db', table = 't', columns.device = 'query.id' }}",
+        broker_table("db", free_address())
+    ));
+    let row = gateway.stdout_of("routes test r --topic in?id=7 --message 21");
+    assert!(row.contains(r#"{"device":"7"}"#), "{row}");
 }
