@@ -49,7 +49,8 @@ impl Component<PostgresAdapter> for PostgresHandle {
             Some(Incident {
                 code: "rows_skipped",
                 subject: Arc::clone(route),
-                message: "a unique index of the table skips most rows of the route as duplicates",
+                message: "a unique index of the table skips most rows of the route as duplicates"
+                    .into(),
                 count: duplicates.lock().alarming_total()?,
             })
         });
@@ -63,6 +64,7 @@ impl Adapter for PostgresAdapter {
     const SCHEMES: &'static [&'static str] = &["postgres", "postgresql"];
     const SYSTEM: &'static str = "postgresql";
     const QUIET_CRATES: &'static [&'static str] = &["tokio_postgres"];
+    const NOT_PROBED: Option<&'static str> = Some("writing a row");
 
     type Role = BrokerConfig;
     type Options = Empty;
@@ -100,7 +102,8 @@ impl Adapter for PostgresAdapter {
             template: is_valid.then(|| sink.table.clone()),
             template_key: "table",
             columns: Vec::from_iter(sink.columns.clone()),
-            payload_encoder: Some(preview),
+            payload_encoder: Some(Arc::<RowPreview>::clone(&preview)),
+            preview: Some(preview),
             fixed_destination: true,
             names_senders: Support::No("a row has no headers"),
             confirms: Level::Stored,

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
-use weida_engine::adapter::PayloadEncoder;
+use weida_engine::adapter::{PayloadEncoder, Preview, SinkPreview};
 use weida_engine::message::json;
 use weida_engine::{DropCause, Envelope, NameRejected, Route};
 
@@ -221,5 +221,26 @@ impl PayloadEncoder for RowPreview {
             return Err(RowError::NoKey(name.clone()).into());
         }
         Ok(Some(format!("{{{}}}", fields.join(",")).into()))
+    }
+}
+
+impl SinkPreview for RowPreview {
+    fn apply(
+        &self,
+        route: &Route,
+        _: &Envelope,
+        preview: &mut Preview,
+    ) -> Result<(), NameRejected> {
+        let mut request = format!("INSERT INTO {}", preview.name);
+        if !self.key.is_empty() {
+            request += &format!(", or UPDATE by {}", self.key.join(", "));
+        }
+        if route.column_evaluator.is_none() {
+            request += " (the fields that have a column)";
+        }
+        preview.request = Some(request);
+        preview.content_type = None;
+        preview.headers.clear();
+        Ok(())
     }
 }

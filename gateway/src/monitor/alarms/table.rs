@@ -256,6 +256,13 @@ const TABLE: &[AlarmKind] = &[
     )
     .lasting(60),
     warning(
+        "rows_skipped",
+        "A unique index skips most of the rows that a route writes to a table.",
+        "Make sure that the index has all columns that tell two messages apart, or set `to.key` \
+         to update the rows.",
+    )
+    .lasting(600),
+    warning(
         "messages_dropped",
         "A route has [dropped messages](troubleshooting.md#a-message-does-not-arrive), other than \
          for lack of a subscriber.",
