@@ -27,7 +27,9 @@ impl RawPeer {
         raw
     }
 
-    async fn connect(server: SocketAddr, transport: quinn::TransportConfig) -> Self {
+    async fn connect(server: SocketAddr, mut transport: quinn::TransportConfig) -> Self {
+        // On a busy machine, a test can outlast the idle timeout.
+        transport.keep_alive_interval(Some(std::time::Duration::from_secs(5)));
         let dial = RawClient::dial_with_config(server, b"weida/0", transport);
         let connection = with_timeout(dial).await.unwrap().connection;
         Self { connection }
