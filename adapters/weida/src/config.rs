@@ -49,7 +49,7 @@ pub(crate) struct SourceConfig {
     /// queue or hub. `"$sites"` gives a message whenever a site comes online or is gone.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
-    /// the rest. The default is `"#"`. With `reply`, requests on other topics are rejected.
+    /// the rest. The default is `"#"`. Messages and requests on other topics are rejected.
     pub(crate) topic: Option<OneOrMany<String>>,
     /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
     pub(crate) pattern: Option<SourcePattern>,

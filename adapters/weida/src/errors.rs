@@ -8,7 +8,7 @@ use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal, RequestFa
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
 // to the protocol's stream stop codes (`docs/internals/wire-protocol.md#error-codes`).
 const TOO_LARGE: u64 = ReadError::TooLarge.code();
-const BAD_NAME: u64 = 65;
+pub(crate) const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;
 pub(crate) const EXPIRED: u64 = 67;
 pub(crate) const NOT_AUTHORIZED: u64 = 68;

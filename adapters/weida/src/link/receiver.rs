@@ -22,7 +22,7 @@ use super::message::{self, Answer};
 use super::outbox::Outbox;
 use super::sender::MIN_WINDOW_BYTES;
 use super::stream::{LinkStream, StreamEnd};
-use crate::errors::{EXPIRED, rejection_code, request_code};
+use crate::errors::{BAD_NAME, EXPIRED, rejection_code, request_code};
 
 /// The most messages that are read ahead of the target.
 const MAX_BACKLOG: usize = 64;
@@ -57,6 +57,11 @@ pub(crate) enum Confirm {
 /// [`SourceHandle`](weida_engine::SourceHandle).
 pub(crate) trait Target: Send {
     fn push(&mut self, tag: Option<u64>, envelope: Envelope);
+
+    /// Returns whether the sender may use `topic`, and records a refusal.
+    fn accepts(&self, _topic: &str) -> bool {
+        true
+    }
 
     /// Records a message that is too large or malformed. `lost` has its known parts if the sender
     /// does not keep it.
@@ -253,6 +258,16 @@ impl LinkReceiver {
         let number = arrived.number;
         let peer = self.stream.connection().peer();
         let mut envelope = match message::decode(&arrived.bytes.into(), peer, now) {
+            // A request gets its error from the route. A message stays with its sender: as a dead
+            // letter it would be acknowledged, and a replay would deliver it.
+            Ok(envelope)
+                if self.confirm != Confirm::Reply && !target.accepts(envelope.topic.as_str()) =>
+            {
+                if self.confirm != Confirm::State || message::is_state(&envelope) {
+                    self.verdicts.push((number, Err(BAD_NAME)));
+                }
+                return;
+            }
             Ok(envelope)
                 if !arrived.is_too_large
                     && envelope.payload.len() <= target.max_message_bytes() =>

@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use tracing::info;
 use weida_engine::adapter::{DeliveryReports, RouteSpec, RouteStats};
 use weida_engine::engine::RouteSettings;
+use weida_engine::metrics::RefusedCause;
 use weida_engine::{
-    AckTag, ComponentContext, DropCause, Envelope, RouteId, RouteTableError, SourceHandle, WEIDA,
+    AckTag, ComponentContext, DropCause, Envelope, RouteId, RouteTableError, SourceHandle,
+    Untrusted, WEIDA,
 };
 
 use crate::sites::Sites;
+
+pub(crate) const OUTSIDE_FILTERS: &str = "the topic does not match `from.topic`";
 
 /// One configuration of a route with a weida end.
 pub(crate) struct WeidaRoute {
@@ -69,13 +74,26 @@ impl WeidaRoute {
 
     /// Passes a message to the route, unless it is a request outside the filters of `from`.
     pub(crate) fn push(&self, source: &mut SourceHandle, tag: Option<AckTag>, envelope: Envelope) {
-        let filters = &self.spec.route.filters;
-        let matches = |filter: &String| weida::filter::matches(envelope.topic.as_str(), filter);
-        if self.spec.route.is_request && !filters.iter().any(matches) {
-            let reason = "the topic of the request does not match `from.topic`";
-            return source.reject(tag, envelope, DropCause::BadName, reason);
+        if self.spec.route.is_request && !self.subscribes_to(envelope.topic.as_str()) {
+            return source.reject(tag, envelope, DropCause::BadName, OUTSIDE_FILTERS);
         }
         source.push(tag, envelope);
+    }
+
+    /// Returns whether a peer may send a message on `topic`. A refusal is counted and logged.
+    pub(crate) fn accepts(&self, topic: &str) -> bool {
+        let is_accepted = self.subscribes_to(topic);
+        if !is_accepted {
+            self.stats.record_rejection(RefusedCause::NotAuthorized);
+            info!(code = "WEI002", route = %self.name(), topic = ?Untrusted(topic),
+                reason = OUTSIDE_FILTERS, "rejected message from weida peer");
+        }
+        is_accepted
+    }
+
+    fn subscribes_to(&self, topic: &str) -> bool {
+        let mut filters = self.spec.route.filters.iter();
+        filters.any(|filter| weida::filter::matches(topic, filter))
     }
 
     /// Returns whether both are configurations of the same running route.

@@ -269,7 +269,7 @@ impl Subscribers {
                 }
                 event = sender.next() => match event {
                     Ok(SenderEvent::Filters(filters)) => *subscriber.filters.lock() = filters,
-                    Ok(SenderEvent::Settled(arrived, _)) => self.sent.confirm(arrived),
+                    Ok(SenderEvent::Settled(arrived, Ok(_))) => self.sent.confirm(arrived),
                     Ok(SenderEvent::Resync(token)) => {
                         *subscriber.resync.lock() = Some(token);
                         for resync in self.resyncs.lock().iter().filter_map(Weak::upgrade) {

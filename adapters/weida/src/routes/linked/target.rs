@@ -84,6 +84,10 @@ impl Target for RouteTarget {
         self.route.push(&mut self.source, tag, envelope);
     }
 
+    fn accepts(&self, topic: &str) -> bool {
+        self.route.accepts(topic)
+    }
+
     fn reject(&mut self, error: ReadError, lost: Option<Envelope>) {
         match lost {
             Some(envelope) => self
