@@ -128,6 +128,8 @@ pub struct RouteConfig {
     pub descriptor_file: Option<PathBuf>,
     /// Whether another route carries this route's dead letters to a destination.
     pub forwards_dead_letters: bool,
+    /// Whether the route confines senders by `{peer}`, which a reply address would get around.
+    pub removes_reply_address: bool,
     /// The limits of the dead-letter queue.
     pub dead_letter_bounds: DeadLetterBounds,
     /// The destination's templates that tell which series a message belongs to, such as tags.

@@ -13,7 +13,9 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::{HeaderChanges, RouteStats};
 use weida_engine::message::envelope::Sample;
-use weida_engine::message::fields::{EXPIRY, EXPIRY_ORIGINS, REQUEST_FIELDS, canonical_name};
+use weida_engine::message::fields::{
+    EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
+};
 use weida_engine::message::reserved::{QUERY_HEADER, remove_verified_names};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
@@ -36,6 +38,8 @@ pub struct RouteRules {
     /// The headers that the route removes, sets or computes. No sender's value of them passes.
     replaced_headers: HeaderNames,
     removed_headers: HeaderNames,
+    /// The name of the reply address, if the route removes it.
+    reply_address: Option<HeaderNames>,
     ordering_key: Option<Template>,
     series: Vec<Template>,
     query_values: Vec<Template>,
@@ -76,6 +80,9 @@ impl RouteRules {
                 .map(String::as_str)
                 .collect(),
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
+            reply_address: config
+                .removes_reply_address
+                .then(|| HeaderNames::from_iter([REPLY_TO])),
             ordering_key: config.ordering_key.clone(),
             series: config.series.clone(),
             query_values: config.query_values.clone(),
@@ -207,7 +214,7 @@ impl RouteRules {
             .as_mut()
             .and_then(|changes| changes.reported_value.take());
         envelope.read_expiry_header(now);
-        if self.changes_messages && !is_final {
+        if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
             envelope
                 .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
             // The route may have set that header itself.
@@ -342,7 +349,24 @@ impl RouteRules {
         Ok(())
     }
 
+    fn has_forbidden_reply_address(&self, envelope: &Envelope) -> bool {
+        let is_forbidden = |(name, _)| self.is_forbidden_reply_address(name);
+        self.reply_address.is_some() && envelope.headers.iter().any(is_forbidden)
+    }
+
+    /// An ordinary header of that name counts too, because some protocols have no other place.
+    fn is_forbidden_reply_address(&self, name: &str) -> bool {
+        let is_http = self.route.topic.syntax().is_http_path();
+        let names = self.reply_address.as_ref();
+        names.is_some_and(|names| names.contains_any_spelling(canonical_name(name), is_http))
+    }
+
     fn remove_fields(&self, envelope: &mut Envelope) {
+        if self.has_forbidden_reply_address(envelope) {
+            envelope
+                .headers
+                .retain(|name, _| !self.is_forbidden_reply_address(name));
+        }
         let removed = &self.headers.remove;
         if removed.is_empty() {
             return;

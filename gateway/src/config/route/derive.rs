@@ -357,6 +357,8 @@ impl<'a> RouteLoader<'a> {
             max_hops: options.max_hops.get(),
             descriptor_file: protobuf.map(|protobuf| protobuf.descriptor_file.to_path_buf()),
             forwards_dead_letters: draft.dead_letter_to() == DeadLetterTo::Route,
+            removes_reply_address: !draft.is_request
+                && destination.iter().any(|(template, _)| template.uses_peer()),
             dead_letter_bounds: draft.dead_letter_bounds(),
             from: draft.from,
             to: draft.to,
