@@ -110,7 +110,7 @@ macro_rules! routes {
     )*};
 }
 
-// There is no route from weida to weida: such peers connect to each other directly.
+// `sites.rs` has the routes from weida to weida.
 routes! {
     rumqttd_to_rumqttd: mqtt => mqtt,
     rumqttd_to_fe2o3: mqtt => amqp,

@@ -108,20 +108,6 @@ impl<'a> RouteLoader<'a> {
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
         let (from, source) = from.zip(source)?;
-        // A queue at either end decouples the peers, so such a route is not redundant.
-        let has_queue =
-            sink.confirms == Level::Stored || source.is_queue && source.can_retain_undeliverable;
-        if from.adapter == to.adapter
-            && !has_queue
-            // A requester cannot reach a replier that is behind NAT.
-            && !is_request
-            && let Some(key) = to.adapter.end_key
-        {
-            report!(out, error "E031" at section.key("to"),
-                "both ends are {key} peers, which can connect to each other directly";
-                help: "remove the route");
-            return None;
-        }
         if end_uses_requests(source_exchange) != end_uses_requests(sink_exchange) {
             let message = match source_exchange {
                 Exchange::Request => {

@@ -72,9 +72,6 @@ fn documented_guarantees_match_the_loader() {
         for (to, destination) in DESTINATIONS {
             let column = table[0].iter().position(|heading| *heading == to);
             let documented = row[column.unwrap_or_else(|| panic!("no column {to}"))];
-            if documented == "without a gateway" {
-                continue;
-            }
             let route = |rest: &str| {
                 let text = format!("{ENDS}from = {source}\nto = {destination}\n{rest}\n");
                 let found = codes(load_with(&text, &[])).into_iter();
@@ -100,5 +97,5 @@ fn documented_guarantees_match_the_loader() {
             seen += 1;
         }
     }
-    assert_eq!(seen, 80);
+    assert_eq!(seen, 81);
 }
