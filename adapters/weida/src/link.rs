@@ -11,16 +11,18 @@
 //! | `outbox`, `inbox`, `clock` | Turn messages into frames and back, without I/O |
 //! | `stream` | Reads and writes the frames of one stream |
 //! | `sender`, `receiver` | The two ends of a stream: windows, outcomes and replies |
-//! | `remote`, `dialer` | Keep a site connected |
+//! | `remote`, `dialer`, `dial_error`, `history` | Keep a site connected |
 
 mod block;
 mod clock;
 mod compressors;
+mod dial_error;
 pub(crate) mod dialer;
 mod fields;
 pub(crate) mod frame;
 #[cfg(any(test, feature = "test-util"))]
 pub(crate) mod fuzzing;
+mod history;
 mod inbox;
 pub(crate) mod message;
 mod outbox;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
@@ -22,6 +23,8 @@ pub(crate) struct RuntimeContext {
     pub(crate) key: Fingerprint,
     pub(crate) link: LinkSettings,
     pub(crate) trust: TrustSource,
+    /// Signals a new configuration.
+    pub(crate) reloaded: Arc<Notify>,
     pub(crate) phases: Arc<DrainPhases>,
     /// Stops the sources.
     pub(crate) stop_sources: CancellationToken,
@@ -67,6 +70,7 @@ impl RuntimeContext {
             identity,
             link,
             trust: TrustSource::external(trust),
+            reloaded: Arc::default(),
             stop_sources: phases.sources_token(),
             stop_sinks: CancellationToken::new(),
             phases,

@@ -262,7 +262,7 @@ pub struct LinkSettings {
     /// then wait for its next packet.
     #[default(Time::new(25 * SECOND))]
     pub keep_alive: Time<SECOND, MAX_KEEP_ALIVE>,
-    /// Uses TCP where UDP gets no answer, and serves TCP at the port of each weida listener.
+    /// Uses TCP where UDP does not work, and serves TCP at the port of each weida listener.
     #[default(true)]
     pub tcp_fallback: bool,
     /// An HTTP proxy for those TCP connections, as `"http://HOST:PORT"` or

@@ -384,6 +384,7 @@ impl PreparedUpdate {
         let context = &self.shared.context;
         let tasks = &mut self.tasks;
         context.trust.update(self.trust.clone());
+        context.reloaded.notify_waiters();
         self.shared.sites.configure(&self.peers, &self.acl);
         for listener in &self.listeners {
             listener.configure(&self.acl, &self.peers, self.routes.publish_paths());

@@ -2,7 +2,7 @@
 //!
 //! QUIC survives a short outage or a new address by itself. In a longer outage its probes become
 //! rare, so the site dials again beside a silent connection, and keeps the one that answers first.
-//! If UDP gets no answer, the packets travel over TCP until it does. Each route then moves to the
+//! If UDP does not work, the packets travel over TCP until it does. Each route then moves to the
 //! new connection when it has finished with the old one.
 
 use std::future::pending;
@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -22,12 +22,14 @@ use tracing::{info, warn};
 use weida::{
     ClientTls, DialOptions, EndpointAddr, Fingerprint, Handshake, RawConnection, Runtime, codes,
 };
-use weida_core::DEFAULT_PORT;
+use weida_core::{DEFAULT_PORT, LossCause};
 use weida_engine::config::LinkSettings;
 use weida_engine::{Backoff, BoxFuture, Reason};
 
 use super::clock::millis;
+use super::dial_error::{DialError, is_ban};
 use super::frame::{Frame, Purpose};
+use super::history::{DialHistory, UDP_TRIAL};
 use super::remote::{Linked, Remote, RemoteShared, RemoteState};
 use super::stream::LinkStream;
 use crate::runtime::{RuntimeContext, link_timeout};
@@ -75,6 +77,15 @@ enum Timers {
     Link,
 }
 
+/// The way in which a connection has ended.
+enum Ending {
+    Lost,
+    Banned,
+    Replaced(RawConnection),
+    /// It was silent over UDP, although the hub has answered this new connection at once.
+    Stalled(RawConnection),
+}
+
 /// The task that dials one remote peer.
 pub(crate) struct Dialer {
     runtime: Runtime,
@@ -85,6 +96,8 @@ pub(crate) struct Dialer {
     settings: LinkSettings,
     own_key: Fingerprint,
     instance: u64,
+    history: Mutex<DialHistory>,
+    reloaded: Arc<Notify>,
     shared: Arc<RemoteShared>,
 }
 
@@ -102,6 +115,8 @@ impl Dialer {
             settings: context.link.clone(),
             own_key: context.key,
             instance: rand::random(),
+            history: Mutex::default(),
+            reloaded: Arc::clone(&context.reloaded),
             shared,
         }
     }
@@ -114,6 +129,7 @@ impl Dialer {
         Self::new(context, url)
             .attempt(Timers::Link, Handshake::Repeated)
             .await
+            .map_err(|error| error.reason)
     }
 
     /// Returns the peer at the URL of a route, and the task that dials it.
@@ -164,7 +180,19 @@ impl Dialer {
             }
             let since = Instant::now();
             let was_tunneled = connection.is_tunneled();
-            replacement = self.serve(connection).await;
+            let ending = self.serve(connection).await;
+            self.history
+                .lock()
+                .record_end(since.elapsed(), was_tunneled);
+            replacement = match ending {
+                Ending::Lost => None,
+                Ending::Banned => {
+                    self.pause_after_refusal().await;
+                    continue;
+                }
+                Ending::Replaced(next) => Some(next),
+                Ending::Stalled(next) => Some(self.avoid_broken_udp(next).await),
+            };
             if since.elapsed() >= FIRST_ATTEMPT_INTERVAL {
                 backoff.reset();
             }
@@ -177,6 +205,27 @@ impl Dialer {
                 }
             }
         }
+    }
+
+    async fn pause_after_refusal(&self) {
+        let pause = self.history.lock().record_refusal(Instant::now());
+        let pause = pause.mul_f64(rand::random_range(0.8..1.0));
+        // A new configuration may trust the hub's key.
+        let _: Result<(), _> = timeout(pause, self.reloaded.notified()).await;
+    }
+
+    /// Records a stall. Returns a connection over TCP if `next` would stall too, or else `next`.
+    async fn avoid_broken_udp(&self, next: RawConnection) -> RawConnection {
+        self.history.lock().record_stall();
+        let would_stall = self.history.lock().is_udp_broken() && !next.is_tunneled();
+        if would_stall
+            && self.settings.tcp_fallback
+            && let Ok(Ok(tunnel)) = timeout(TCP_DELAY, self.dial_tcp()).await
+        {
+            next.close(codes::SHUTDOWN, "unused");
+            return tunnel;
+        }
+        next
     }
 
     /// Waits until the peer is known to be a gateway. Returns the connection if it suits a link.
@@ -207,8 +256,8 @@ impl Dialer {
         );
     }
 
-    /// Offers a connection to the routes until it ends, and returns its replacement if it has one.
-    async fn serve(&self, connection: RawConnection) -> Option<RawConnection> {
+    /// Offers a connection to the routes until it ends.
+    async fn serve(&self, connection: RawConnection) -> Ending {
         let url = &self.address;
         info!(code = "DST001", %url, transport = transport(&connection), "weida peer connected");
         let linked = Arc::new(Linked {
@@ -233,24 +282,28 @@ impl Dialer {
             }
             self.control(connection).await;
         };
-        let replaced = tokio::select! {
-            biased;
-            cause = connection.closed() => Err(cause.to_string()),
-            () = control => Err(connection.closed().await.to_string()),
-            next = self.replace_when_silent(connection) => {
-                next.ok_or_else(|| "it does not answer".to_owned())
+        let closed = |cause: LossCause| {
+            self.report_loss(&cause.to_string());
+            if is_ban(&cause) {
+                Ending::Banned
+            } else {
+                Ending::Lost
             }
-            next = self.return_to_udp(), if connection.is_tunneled() => return Some(next),
+        };
+        let ending = tokio::select! {
+            biased;
+            cause = connection.closed() => closed(cause),
+            () = control => closed(connection.closed().await),
+            ending = self.replace_when_silent(connection) => ending.unwrap_or_else(|| {
+                self.report_loss("it does not answer");
+                Ending::Lost
+            }),
+            next = self.return_to_udp(), if connection.is_tunneled() => {
+                return Ending::Replaced(next);
+            }
         };
         connection.close(codes::SHUTDOWN, "replaced");
-        if let Err(cause) = &replaced {
-            warn!(code = "DST003", %url, %cause, "weida peer connection lost, reconnecting");
-            let reason = format!("is disconnected: {cause}");
-            self.shared
-                .state
-                .send_replace(RemoteState::Down(Some(reason.into())));
-        }
-        replaced.ok()
+        ending
     }
 
     /// Runs the control stream. Never returns: a hub that ends it is about to close the connection.
@@ -298,9 +351,10 @@ impl Dialer {
     }
 
     /// Dials whenever `connection` is silent. Returns `None` if nothing answers for too long.
-    async fn replace_when_silent(&self, connection: &RawConnection) -> Option<RawConnection> {
+    async fn replace_when_silent(&self, connection: &RawConnection) -> Option<Ending> {
         loop {
             let received = wait_for_silence(connection).await?;
+            let silent_at = Instant::now();
             let has_answered = || {
                 connection
                     .stats()
@@ -317,7 +371,10 @@ impl Dialer {
                 next = self.connect(Timers::Link) => {
                     // Keeping the old connection saves sending its messages a second time.
                     if !has_answered() {
-                        return Some(next);
+                        if !connection.is_tunneled() && is_prompt(&next, silent_at.elapsed()) {
+                            return Some(Ending::Stalled(next));
+                        }
+                        return Some(Ending::Replaced(next));
                     }
                     next.close(codes::SHUTDOWN, "unused");
                 }
@@ -327,7 +384,13 @@ impl Dialer {
     }
 
     async fn return_to_udp(&self) -> RawConnection {
-        let mut backoff = Backoff::new(FIRST_ATTEMPT_INTERVAL, MAX_UDP_INTERVAL, Backoff::JITTER);
+        // Where handshakes prove nothing, each return interrupts the routes for some seconds.
+        let first = if self.history.lock().is_udp_broken() {
+            UDP_TRIAL
+        } else {
+            FIRST_ATTEMPT_INTERVAL
+        };
+        let mut backoff = Backoff::new(first, MAX_UDP_INTERVAL, Backoff::JITTER);
         loop {
             let delay = backoff.next(&mut rand::rng());
             sleep(delay).await;
@@ -351,8 +414,16 @@ impl Dialer {
             tokio::select! {
                 Some(result) = attempts.next() => match result {
                     Ok(connection) => return connection,
-                    Err(reason) => {
-                        self.report_failure(reason);
+                    Err(error) if error.is_refusal => {
+                        self.report_failure(error.reason);
+                        attempts.clear();
+                        self.pause_after_refusal().await;
+                        attempts.push(self.attempt(timers, Handshake::Repeated));
+                        // This attempt runs alone, because it is likely to be refused too.
+                        next_at = Instant::now() + ATTEMPT_TIMEOUT;
+                    }
+                    Err(error) => {
+                        self.report_failure(error.reason);
                         if attempts.is_empty() {
                             // A peer that refuses at once is often just restarting.
                             next_at = next_at.min(Instant::now() + backoff.next(&mut rand::rng()));
@@ -368,33 +439,38 @@ impl Dialer {
         }
     }
 
-    /// Dials over UDP, and over TCP too if that takes long. The error is the text for the status.
-    async fn attempt(&self, timers: Timers, handshake: Handshake) -> Result<RawConnection, Reason> {
-        let udp = async {
+    /// Dials over UDP, and over TCP too if that fails or takes long.
+    async fn attempt(
+        &self,
+        timers: Timers,
+        handshake: Handshake,
+    ) -> Result<RawConnection, DialError> {
+        let mut udp = pin!(async {
             timeout(ATTEMPT_TIMEOUT, self.dial_udp(timers, handshake))
                 .await
-                .unwrap_or_else(|_| Err("no answer over UDP".into()))
-        };
+                .unwrap_or_else(|_| Err(DialError::new("no answer over UDP")))
+        });
         if !self.settings.tcp_fallback {
             return udp.await;
         }
-        let tcp = async {
-            sleep(TCP_DELAY).await;
+        let tcp = pin!(async {
             timeout(TCP_TIMEOUT, self.dial_tcp())
                 .await
-                .unwrap_or_else(|_| Err("no answer".into()))
+                .unwrap_or_else(|_| Err(DialError::new("no answer")))
+        });
+        let first = match timeout(TCP_DELAY, &mut udp).await {
+            Ok(dialed) => Either::Left((dialed, tcp)),
+            Err(_) => select(udp, tcp).await,
         };
-        let both = |udp, tcp| format!("{udp}; over TCP: {tcp}").into();
-        match select(pin!(udp), pin!(tcp)).await {
+        match first {
             Either::Left((Ok(connection), _)) | Either::Right((Ok(connection), _)) => {
                 Ok(connection)
             }
-            // Often only the proxy can resolve the name.
-            Either::Left((Err(error), tcp)) if self.settings.proxy.is_some() => {
-                tcp.await.map_err(|tcp| both(error, tcp))
-            }
-            Either::Left((Err(error), _)) => Err(error),
-            Either::Right((Err(error), udp)) => udp.await.map_err(|udp| both(udp, error)),
+            Either::Left((Err(error), _)) if error.is_from_hub => Err(error),
+            // Another server may have the UDP port, or only the proxy can resolve the name.
+            Either::Left((Err(error), tcp)) => tcp.await.map_err(|tcp| error.and_over_tcp(&tcp)),
+            Either::Right((Err(error), _)) if error.is_refusal => Err(error),
+            Either::Right((Err(error), udp)) => udp.await.map_err(|udp| udp.and_over_tcp(&error)),
         }
     }
 
@@ -402,7 +478,7 @@ impl Dialer {
         &self,
         timers: Timers,
         handshake: Handshake,
-    ) -> Result<RawConnection, Reason> {
+    ) -> Result<RawConnection, DialError> {
         let runtime = &self.runtime;
         let dialed = match timers {
             Timers::Plain => {
@@ -416,14 +492,14 @@ impl Dialer {
                     .await
             }
         };
-        dialed.map_err(|error| self.describe(&error))
+        dialed.map_err(|error| DialError::of(&error, self.own_key))
     }
 
-    async fn dial_tcp(&self) -> Result<RawConnection, Reason> {
+    async fn dial_tcp(&self) -> Result<RawConnection, DialError> {
         let port = self.address.port.unwrap_or(DEFAULT_PORT);
         let socket = weida_net::dial_link(&self.address.host, port, &self.settings)
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| DialError::new(error.to_string()))?;
         let dialed = self
             .runtime
             .dial_tunnel(
@@ -433,7 +509,7 @@ impl Dialer {
                 socket,
             )
             .await;
-        dialed.map_err(|error| self.describe(&error))
+        dialed.map_err(|error| DialError::of(&error, self.own_key))
     }
 
     fn options(&self, handshake: Handshake) -> DialOptions {
@@ -445,13 +521,13 @@ impl Dialer {
         }
     }
 
-    fn describe(&self, error: &weida::Error) -> Reason {
-        match error {
-            weida::Error::Tls(_) => {
-                format!("{error} (this gateway's key is {})", self.own_key).into()
-            }
-            _ => error.to_string().into(),
-        }
+    fn report_loss(&self, cause: &str) {
+        warn!(code = "DST003", url = %self.address, %cause,
+            "weida peer connection lost, reconnecting");
+        let reason = format!("is disconnected: {cause}");
+        self.shared
+            .state
+            .send_replace(RemoteState::Down(Some(reason.into())));
     }
 
     /// Shows and logs each distinct failure once, unless there still is a connection.
@@ -509,6 +585,17 @@ pub(crate) fn transport(connection: &RawConnection) -> &'static str {
     } else {
         "udp"
     }
+}
+
+/// Returns whether a connection that took this long was established without a lost packet.
+fn is_prompt(connection: &RawConnection, took: Duration) -> bool {
+    let head_start = if connection.is_tunneled() {
+        TCP_DELAY
+    } else {
+        Duration::ZERO
+    };
+    let stats = connection.stats();
+    stats.is_some_and(|stats| took < head_start + SAMPLE_INTERVAL + 3 * stats.path.min_rtt)
 }
 
 /// Waits until the connection is silent, and returns the number of packets that it has received.
