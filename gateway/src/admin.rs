@@ -254,6 +254,7 @@ fn view_endpoints() -> Router<Arc<GatewayState>> {
         .route("/api/v1/brokers", get(brokers::list))
         .route("/api/v1/peers", get(peers::list))
         .route("/api/v1/sites", get(peers::sites))
+        .route("/api/v1/sites/unknown", get(peers::unknown_keys))
         .route("/api/v1/brokers/{name}", get(brokers::get))
         .route("/api/v1/routes", get(routes::list))
         .route("/api/v1/routes/{name}", get(routes::get))

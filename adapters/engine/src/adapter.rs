@@ -59,7 +59,9 @@ pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
 };
 pub use self::incidents::{IdConflicts, Incident, SlowSubscriber};
-pub use self::peers::{DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteInfo};
+pub use self::peers::{
+    DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteAlarm, SiteHealth, SiteInfo, UnknownKey,
+};
 pub use self::queues::{
     QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,
 };

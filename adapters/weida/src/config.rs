@@ -14,7 +14,7 @@ use weida_engine::config::{
 use weida_engine::{Adapter, RouteId, report};
 
 use crate::link;
-use crate::peer_path::PeerPath;
+use crate::peer_path::{OWN_NAME, PeerPath};
 
 /// The source of the events about sites.
 pub(crate) const SITE_EVENTS: &str = "$sites";
@@ -46,7 +46,8 @@ pub(crate) struct ListenerOptions {
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 pub(crate) struct SourceConfig {
     /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher,
-    /// queue or hub. `"$sites"` gives a message whenever a site comes online or is gone.
+    /// queue or hub. A hub replaces `{peer}` in the path with its name for this gateway.
+    /// `"$sites"` gives a message whenever the state of a site or hub changes.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
     /// the rest. The default is `"#"`. Messages and requests on other topics are rejected.
@@ -329,7 +330,9 @@ pub(crate) fn check_address(
 ) -> GraphNode {
     let pattern = cx.section.text("pattern").unwrap_or_default();
     let location = cx.section.value("weida");
-    if address.contains(['{', '}']) {
+    let has_own_name = EndpointAddr::parse(address).is_ok_and(|url| url.path.contains(OWN_NAME));
+    let allowed_braces = if has_own_name { 2 } else { 0 };
+    if address.matches(['{', '}']).count() > allowed_braces {
         report!(out, error "E036" at location, "a weida path cannot be a template";
             help: "write a fixed path, and put the template in the destination's `topic`; only \
                    a queue or requests can have a path per peer, such as \"/down/{{1}}\"");

@@ -7,6 +7,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `fields`, `frame`, `message` | Encode and decode frames and messages |
+//! | `health` | Encodes and paces the reports of a site |
 //! | `block`, `compressors` | Compress frames |
 //! | `outbox`, `inbox`, `clock` | Turn messages into frames and back, without I/O |
 //! | `stream` | Reads and writes the frames of one stream |
@@ -22,6 +23,7 @@ mod fields;
 pub(crate) mod frame;
 #[cfg(any(test, feature = "test-util"))]
 pub(crate) mod fuzzing;
+mod health;
 mod history;
 mod inbox;
 pub(crate) mod message;

@@ -168,7 +168,7 @@ impl Listener {
                 let tls = match (instance.options.require_client_identity, trusts_all) {
                     (false, _) => tls,
                     (true, true) => tls.require_client(ClientTrust::AnyKey),
-                    (true, false) => tls.require_client(context.trust.clone()),
+                    (true, false) => tls.require_client(context.client_trust.clone()),
                 };
                 let port = Port::prepare(name, address, tls, cx);
                 Arc::new(port.map_err(|error| bind_error(name, address, error))?)

@@ -37,6 +37,14 @@ weida_engine::metrics! {
         "QUIC bytes `sent` to the site, or `received` from it.";
     SITE_BACKLOG: Gauge "site_backlog_messages" ["site", "end"]
         "Messages that wait at the `site`, or for it at the `hub`.";
+    SITE_HEALTHY: Gauge "site_healthy" ["site"]
+        "0 if the site reports that it is unhealthy, else 1.";
+    SITE_ALARMS: Gauge "site_alarms" ["site"]
+        "Alarms that the site reports.";
+    SITE_DEAD_LETTERS: Gauge "site_dead_letters" ["site"]
+        "Stored dead letters that the site reports.";
+    SITE_INFO: Gauge "site_info" ["site", "state", "version", "config_hash"]
+        "Always 1. The labels are those that the site reports.";
 }
 
 const fn connect_refused(cause: RefusedCause) -> [(&'static str, &'static str); 2] {

@@ -6,6 +6,9 @@ use weida_engine::{DropCause, Envelope, Route, Template, Untrusted, WEIDA};
 
 use crate::errors::SendFailure;
 
+/// The placeholder in a site's URL that the hub replaces with its name for the site.
+pub(crate) const OWN_NAME: &str = "{peer}";
+
 /// A path whose placeholder selects a peer by its name.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerPath {

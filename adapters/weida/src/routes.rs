@@ -14,7 +14,7 @@ mod site_events;
 mod source;
 mod topic;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -202,6 +202,10 @@ impl ActiveRoutes {
             subscribers.count_filters(&mut counts);
         }
         counts
+    }
+
+    pub(crate) fn reachable_hubs(&self) -> BTreeMap<String, bool> {
+        self.remotes.reachable_hubs()
     }
 
     pub(crate) fn hubs(&self) -> Vec<HubInfo> {

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
-use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings};
+use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers};
 use weida_engine::config::files::read_small;
 use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
 
@@ -22,7 +22,11 @@ pub(crate) struct RuntimeContext {
     pub(crate) identity: Identity,
     pub(crate) key: Fingerprint,
     pub(crate) link: LinkSettings,
+    /// The peers to which this gateway connects.
     pub(crate) trust: TrustSource,
+    /// The peers that may connect to it, which include its sites.
+    pub(crate) client_trust: TrustSource,
+    pub(crate) peers: Arc<Peers>,
     /// Signals a new configuration.
     pub(crate) reloaded: Arc<Notify>,
     pub(crate) phases: Arc<DrainPhases>,
@@ -41,12 +45,16 @@ impl RuntimeContext {
             Some(identity) => identity.clone(),
             None => load_identity(&settings.identity)?,
         };
-        Self::with_identity(
+        let context = Self::with_identity(
             identity,
             trust(&settings.identity),
             settings.link.clone(),
             cx.shared(),
-        )
+        )?;
+        Ok(Self {
+            peers: cx.shared(),
+            ..context
+        })
     }
 
     pub(crate) fn with_identity(
@@ -69,6 +77,8 @@ impl RuntimeContext {
             key: identity.fingerprint()?,
             identity,
             link,
+            peers: Arc::default(),
+            client_trust: TrustSource::external(trust.clone()),
             trust: TrustSource::external(trust),
             reloaded: Arc::default(),
             stop_sources: phases.sources_token(),

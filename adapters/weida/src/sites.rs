@@ -1,11 +1,14 @@
-//! The gateways that connect to this one: their names, and whether they are online.
+//! The gateways that connect to this one: their names, presence and health.
 //!
 //! A key is a *site* if it has a `[[peer]]` entry, or if an ACL rule names it and it has once
 //! connected as a gateway. The store keeps when each was last seen, and whether it was gone.
+//! A site with two keys is kept under the first.
 
 mod metrics;
+mod unknown;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 use weida::{ConnectionId, Fingerprint, RawConnection, codes};
 use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::{DeniedPeer, Incident, SiteInfo};
+use weida_engine::adapter::{DeniedPeer, Incident, SiteHealth, SiteInfo, UnknownKey};
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
@@ -26,7 +29,9 @@ use weida_engine::store::{Batch, record};
 use weida_engine::{Envelope, Store};
 
 use self::metrics::SiteMetrics;
+use self::unknown::UnknownKeys;
 use crate::link::dialer::transport;
+use crate::peer_path::OWN_NAME;
 use crate::runtime::link_timeout;
 
 /// An offline site is *gone* this long after its last packet, or after the gateway's start.
@@ -34,6 +39,9 @@ const GONE_AFTER: Duration = Duration::from_mins(1);
 
 /// It also gets this long to reconnect from when it can know that it has to.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
+
+/// After an outage, a site's first report still has the alarms of the routes that have waited.
+const UNHEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The number of denials that are shown, and for how long.
 const MAX_DENIALS: usize = 16;
@@ -51,7 +59,7 @@ const MAX_SAVE_INTERVAL: Duration = Duration::from_hours(1);
 pub(crate) struct Sites {
     peers: ArcSwap<HashMap<Fingerprint, NamedPeer>>,
     state: Mutex<State>,
-    /// Signals that a site has come online or is gone.
+    /// Signals that a site or hub has come online or is gone, or that a site's health has changed.
     changed: watch::Sender<()>,
 }
 
@@ -64,9 +72,34 @@ struct State {
     denials: VecDeque<(DeniedPeer, Instant)>,
     /// The sites that were online in the last run, and were removed or renamed before this one.
     former: BTreeMap<String, Fingerprint>,
+    unknown: UnknownKeys,
+    /// Whether each hub of this gateway is connected.
+    hubs: BTreeMap<String, bool>,
+}
+
+/// The state of a site, as `$sites` announces it.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Presence {
+    pub(crate) key: Fingerprint,
+    pub(crate) is_online: bool,
+    pub(crate) health: Option<Arc<SiteHealth>>,
+}
+
+impl Presence {
+    pub(crate) const fn gone(key: Fingerprint) -> Self {
+        Self {
+            key,
+            is_online: false,
+            health: None,
+        }
+    }
 }
 
 struct Site {
+    /// The key with which it has last connected.
+    used_key: Fingerprint,
+    health: Option<Arc<SiteHealth>>,
+    unhealthy_since: Option<Instant>,
     last_seen: Option<SystemTime>,
     keep_alive: Duration,
     gone_at: Instant,
@@ -90,6 +123,11 @@ struct SavedSite {
 
 struct Link {
     connection: RawConnection,
+    /// The key under which its site is kept.
+    site: Option<Fingerprint>,
+    address: Option<SocketAddr>,
+    /// It is kept for any key, because the site does not repeat it when it is added.
+    health: Option<Arc<SiteHealth>>,
     instance: u64,
     successor: Arc<Notify>,
     /// When it has answered although another process had connected with its key.
@@ -112,16 +150,30 @@ fn key_of(connection: &RawConnection) -> Option<Fingerprint> {
 
 impl Sites {
     pub(crate) fn configure(&self, peers: &[NamedPeer], rules: &[AclRule]) {
-        self.peers.store(Arc::new(
-            peers.iter().map(|peer| (peer.key, peer.clone())).collect(),
-        ));
-        let keys: HashSet<_> = literal_keys(rules)
-            .chain(peers.iter().map(|peer| peer.key))
-            .collect();
         let mut state = self.state.lock();
-        state.sites.retain(|key, _| keys.contains(key));
+        let by_key = peers
+            .iter()
+            .flat_map(|peer| peer.keys().map(move |key| (key, peer.clone())));
+        self.peers.store(Arc::new(by_key.collect()));
+        let keys: HashSet<_> = literal_keys(rules)
+            .chain(peers.iter().flat_map(NamedPeer::keys))
+            .collect();
+        // A site keeps its state for as long as the key that it uses is configured.
+        for site in std::mem::take(&mut state.sites).into_values() {
+            if keys.contains(&site.used_key) {
+                state.sites.insert(self.first_key(site.used_key), site);
+            }
+        }
+        for link in state.links.values_mut() {
+            link.site = self.site_of(&link.connection);
+        }
         for key in keys {
+            state.unknown.remove(&key);
+            let key = self.first_key(key);
             state.sites.entry(key).or_insert_with(|| Site {
+                used_key: key,
+                health: None,
+                unhealthy_since: None,
                 last_seen: None,
                 keep_alive: Duration::ZERO,
                 gone_at: Instant::now() + GONE_AFTER,
@@ -135,6 +187,25 @@ impl Sites {
         // The new rules may allow these.
         state.denials.clear();
         self.changed.send_replace(());
+    }
+
+    fn first_key(&self, key: Fingerprint) -> Fingerprint {
+        self.peers.load().get(&key).map_or(key, |peer| peer.key)
+    }
+
+    /// Returns the first key of the `[[peer]]` at the far end, or else the key that it has proved.
+    pub(crate) fn site_of(&self, connection: &RawConnection) -> Option<Fingerprint> {
+        key_of(connection).map(|key| self.first_key(key))
+    }
+
+    /// Replaces `{peer}` in a path with the name of `key`. No route is at a path that still has it.
+    pub(crate) fn resolve(&self, path: &str, key: Option<Fingerprint>) -> String {
+        let peers = self.peers.load();
+        let peer = key.and_then(|key| peers.get(&key));
+        peer.map_or_else(
+            || path.to_owned(),
+            |peer| path.replacen(OWN_NAME, &peer.name, 1),
+        )
     }
 
     /// Gives a message the value of `{peer}`, if its sender has a name.
@@ -152,12 +223,14 @@ impl Sites {
     pub(crate) fn connect(
         &self,
         connection: &RawConnection,
+        address: Option<SocketAddr>,
         instance: u64,
         keep_alive: Duration,
     ) -> Arc<Notify> {
         let mut state = self.state.lock();
+        let site = self.site_of(connection);
         for (id, old) in &state.links {
-            if *id >= connection.id() || old.connection.peer() != connection.peer() {
+            if *id >= connection.id() || old.site != site {
                 continue;
             }
             if old.instance == instance {
@@ -168,6 +241,9 @@ impl Sites {
         }
         let link = state.links.entry(connection.id()).or_insert_with(|| Link {
             connection: connection.clone(),
+            site,
+            address,
+            health: None,
             instance,
             successor: Arc::default(),
             duplicated_at: None,
@@ -191,11 +267,9 @@ impl Sites {
         let state = self.state.lock();
         let mut duplicates = HashMap::new();
         for link in state.links.values() {
-            let is_twin = |other: &Link| {
-                other.instance != link.instance && other.connection.peer() == link.connection.peer()
-            };
+            let is_twin = |other: &Link| other.instance != link.instance && other.site == link.site;
             if let Some(since) = link.duplicated_at
-                && let Some(key) = key_of(&link.connection)
+                && let Some(key) = link.site
                 && state.sites.contains_key(&key)
                 && state.links.values().any(is_twin)
             {
@@ -214,11 +288,34 @@ impl Sites {
     }
 
     pub(crate) fn set_backlog(&self, connection: &RawConnection, messages: u64) {
-        if let Some(key) = key_of(connection)
+        if let Some(key) = self.site_of(connection)
             && let Some(site) = self.state.lock().sites.get_mut(&key)
         {
             site.backlog = messages;
         }
+    }
+
+    /// Stores a report. It takes effect at the next sample, however often a site sends one.
+    pub(crate) fn set_health(&self, connection: &RawConnection, health: Arc<SiteHealth>) {
+        if let Some(link) = self.state.lock().links.get_mut(&connection.id()) {
+            link.health = Some(health);
+        }
+    }
+
+    pub(crate) fn set_hubs(&self, hubs: BTreeMap<String, bool>) {
+        let mut state = self.state.lock();
+        if state.hubs != hubs {
+            state.hubs = hubs;
+            self.changed.send_replace(());
+        }
+    }
+
+    pub(crate) fn hubs(&self) -> BTreeMap<String, bool> {
+        self.state.lock().hubs.clone()
+    }
+
+    pub(crate) fn unknown_keys(&self) -> Vec<UnknownKey> {
+        self.state.lock().unknown.list(Instant::now())
     }
 
     pub(crate) fn record_denial(&self, key: Fingerprint, op: RefusedOp, path: &str) {
@@ -243,16 +340,21 @@ impl Sites {
         self.changed.subscribe()
     }
 
-    /// Returns, by name, the key of each site that is online or gone, and which of the two it is.
-    pub(crate) fn presence(&self) -> BTreeMap<String, (Fingerprint, bool)> {
+    /// Returns each site that is online or gone, by name.
+    pub(crate) fn presence(&self) -> BTreeMap<String, Presence> {
         let state = self.state.lock();
         let former = state.former.iter();
         let mut presence: BTreeMap<_, _> = former
-            .map(|(name, key)| (name.clone(), (*key, false)))
+            .map(|(name, key)| (name.clone(), Presence::gone(*key)))
             .collect();
         for (key, site) in &state.sites {
             if let Some(is_present) = site.is_present {
-                presence.insert(self.name(key), (*key, is_present));
+                let current = Presence {
+                    key: site.used_key,
+                    is_online: is_present,
+                    health: site.health.clone(),
+                };
+                presence.insert(self.name(key), current);
             }
         }
         presence
@@ -277,18 +379,29 @@ impl Sites {
         let mut state = self.state.lock();
         let online = state.sample_links(now);
         let mut infos = Vec::new();
-        for (key, site) in &mut state.sites {
+        let State { sites, links, .. } = &mut *state;
+        for (key, site) in sites {
             let peer = peers.get(key);
             if peer.is_none() && site.last_seen.is_none() {
                 continue;
             }
             let connection = online.get(key);
+            let gone = connection.is_none() && site.last_seen.is_some() && now >= site.gone_at;
+            let used_key = connection.and_then(key_of).unwrap_or(site.used_key);
+            let report = connection.and_then(|newest| links.get(&newest.id())?.health.clone());
+            if site.update_health(report, gone, now) || used_key != site.used_key {
+                self.changed.send_replace(());
+            }
+            site.used_key = used_key;
+            let other_key = peer.and_then(|peer| peer.keys().find(|key| *key != used_key));
+            let keys = other_key.iter().chain([&used_key]);
             let info = SiteInfo {
                 name: self.name(key),
-                key: key.to_string(),
+                key: used_key.to_string(),
+                other_key: other_key.map(|key| key.to_string()),
                 groups: peer.map(|peer| peer.groups.clone()).unwrap_or_default(),
                 online: connection.is_some(),
-                gone: connection.is_none() && site.last_seen.is_some() && now >= site.gone_at,
+                gone,
                 last_seen_seconds: site
                     .last_seen
                     .map(|at| at.elapsed().unwrap_or_default().as_secs()),
@@ -299,7 +412,11 @@ impl Sites {
                 bytes_sent: site.bytes_sent,
                 bytes_received: site.bytes_received,
                 site_backlog: site.backlog,
-                hub_backlog: queued.get(key).copied().unwrap_or(0),
+                hub_backlog: keys.filter_map(|key| queued.get(key)).sum(),
+                health: site.health.as_deref().cloned(),
+                unhealthy: site
+                    .unhealthy_since
+                    .is_some_and(|since| now >= since + UNHEALTHY_AFTER),
             };
             if (info.online || info.gone) && site.is_present != Some(info.online) {
                 site.is_present = Some(info.online);
@@ -344,9 +461,10 @@ impl Sites {
     fn restore(&self, saved: &BTreeMap<String, SavedSite>) {
         let mut state = self.state.lock();
         for (key, saved) in saved {
-            let Ok(key) = key.parse::<Fingerprint>() else {
+            let Ok(used_key) = key.parse::<Fingerprint>() else {
                 continue;
             };
+            let key = self.first_key(used_key);
             let is_current = state.sites.contains_key(&key) && self.name(&key) == saved.name;
             if !is_current && !saved.is_gone {
                 state.former.insert(saved.name.clone(), key);
@@ -354,6 +472,7 @@ impl Sites {
             if let Some(site) = state.sites.get_mut(&key)
                 && site.last_seen.is_none()
             {
+                site.used_key = used_key;
                 site.restore(saved, Instant::now());
             }
         }
@@ -364,12 +483,33 @@ impl Sites {
         state
             .sites
             .iter()
-            .filter_map(|(key, site)| Some((key.to_string(), site.to_saved(self.name(key))?)))
+            .filter_map(|(key, site)| {
+                Some((site.used_key.to_string(), site.to_saved(self.name(key))?))
+            })
             .collect()
     }
 }
 
 impl Site {
+    /// Returns whether the health has changed. The last report holds while the site reconnects.
+    fn update_health(
+        &mut self,
+        report: Option<Arc<SiteHealth>>,
+        is_gone: bool,
+        now: Instant,
+    ) -> bool {
+        if report == self.health || report.is_none() && !is_gone {
+            return false;
+        }
+        if report.as_ref().is_some_and(|report| !report.healthy) {
+            self.unhealthy_since.get_or_insert(now);
+        } else {
+            self.unhealthy_since = None;
+        }
+        self.health = report;
+        true
+    }
+
     fn to_saved(&self, name: String) -> Option<SavedSite> {
         Some(SavedSite {
             name,
@@ -412,7 +552,7 @@ impl State {
                 connection.close(codes::SHUTDOWN, "idle timeout");
             }
             let is_open = !connection.is_closed();
-            if let Some(key) = key_of(connection)
+            if let Some(key) = link.site
                 && let Some(site) = self.sites.get_mut(&key)
             {
                 site.bytes_sent += sent;
@@ -429,6 +569,8 @@ impl State {
                 if is_open && online.get(&key).is_none_or(|other| other.id() < *id) {
                     online.insert(key, connection.clone());
                 }
+            } else if let Some(key) = link.site {
+                self.unknown.record(key, link.address, now);
             }
             is_open
         });
@@ -450,6 +592,7 @@ mod tests {
         let peer = NamedPeer {
             name: "s7".into(),
             key: Fingerprint::from_bytes([7; 32]),
+            second_key: None,
             groups: Vec::new(),
         };
         sites.configure(&[peer], &[]);
@@ -493,6 +636,21 @@ mod tests {
 
         let sites = Sites::default();
         save(&sites, &store).await;
-        assert!(!sites.presence()["s7"].1);
+        assert!(!sites.presence()["s7"].is_online);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn site_is_unhealthy_from_shortly_after_its_report_until_it_is_gone() {
+        let sites = start(&MemoryStore::new(64, 1 << 16), |site| {
+            site.last_seen = Some(SystemTime::now());
+            site.update_health(Some(Arc::default()), false, Instant::now());
+        })
+        .await;
+        let is_unhealthy = || sites.sample(&HashMap::new(), &MetricsScope::default())[0].unhealthy;
+        assert!(!is_unhealthy());
+        sleep(UNHEALTHY_AFTER).await;
+        assert!(is_unhealthy());
+        sleep(GONE_AFTER).await;
+        assert!(!is_unhealthy());
     }
 }

@@ -59,6 +59,7 @@ use super::problem::Problem;
         queues::delete,
         peers::list,
         peers::sites,
+        peers::unknown_keys,
         sessions::list,
         sessions::get,
         sessions::subscriptions,

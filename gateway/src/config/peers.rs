@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida::Fingerprint;
-use weida_engine::config::{Diagnostics, LinkSettings, Location, NamedPeer, Section};
+use weida_engine::config::{Diagnostics, LinkSettings, Location, NamedPeer, OneOrMany, Section};
 use weida_engine::report;
 
 const MAX_NAME_BYTES: usize = 64;
@@ -14,8 +14,9 @@ pub(super) struct PeerTable {
     /// A unique name of letters, digits, `-` and `_`. It is the value of `{peer}` in ACL rules and
     /// templates.
     name: String,
-    /// The fingerprint that `weida-gateway identity show` prints at the peer: `sha256:HEX`.
-    key: String,
+    /// The fingerprint that `weida-gateway identity show` prints at the peer: `sha256:HEX`. During
+    /// a rotation, a list of two.
+    key: OneOrMany<String>,
     /// The groups of the peer. An ACL rule names one as `group:NAME`.
     #[serde(default)]
     groups: Vec<String>,
@@ -46,23 +47,24 @@ pub(super) fn read(root: &Section, out: &mut Diagnostics) -> Vec<NamedPeer> {
         for (index, group) in groups.iter().enumerate() {
             check_name(group, section.item("groups", index), out);
         }
-        let Ok(key) = key.parse::<Fingerprint>() else {
-            report!(out, error "E080" at section.value("key"), "{key:?} is not a key";
-                help: "write what `weida-gateway identity show` prints at the peer: `sha256:` and \
-                       64 hexadecimal digits");
+        let Some(keys) = parse_keys(&key, &section, out) else {
             continue;
         };
         if peers.iter().any(|other| *other.name == name) {
             report!(out, error "E010" at section.value("name"), "peer `{name}` is defined twice";
                 help: "rename one of the two");
-        } else if let Some(other) = peers.iter().find(|other| other.key == key) {
+        } else if let Some(other) = peers
+            .iter()
+            .find(|other| other.keys().any(|key| keys.contains(&key)))
+        {
             report!(out, error "E010" at section.value("key"),
                 "peer `{}` has the same key", other.name;
                 help: "give each peer its own key, or remove one of the two");
         } else {
             peers.push(NamedPeer {
                 name: name.into(),
-                key,
+                key: keys[0],
+                second_key: keys.get(1).copied(),
                 groups,
             });
         }
@@ -70,10 +72,39 @@ pub(super) fn read(root: &Section, out: &mut Diagnostics) -> Vec<NamedPeer> {
     peers
 }
 
+/// Returns one key, or two different ones.
+fn parse_keys(
+    texts: &[String],
+    section: &Section,
+    out: &mut Diagnostics,
+) -> Option<Vec<Fingerprint>> {
+    let mut keys = Vec::new();
+    for (index, text) in texts.iter().enumerate() {
+        let Ok(key) = text.parse::<Fingerprint>() else {
+            report!(out, error "E080" at section.item("key", index), "{text:?} is not a key";
+                help: "write what `weida-gateway identity show` prints at the peer: `sha256:` and \
+                       64 hexadecimal digits");
+            return None;
+        };
+        keys.push(key);
+    }
+    keys.dedup();
+    if !(1..=2).contains(&keys.len()) {
+        report!(out, error "E080" at section.value("key"), "the peer has {} keys", keys.len();
+            help: "write one key, or the old and the new one during a rotation");
+        return None;
+    }
+    Some(keys)
+}
+
 /// A name becomes one level of topics and paths, so it has no separator or wildcard.
-fn check_name(name: &str, location: Location, out: &mut Diagnostics) {
+pub(crate) fn is_peer_name(name: &str) -> bool {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
-    if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.chars().all(is_allowed) {
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
+fn check_name(name: &str, location: Location, out: &mut Diagnostics) {
+    if !is_peer_name(name) {
         report!(out, error "E011" at location, "{name:?} is not a valid name";
             help: "use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
     }

@@ -126,7 +126,8 @@ pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
 pub(super) struct IdentityTable {
     /// The trusted peers, as `sha256:HEX` key fingerprints and `ca:FILE` certificate authorities.
     /// If the list is empty, a peer with any key may connect, subject to the ACLs, and the URL of
-    /// each outgoing connection must include the peer's fingerprint.
+    /// each outgoing connection must include the peer's fingerprint. A `[[peer]]` may always
+    /// connect.
     trust: Vec<String>,
     /// A PEM file with the private key. It is created if it does not exist. The default is
     /// `identity.key` in `data_dir`.

@@ -34,8 +34,10 @@ pub struct PeerConnection {
 pub struct SiteInfo {
     /// The `[[peer]]` name, or else the key.
     pub name: String,
-    /// The fingerprint of its key.
+    /// The fingerprint of its key. Of two keys, it is the one that the site has last used.
     pub key: String,
+    /// The other key of its entry, during a rotation.
+    pub other_key: Option<String>,
     /// Its groups.
     pub groups: Vec<String>,
     /// Whether it is connected.
@@ -56,6 +58,54 @@ pub struct SiteInfo {
     pub site_backlog: u64,
     /// The messages that wait for it in this gateway's queues, or for room in them.
     pub hub_backlog: u64,
+    /// Its last report, until it is gone.
+    pub health: Option<SiteHealth>,
+    /// Whether it has been unhealthy for so long that it raises an alarm.
+    pub unhealthy: bool,
+}
+
+/// The report of a site about itself. The hub cannot verify it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SiteHealth {
+    /// Whether it has no alarm, apart from those about the health of its own sites.
+    pub healthy: bool,
+    /// The `state` of its status.
+    pub state: String,
+    /// Its version.
+    pub version: String,
+    /// The hash of its configuration.
+    pub config_hash: String,
+    /// The number of its alarms.
+    pub alarm_count: u64,
+    /// Up to five of them.
+    pub alarms: Vec<SiteAlarm>,
+    /// The number of its stored dead letters.
+    pub dead_letters: u64,
+}
+
+/// An alarm of a site. Long texts are cut off.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SiteAlarm {
+    /// The kind of alarm.
+    pub code: String,
+    /// The affected part of the site.
+    pub subject: String,
+    /// The cause.
+    pub message: String,
+}
+
+/// A gateway that has connected with a key that the configuration does not name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UnknownKey {
+    /// The fingerprint of the key.
+    pub key: String,
+    /// The address from which it has connected.
+    pub address: Option<String>,
+    /// The time since it was last connected.
+    pub last_seen_seconds: u64,
 }
 
 /// A gateway to which this one has connected.
@@ -91,6 +141,8 @@ pub struct Links {
     pub hubs: Vec<HubInfo>,
     /// The latest denials of the last two minutes.
     pub denied: Vec<DeniedPeer>,
+    /// The unknown keys of the last day, in the order of their fingerprints.
+    pub unknown: Vec<UnknownKey>,
 }
 
 type ListFn = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
@@ -101,6 +153,7 @@ type ListFn = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
 pub struct Peers {
     connections: Mutex<Option<ListFn>>,
     links: Mutex<Arc<Links>>,
+    health: Mutex<Option<Arc<SiteHealth>>>,
 }
 
 impl Peers {
@@ -120,6 +173,17 @@ impl Peers {
     /// Replaces that sample.
     pub fn set_links(&self, links: Links) {
         *self.links.lock() = Arc::new(links);
+    }
+
+    /// Returns the report of this gateway for its hubs, once there is one.
+    #[must_use]
+    pub fn health(&self) -> Option<Arc<SiteHealth>> {
+        self.health.lock().clone()
+    }
+
+    /// Replaces that report.
+    pub fn set_health(&self, health: SiteHealth) {
+        *self.health.lock() = Some(Arc::new(health));
     }
 
     /// Replaces the function that lists the connections.

@@ -286,8 +286,17 @@ pub struct NamedPeer {
     pub name: Arc<str>,
     /// The key, which remains the peer's identity.
     pub key: Fingerprint,
+    /// A second key with the same name and groups, during a rotation.
+    pub second_key: Option<Fingerprint>,
     /// The groups that ACL rules can name.
     pub groups: Vec<String>,
+}
+
+impl NamedPeer {
+    /// Returns its one or two keys.
+    pub fn keys(&self) -> impl Iterator<Item = Fingerprint> + use<> {
+        std::iter::once(self.key).chain(self.second_key)
+    }
 }
 
 /// One entry of `identity.trust`.

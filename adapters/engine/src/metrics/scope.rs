@@ -88,7 +88,8 @@ impl MetricsScope {
     /// Returns a scope of the same owner that adds a label to every series. It replaces an earlier
     /// value of `key`.
     ///
-    /// Values must come from the configuration or from a closed set, never from a client.
+    /// Values must come from the configuration or from a closed set. One from a configured peer
+    /// needs an owner that is dropped when the value changes.
     #[must_use]
     pub fn with_label(&self, key: &'static str, value: impl Into<String>) -> Self {
         let mut labels = Labels::clone(&self.labels);

@@ -142,7 +142,9 @@ impl ComponentState {
             sites: self.sites.sample(&routes.backlogs(), &self.site_metrics),
             hubs: routes.hubs(),
             denied: self.sites.denials(),
+            unknown: self.sites.unknown_keys(),
         });
+        self.sites.set_hubs(routes.reachable_hubs());
     }
 
     fn disconnect_untrusted(&self) {
@@ -384,6 +386,11 @@ impl PreparedUpdate {
         let context = &self.shared.context;
         let tasks = &mut self.tasks;
         context.trust.update(self.trust.clone());
+        // A gateway that lists the keys of its own hub must not lock out its sites by that.
+        let sites = self.peers.iter().flat_map(NamedPeer::keys);
+        context
+            .client_trust
+            .update(sites.fold(self.trust.clone(), Trust::and_pin));
         context.reloaded.notify_waiters();
         self.shared.sites.configure(&self.peers, &self.acl);
         for listener in &self.listeners {

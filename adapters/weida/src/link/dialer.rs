@@ -23,12 +23,14 @@ use weida::{
     ClientTls, DialOptions, EndpointAddr, Fingerprint, Handshake, RawConnection, Runtime, codes,
 };
 use weida_core::{DEFAULT_PORT, LossCause};
+use weida_engine::adapter::Peers;
 use weida_engine::config::LinkSettings;
 use weida_engine::{Backoff, BoxFuture, Reason};
 
 use super::clock::millis;
 use super::dial_error::{DialError, is_ban};
 use super::frame::{Frame, Purpose};
+use super::health::ReportPacer;
 use super::history::{DialHistory, UDP_TRIAL};
 use super::remote::{Linked, Remote, RemoteShared, RemoteState};
 use super::stream::LinkStream;
@@ -64,6 +66,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the routes may take to finish their streams on a connection that is replaced.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A smaller change of the backlog is not worth a packet.
@@ -98,6 +101,7 @@ pub(crate) struct Dialer {
     instance: u64,
     history: Mutex<DialHistory>,
     reloaded: Arc<Notify>,
+    peers: Arc<Peers>,
     shared: Arc<RemoteShared>,
 }
 
@@ -117,6 +121,7 @@ impl Dialer {
             instance: rand::random(),
             history: Mutex::default(),
             reloaded: Arc::clone(&context.reloaded),
+            peers: Arc::clone(&context.peers),
             shared,
         }
     }
@@ -322,12 +327,22 @@ impl Dialer {
         let mut samples = interval(BACKLOG_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reported = 0;
+        let mut checks = interval(HEALTH_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut pacer = ReportPacer::new(Instant::now());
         loop {
             tokio::select! {
                 frame = stream.next_frame() => match frame {
                     Ok(Frame::Reloaded) => self.shared.state.send_modify(|_| {}),
                     Ok(_) | Err(_) => return pending().await,
                 },
+                now = checks.tick() => {
+                    if let Some(health) = self.peers.health()
+                        && pacer.admit(&health, now)
+                    {
+                        stream.send(&Frame::Health(health));
+                    }
+                }
                 _ = samples.tick() => {
                     let backlog = self.backlog();
                     if backlog.abs_diff(reported) >= BACKLOG_STEP || backlog == 0 && reported > 0 {

@@ -28,6 +28,12 @@ pub(super) trait PutFields: BufMut {
         self.put_number(bytes.as_ref().len() as u64);
         self.put_slice(bytes.as_ref());
     }
+
+    /// Writes a field that a reader can skip.
+    fn put_tagged(&mut self, tag: u64, value: impl AsRef<[u8]>) {
+        self.put_number(tag);
+        self.put_string(value);
+    }
 }
 
 impl<B: BufMut> PutFields for B {}
@@ -68,6 +74,15 @@ impl<'a> Fields<'a> {
     pub(super) fn bytes(&mut self, max: usize) -> Result<&'a [u8], Malformed> {
         let length = self.size(max)?;
         self.0.split_off(..length).ok_or(Malformed)
+    }
+
+    /// Reads the tag and value of the next field, if there is one.
+    pub(super) fn tagged(&mut self) -> Result<Option<(u64, Self)>, Malformed> {
+        if self.0.is_empty() {
+            return Ok(None);
+        }
+        let tag = self.number()?;
+        Ok(Some((tag, Self(self.bytes(usize::MAX)?))))
     }
 
     pub(super) fn text(&mut self, max: usize) -> Result<&'a str, Malformed> {

@@ -1,11 +1,15 @@
 //! The frames of a link stream. See `docs/internals/wire-protocol.md#link-frames`.
 
+use std::sync::Arc;
+
 use bytes::{Buf, BufMut, Bytes};
 use weida::filter::Filter;
 use weida_engine::Level;
+use weida_engine::adapter::SiteHealth;
 use weida_engine::metrics::RefusedOp;
 
 use super::fields::{Fields, Malformed, PutFields};
+use super::health;
 
 /// The most bytes of a message in one frame.
 pub(super) const CHUNK_BYTES: usize = 16 << 10;
@@ -33,6 +37,10 @@ const BACKLOG: u8 = 14;
 const RELOADED: u8 = 15;
 const RETIRE: u8 = 16;
 const PROBE: u8 = 18;
+
+/// From this type on, a frame is one string, so that a receiver can skip it.
+const FIRST_OPTIONAL: u8 = 64;
+const HEALTH: u8 = 64;
 
 /// The levels, by their code.
 const LEVELS: [Level; 5] = [
@@ -88,6 +96,10 @@ pub(crate) enum Frame {
     Reloaded,
     /// The hub sends no further request, and closes the stream after the last reply.
     Retire,
+    /// The site's report about itself.
+    Health(Arc<SiteHealth>),
+    /// An optional frame of a later version, with its type.
+    Unknown(u8),
 }
 
 /// The level that a message has reached, or the code with which it was refused.
@@ -177,6 +189,11 @@ impl Frame {
             Self::Backlog(messages) => put_numbers(out, BACKLOG, &[*messages]),
             Self::Reloaded => out.push(RELOADED),
             Self::Retire => out.push(RETIRE),
+            Self::Health(report) => {
+                out.push(HEALTH);
+                out.put_string(health::encode(report));
+            }
+            Self::Unknown(kind) => put_numbers(out, *kind, &[0]),
         }
     }
 
@@ -232,6 +249,11 @@ impl Frame {
             BACKLOG => Self::Backlog(fields.number()?),
             RELOADED => Self::Reloaded,
             RETIRE => Self::Retire,
+            HEALTH => Self::Health(health::decode(Fields(fields.bytes(usize::MAX)?))?.into()),
+            kind if kind >= FIRST_OPTIONAL => {
+                fields.bytes(usize::MAX)?;
+                Self::Unknown(kind)
+            }
             _ => return Err(Malformed),
         };
         let length = block.len() - fields.0.len();

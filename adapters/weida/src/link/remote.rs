@@ -78,6 +78,15 @@ impl Remote {
         }
     }
 
+    /// Returns whether the peer is connected, or `None` if that is unknown or it is not a gateway.
+    pub(crate) fn is_reachable(&self) -> Option<bool> {
+        match &*self.shared.state.borrow() {
+            RemoteState::Linked(_) => Some(true),
+            RemoteState::Down(Some(_)) => Some(false),
+            RemoteState::Down(None) | RemoteState::Plain => None,
+        }
+    }
+
     /// Waits until the peer is known to be a plain one, or until that is no longer so.
     pub(crate) async fn wait_until_plain(&self, is_plain: bool) {
         let mut states = self.shared.state.subscribe();

@@ -189,6 +189,16 @@ impl LinkStream {
     }
 
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, StreamEnd>> {
+        loop {
+            match ready!(self.poll_any_frame(cx))? {
+                Frame::Unknown(_) => {}
+                Frame::Close(code) => return Poll::Ready(Err(StreamEnd::Closed(code))),
+                frame => return Poll::Ready(Ok(frame)),
+            }
+        }
+    }
+
+    fn poll_any_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, StreamEnd>> {
         // A fast peer must not keep other tasks from running.
         let budget = ready!(tokio::task::coop::poll_proceed(cx));
         while self.block.is_empty() {
@@ -205,10 +215,7 @@ impl LinkStream {
             }
         }
         budget.made_progress();
-        Poll::Ready(match Frame::decode(&mut self.block)? {
-            Frame::Close(code) => Err(StreamEnd::Closed(code)),
-            frame => Ok(frame),
-        })
+        Poll::Ready(Ok(Frame::decode(&mut self.block)?))
     }
 
     /// Returns whether the peer is gone. Unread frames may remain.

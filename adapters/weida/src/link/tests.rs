@@ -147,6 +147,18 @@ fn documented_vectors_match_the_codec() {
 }
 
 #[test]
+fn optional_frames_and_fields_of_a_later_version_are_skipped() {
+    let mut block = vector("later");
+    assert_eq!(Frame::decode(&mut block), Ok(Frame::Unknown(0x7f)));
+    let Ok(Frame::Health(health)) = Frame::decode(&mut block) else {
+        panic!("the second frame is not a report");
+    };
+    assert_eq!(health.dead_letters, 3);
+    assert_eq!(health.alarms[0].code, "a");
+    assert_eq!(Frame::decode(&mut vec![63, 0].into()), Err(Malformed));
+}
+
+#[test]
 fn messages_of_any_size_arrive_whole_and_in_the_order_of_their_key() {
     for seed in 0..8 {
         let mut rng = StdRng::seed_from_u64(seed);

@@ -103,11 +103,11 @@ impl PeerPermissions {
         };
         let identity = |key: &str| Identity::new(weida_engine::Principal::key("peer", key));
         let literal = sites::literal_keys(rules).map(|key| (key, identity(&key.to_string())));
-        let named = peers.iter().map(|peer| {
-            (
-                peer.key,
-                identity(&peer.key.to_string()).with_peer_name(&peer.name, &peer.groups),
-            )
+        let named = peers.iter().flat_map(|peer| {
+            peer.keys().map(move |key| {
+                let unnamed = identity(&key.to_string());
+                (key, unnamed.with_peer_name(&peer.name, &peer.groups))
+            })
         });
         Self {
             anonymous: resolve(Identity::anonymous()),

@@ -1,13 +1,14 @@
 //! The routes that connect to a URL. Each uses the link if its peer is a gateway, and otherwise a
 //! connection of its own. Connections survive a reload.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{EndpointAddr, Pusher, Requester, Subscriber};
+use weida_core::DEFAULT_PORT;
 use weida_engine::adapter::{HubInfo, RouteStats};
 use weida_engine::{BoxFuture, RouteId, RouteTable, SinkHandle};
 
@@ -60,6 +61,18 @@ impl Remotes {
         self.0.insert(address, Arc::downgrade(&remote));
         tasks.push(task);
         remote
+    }
+
+    /// Returns whether each hub is connected, by its host and port.
+    pub(super) fn reachable_hubs(&self) -> BTreeMap<String, bool> {
+        let mut hubs = BTreeMap::new();
+        for (address, remote) in &self.0 {
+            if let Some(is_reachable) = remote.upgrade().and_then(|remote| remote.is_reachable()) {
+                let name = format!("{}:{}", address.host, address.port.unwrap_or(DEFAULT_PORT));
+                *hubs.entry(name).or_insert(false) |= is_reachable;
+            }
+        }
+        hubs
     }
 
     pub(super) fn hubs(&self) -> Vec<HubInfo> {

@@ -1,10 +1,11 @@
 //! The metrics of one site.
 
-use weida_engine::adapter::SiteInfo;
+use weida_engine::adapter::{SiteHealth, SiteInfo};
 use weida_engine::metrics::{FloatGauge, Gauge, MetricsScope};
 
 use crate::metrics::{
-    MirroredCounter, SITE_BACKLOG, SITE_BYTES, SITE_LAST_SEEN, SITE_ONLINE, SITE_RTT,
+    MirroredCounter, SITE_ALARMS, SITE_BACKLOG, SITE_BYTES, SITE_DEAD_LETTERS, SITE_HEALTHY,
+    SITE_INFO, SITE_LAST_SEEN, SITE_ONLINE, SITE_RTT,
 };
 
 pub(super) struct SiteMetrics {
@@ -15,8 +16,9 @@ pub(super) struct SiteMetrics {
     bytes: [MirroredCounter<SiteInfo>; 2],
     site_backlog: Gauge,
     hub_backlog: Gauge,
-    /// Keeps the series exported.
-    _scope: MetricsScope,
+    /// The site's report, and the scope that keeps its series exported.
+    health: Option<(SiteHealth, MetricsScope)>,
+    scope: MetricsScope,
 }
 
 impl SiteMetrics {
@@ -24,7 +26,6 @@ impl SiteMetrics {
     pub(super) fn refresh(slot: &mut Option<Self>, parent: &MetricsScope, site: &SiteInfo) {
         slot.take_if(|metrics| metrics.name != site.name);
         let metrics = slot.get_or_insert_with(|| Self::new(parent, &site.name));
-        let gauge = |value: u64| value.try_into().unwrap_or(i64::MAX);
         metrics.online.set(site.online.into());
         metrics
             .last_seen
@@ -35,6 +36,29 @@ impl SiteMetrics {
         for counter in &metrics.bytes {
             counter.refresh(site);
         }
+        metrics.refresh_health(site.health.as_ref());
+    }
+
+    /// Replaces the series of the last report, so that a site cannot add to their number.
+    fn refresh_health(&mut self, health: Option<&SiteHealth>) {
+        self.health
+            .take_if(|(exported, _)| Some(&*exported) != health);
+        let (None, Some(health)) = (&self.health, health) else {
+            return;
+        };
+        let scope = self.scope.child();
+        scope.gauge(&SITE_HEALTHY).set(health.healthy.into());
+        scope.gauge(&SITE_ALARMS).set(gauge(health.alarm_count));
+        scope
+            .gauge(&SITE_DEAD_LETTERS)
+            .set(gauge(health.dead_letters));
+        let labels = [
+            ("state", &*health.state),
+            ("version", &*health.version),
+            ("config_hash", &*health.config_hash),
+        ];
+        scope.with_labels(&labels).gauge(&SITE_INFO).set(1);
+        self.health = Some((health.clone(), scope));
     }
 
     fn new(parent: &MetricsScope, name: &str) -> Self {
@@ -53,7 +77,12 @@ impl SiteMetrics {
             ],
             site_backlog: scope.with_label("end", "site").gauge(&SITE_BACKLOG),
             hub_backlog: scope.with_label("end", "hub").gauge(&SITE_BACKLOG),
-            _scope: scope,
+            health: None,
+            scope,
         }
     }
+}
+
+fn gauge(value: u64) -> i64 {
+    value.try_into().unwrap_or(i64::MAX)
 }

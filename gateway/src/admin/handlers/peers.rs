@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use utoipa::ToSchema;
-use weida_engine::adapter::{PeerConnection, SiteInfo};
+use weida_engine::adapter::{PeerConnection, SiteInfo, UnknownKey};
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::monitor::GatewayState;
@@ -81,4 +81,16 @@ pub(in crate::admin) async fn sites(
     Json(paging.page(state.peers().links().sites.clone(), |site| {
         site.name.clone()
     }))
+}
+
+/// Lists up to 256 gateways that have connected in the last day with an unknown key.
+#[utoipa::path(get, path = "/api/v1/sites/unknown", tag = "peers",
+    operation_id = "list_unknown_keys",
+    params(Paging), responses((status = 200, body = Page<UnknownKey>)))]
+pub(in crate::admin) async fn unknown_keys(
+    State(state): State<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Json<Page<UnknownKey>> {
+    let keys = state.peers().links().unknown.clone();
+    Json(paging.page(keys, |unknown| unknown.key.clone()))
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 use tokio::time::Instant;
 use weida_engine::adapter::{
-    DeniedPeer, HubInfo, Links, PeerConnection, QueueControl, QueueInfo, SiteInfo,
+    DeniedPeer, HubInfo, Links, PeerConnection, QueueControl, QueueInfo, SiteInfo, UnknownKey,
 };
 use weida_engine::engine::RouteStore as _;
 use weida_engine::metrics::RefusedOp;
@@ -114,6 +114,7 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
         sites: vec![SiteInfo::default()],
         hubs: vec![HubInfo::default()],
         denied: vec![DeniedPeer::default()],
+        unknown: vec![UnknownKey::default()],
     });
     let audit = AuditSettings {
         to: AuditDestination::File(folder.join("audit")),

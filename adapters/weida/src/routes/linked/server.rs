@@ -17,7 +17,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida::{ErrorCode, IncomingRequest, RawConnection, Replier, codes};
+use weida::{ErrorCode, Fingerprint, IncomingRequest, RawConnection, Replier, codes};
 use weida_broker::transfer::SenderKey;
 use weida_broker::{LocalConsumer, QueueKind};
 use weida_engine::BoxFuture;
@@ -71,6 +71,9 @@ struct Grant<'a> {
     services: watch::Receiver<Services>,
     principal: Principal,
     address: Option<SocketAddr>,
+    key: Option<Fingerprint>,
+    /// The path as the site has written it, and with its name in place of `{peer}`.
+    requested_path: String,
     path: String,
     purpose: Purpose,
 }
@@ -137,12 +140,15 @@ impl LinkServer {
     }
 
     fn grant(&self, stream: &LinkStream, path: String, purpose: Purpose) -> Grant<'_> {
+        let key = stream.connection().peer().and_then(|peer| peer.key());
         Grant {
             server: self,
             services: self.services.clone(),
             principal: Principal::of(stream.connection().peer().as_ref()),
             address: stream.remote_address(),
-            path,
+            key,
+            path: self.sites.resolve(&path, key),
+            requested_path: path,
             purpose,
         }
     }
@@ -177,6 +183,7 @@ impl LinkServer {
         {
             let successor = self.sites.connect(
                 stream.connection(),
+                stream.remote_address(),
                 instance,
                 Duration::from_millis(keep_alive),
             );
@@ -230,6 +237,7 @@ impl LinkServer {
                 () = self.stop_sinks.cancelled() => return,
                 frame = stream.next_frame() => match frame {
                     Ok(Frame::Backlog(messages)) => self.sites.set_backlog(&connection, messages),
+                    Ok(Frame::Health(health)) => self.sites.set_health(&connection, health),
                     Ok(_) | Err(_) => return,
                 },
                 () = successor.notified(), if probe.is_terminated() => {
@@ -260,13 +268,18 @@ impl Grant<'_> {
         if self.server.stop_sinks.is_cancelled() {
             return Err(codes::SHUTDOWN);
         }
+        let path = self.server.sites.resolve(&self.requested_path, self.key);
         if !self.server.acl.may_open(
             self.purpose.operation(),
             self.principal,
             self.address,
-            &self.path,
+            &path,
         ) {
             return Err(NOT_AUTHORIZED);
+        }
+        // The site was renamed.
+        if path != self.path {
+            return Err(codes::RESTARTING);
         }
         services
             .paths
@@ -277,7 +290,7 @@ impl Grant<'_> {
 
     /// Tells the site whether it could open this stream. No route, queue or site notices that.
     async fn answer_probe(&mut self, mut stream: LinkStream) {
-        let key = stream.connection().peer().and_then(|peer| peer.key());
+        let key = self.server.sites.site_of(stream.connection());
         let verdict = match self.purpose {
             // This needs no permission, so the answer would reveal which paths exist.
             Purpose::Control { .. } => Err(codes::UNSUPPORTED),
@@ -362,7 +375,7 @@ impl Grant<'_> {
                     .await
             }
             (Service::Requests(responders, key), Purpose::Reply) => {
-                if key.is_some() && *key != stream.connection().peer().and_then(|peer| peer.key()) {
+                if key.is_some() && *key != self.server.sites.site_of(stream.connection()) {
                     return stream.close(NOT_AUTHORIZED).await;
                 }
                 let path = self.path.clone();
