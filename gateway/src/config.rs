@@ -26,6 +26,7 @@ pub mod settings;
 mod telemetry;
 mod tokens;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use weida_engine::access::acl::AclRule;
@@ -44,6 +45,7 @@ pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
     credential_files, load, load_files, load_for_start, load_offline, load_text,
 };
+pub(crate) use self::peers::is_peer_name;
 pub(crate) use self::process::state_directory;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{
@@ -158,6 +160,18 @@ impl Config {
     #[must_use]
     pub fn instance(&self, name: &str) -> Option<&AnyInstance> {
         self.instances.iter().find(|table| &*table.name == name)
+    }
+
+    /// Returns the name of each `[[peer]]`, by the principals of its keys.
+    pub(crate) fn peer_names(&self) -> HashMap<String, String> {
+        let mut names = HashMap::new();
+        for peer in &self.settings.peers {
+            names.extend(
+                peer.keys()
+                    .map(|key| (format!("peer:{key}"), peer.name.to_string())),
+            );
+        }
+        names
     }
 
     /// Returns whether the broker with this name has `required = true`.

@@ -268,6 +268,14 @@ pub(super) fn sanitize(value: &Value) -> String {
     text.chars().filter(|symbol| !symbol.is_control()).collect()
 }
 
+/// Returns the principal at `key` of a session or ban, with the name of a site in place of its key.
+pub(super) fn principal(item: &Value, key: &str) -> String {
+    match sanitize(&item["site"]) {
+        site if site.is_empty() => sanitize(&item[key]),
+        site => format!("peer:{site}"),
+    }
+}
+
 /// Reads the token from a file, without the trailing newline.
 fn read_token(file: &Path) -> Result<Zeroizing<String>, Exit> {
     let fail = |reason: &dyn Display| {

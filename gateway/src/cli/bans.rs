@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, principal, sanitize};
 use super::http::Method;
 use super::{Exit, GlobalArgs, terminal};
 
@@ -30,7 +30,8 @@ pub(super) struct Arguments {
 enum Command {
     /// Disconnect some clients and reject them at every listener, also after a restart.
     Add {
-        /// A principal such as `user:ann`, or `address:IP`, `address:IP/BITS` or `client-id:ID`.
+        /// A principal such as `user:ann` or `peer:site-7`, or `address:IP`, `address:IP/BITS` or
+        /// `client-id:ID`.
         clients: String,
         /// End the ban after this time, such as `1h`. Default: never.
         #[arg(long = "for", value_name = "DURATION")]
@@ -67,7 +68,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         Some(Command::Remove { clients }) => {
             let path = format!("{PATH}?clients={}", percent_encode(clients));
             let ban = client.json(Method::Delete, &path)?;
-            format!("{} is no longer banned", sanitize(&ban["clients"]))
+            format!("{} is no longer banned", principal(&ban, "clients"))
         }
     }))
 }
@@ -78,7 +79,7 @@ fn row(ban: &Value) -> [String; 3] {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at)).to_string()
     });
     [
-        sanitize(&ban["clients"]),
+        principal(ban, "clients"),
         until.unwrap_or_default(),
         sanitize(&ban["reason"]),
     ]

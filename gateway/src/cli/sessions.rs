@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, principal, sanitize};
 use super::http::Method;
 use super::screen::short_duration;
 use super::{Exit, GlobalArgs, terminal};
@@ -44,7 +44,8 @@ enum Command {
     },
     /// Close all connections of some clients, at every listener. They may connect again.
     Disconnect {
-        /// A principal such as `user:ann`, or `address:IP`, `address:IP/BITS` or `client-id:ID`.
+        /// A principal such as `user:ann` or `peer:site-7`, or `address:IP`, `address:IP/BITS` or
+        /// `client-id:ID`.
         clients: String,
     },
 }
@@ -113,7 +114,7 @@ fn row(session: &Value) -> [String; 8] {
         session["number"].to_string(),
         sanitize(&session["listener"]),
         sanitize(&session["unproved_id"]),
-        sanitize(&session["principal"]),
+        principal(session, "principal"),
         sanitize(&session["address"]),
         connected,
         session["filters"].to_string(),

@@ -44,6 +44,9 @@ pub struct BanInfo {
     pub until: Option<u64>,
     /// The operator's note.
     pub reason: Option<String>,
+    /// The name of the `[[peer]]` that has the banned key now. It is not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
 }
 
 /// A ban, or the end of one. A later record of the same clients compares as greater.
@@ -222,6 +225,7 @@ impl BanList {
             clients,
             until,
             reason,
+            site: None,
         };
         self.change(info.clone()).await.map(|()| info)
     }
@@ -239,6 +243,7 @@ impl BanList {
             clients,
             until: REMOVED,
             reason: None,
+            site: None,
         };
         self.change(ended).await.map(|()| Some(ban))
     }
@@ -295,6 +300,7 @@ mod tests {
                 clients: format!("user:{number}"),
                 until: Some(1),
                 reason: None,
+                site: None,
             },
         });
         bans.merge(expired.collect());

@@ -34,6 +34,8 @@ pub struct SessionInfo {
     pub unproved_id: String,
     /// Authenticated principal, or `anonymous`.
     pub principal: String,
+    /// Name of the `[[peer]]` with that key.
+    pub site: Option<String>,
     /// Remote address. Absent while the client is disconnected.
     pub address: Option<String>,
     /// Whether the client is connected.
@@ -60,6 +62,7 @@ impl SessionInfo {
             protocol: protocol.to_owned(),
             listener: session.listener,
             tenant: None,
+            site: None,
             unproved_id: session.client_id,
             principal: session.principal,
             address: session.address,
@@ -126,7 +129,12 @@ impl GatewayState {
         // Components of one adapter may share a session table.
         sessions.dedup_by_key(|session| session.number);
         let configured = self.active_config.load();
+        let sites = self
+            .config()
+            .map(|config| config.peer_names())
+            .unwrap_or_default();
         for session in &mut sessions {
+            session.site = sites.get(&session.principal).cloned();
             if let Some(instance) = session
                 .listener
                 .as_ref()

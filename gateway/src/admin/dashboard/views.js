@@ -147,7 +147,7 @@ const SORTS = {
 };
 
 const SESSION_COLUMNS = [
-  ["Principal", (session) => fingerprint(session.principal)],
+  ["Principal", (session) => fingerprint(session.site ? `peer:${session.site}` : session.principal)],
   ["Protocol", (session) => protocolName(session.protocol)],
   ["Listener", (session) => session.listener],
   ["Address", (session) => code(session.address)],

@@ -6,12 +6,14 @@ use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::access::auth::ClientSelector;
+use weida_engine::config::NamedPeer;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
@@ -25,7 +27,7 @@ const MAX_REASON_BYTES: usize = 256;
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct ClientQuery {
-    /// A principal as in ACL rules, `address:IP`, `address:IP/BITS` or `client-id:ID`.
+    /// A principal as in ACL rules, `peer:NAME`, `address:IP`, `address:IP/BITS` or `client-id:ID`.
     clients: String,
 }
 
@@ -33,7 +35,7 @@ pub(crate) struct ClientQuery {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewBan {
-    /// A principal as in ACL rules, `address:IP`, `address:IP/BITS` or `client-id:ID`.
+    /// A principal as in ACL rules, `peer:NAME`, `address:IP`, `address:IP/BITS` or `client-id:ID`.
     clients: String,
     /// How long the ban lasts, such as `1h`. Without it, the ban lasts until it is removed.
     duration: Option<String>,
@@ -54,7 +56,8 @@ pub(in crate::admin) async fn list(
     State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Result<Json<Page<BanInfo>>, Problem> {
-    let bans = loaded(&state)?.list();
+    let mut bans = loaded(&state)?.list();
+    add_site_names(&state, &mut bans);
     Ok(Json(paging.page(bans, |ban| ban.clients.clone())))
 }
 
@@ -68,7 +71,7 @@ pub(in crate::admin) async fn add(
     body: Result<Json<NewBan>, JsonRejection>,
 ) -> Result<Json<BanInfo>, Problem> {
     let Json(ban) = body.map_err(|error| Problem::malformed(error.body_text()))?;
-    let clients = parse(&ban.clients)?;
+    let selectors = parse(&state, &ban.clients)?;
     let duration = ban.duration.as_deref().map(humantime::parse_duration);
     let duration = (duration.transpose())
         .map_err(|error| Problem::malformed(format!("invalid duration: {error}")))?;
@@ -81,7 +84,16 @@ pub(in crate::admin) async fn add(
     // This comes first, because the operator may disconnect while the ban is being saved.
     info!(code = "ADM006", clients = ?ban.clients, by = %caller, "operator added a ban");
     caller.audit(&state, "ban", details);
-    Ok(Json(bans.add(clients, duration, ban.reason).await?))
+    // Each ban is active before it is saved, so a failing store leaves no key of a site unbanned.
+    let adding = selectors
+        .into_iter()
+        .map(|clients| bans.add(clients, duration, ban.reason.clone()));
+    let mut added = join_all(adding)
+        .await
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
+    add_site_names(&state, &mut added);
+    Ok(Json(added.swap_remove(0)))
 }
 
 /// Removes a ban.
@@ -93,14 +105,19 @@ pub(in crate::admin) async fn remove(
     Extension(caller): Extension<Caller>,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<BanInfo>, Problem> {
-    let selector = parse(&clients)?;
+    let selectors = parse(&state, &clients)?;
     let bans = loaded(&state)?;
-    let name = selector.to_string();
-    if bans.list().iter().any(|ban| ban.clients == name) {
+    let names = Vec::from_iter(selectors.iter().map(ToString::to_string));
+    if bans.list().iter().any(|ban| names.contains(&ban.clients)) {
         info!(code = "ADM006", ?clients, by = %caller, "operator removed a ban");
         caller.audit(&state, "unban", json!({ "clients": clients }));
     }
-    let removed = bans.remove(&selector).await?.map(Json);
+    let mut removed = Vec::new();
+    for selector in &selectors {
+        removed.extend(bans.remove(selector).await?);
+    }
+    add_site_names(&state, &mut removed);
+    let removed = removed.pop().map(Json);
     removed.ok_or_else(|| Problem::unknown("ban", &clients))
 }
 
@@ -113,9 +130,10 @@ pub(in crate::admin) async fn disconnect(
     Extension(caller): Extension<Caller>,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<Disconnected>, Problem> {
-    let selector = parse(&clients)?;
+    let selectors = parse(&state, &clients)?;
     let work = spawn_blocking(move || {
-        let disconnected = state.bans().security().disconnect(&selector);
+        let disconnect = |selector| state.bans().security().disconnect(selector);
+        let disconnected: usize = selectors.iter().map(disconnect).sum();
         let details = json!({ "clients": clients, "disconnected": disconnected });
         caller.audit(&state, "disconnect", details);
         disconnected
@@ -124,9 +142,38 @@ pub(in crate::admin) async fn disconnect(
     Ok(Json(Disconnected { disconnected }))
 }
 
-fn parse(clients: &str) -> Result<ClientSelector, Problem> {
-    let parsed = clients.parse();
-    parsed.map_err(|error| Problem::malformed(format!("invalid clients: {error}")))
+/// Returns at least one selector. A site's name stands for its current keys, so that a ban outlasts
+/// the entry, and does not apply to the hardware that replaces a stolen site.
+fn parse(state: &GatewayState, clients: &str) -> Result<Vec<ClientSelector>, Problem> {
+    let error = match clients.parse::<ClientSelector>() {
+        Ok(selector) => return Ok(vec![selector]),
+        Err(error) => error,
+    };
+    let name = match clients.split_once(':') {
+        Some(("peer" | "site", name)) => name,
+        Some(_) | None => clients,
+    };
+    let config = state.config();
+    let peers = config.iter().flat_map(|config| &config.settings.peers);
+    let keys = peers
+        .filter(|peer| *peer.name == *name)
+        .flat_map(NamedPeer::keys);
+    let selectors = Vec::from_iter(keys.filter_map(|key| format!("peer:{key}").parse().ok()));
+    if selectors.is_empty() {
+        let detail = format!("invalid clients: {error}, or the name of a site");
+        return Err(Problem::malformed(detail));
+    }
+    Ok(selectors)
+}
+
+fn add_site_names(state: &GatewayState, bans: &mut [BanInfo]) {
+    let sites = state
+        .config()
+        .map(|config| config.peer_names())
+        .unwrap_or_default();
+    for ban in bans {
+        ban.site = sites.get(&ban.clients).cloned();
+    }
 }
 
 /// Returns the bans once they have been read from the store.

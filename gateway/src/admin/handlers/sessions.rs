@@ -24,8 +24,8 @@ pub(crate) struct SessionQuery {
     listener: Option<String>,
     /// Returns only sessions with this client ID.
     unproved_id: Option<String>,
-    /// Returns only sessions whose client ID, principal, listener or address contains this text,
-    /// ignoring case.
+    /// Returns only sessions whose client ID, principal, site, listener or address contains this
+    /// text, ignoring case.
     search: Option<String>,
 }
 
@@ -49,7 +49,10 @@ pub(in crate::admin) async fn list(
     if let Some(text) = query.search.as_deref().map(str::to_lowercase) {
         sessions.retain(|session| {
             let fields = [&session.unproved_id, &session.principal].into_iter();
-            let mut fields = fields.chain(&session.listener).chain(&session.address);
+            let mut fields = fields
+                .chain(&session.site)
+                .chain(&session.listener)
+                .chain(&session.address);
             fields.any(|field| field.to_lowercase().contains(&text))
         });
     }
