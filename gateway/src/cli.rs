@@ -30,6 +30,7 @@ mod run;
 mod screen;
 mod serving;
 mod sessions;
+mod sites;
 mod spool;
 mod status;
 mod store;
@@ -143,6 +144,8 @@ enum Command {
     Store(store::Arguments),
     /// List or end the client sessions of a running gateway.
     Sessions(sessions::Arguments),
+    /// List the sites of a hub and the unknown keys that have called, or add or remove a site.
+    Sites(sites::Arguments),
     /// List, add or remove the bans of a running gateway.
     Bans(bans::Arguments),
     /// Show a gateway's role in its cluster, or move a store into the cluster.
@@ -189,6 +192,7 @@ pub fn main() -> ExitCode {
         Command::Store(store) => store_dispatch::run(&global, &store),
         Command::Queues(queues) => queues::run(&global, &queues),
         Command::Spool(spool) => spool::run(&global, &spool),
+        Command::Sites(sites) => sites::run(&global, &sites),
         Command::Bans(bans) => bans::run(&global, &bans),
         #[cfg(feature = "cluster")]
         Command::Cluster(cluster) => cluster_command::run(&global, &cluster),

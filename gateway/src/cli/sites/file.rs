@@ -1,0 +1,88 @@
+//! The file in `conf.d` that holds the sites of `sites add`.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+use weida_engine::config::NamedPeer;
+
+const NAME: &str = "added-sites.toml";
+const HEADER: &str = "# `weida-gateway sites` rewrites this file, and does not keep comments.\n\n";
+
+/// The file, locked against other `sites` commands. It need not exist.
+pub(super) struct SitesFile {
+    folder: PathBuf,
+    _lock: Option<File>,
+}
+
+impl SitesFile {
+    /// Locks the file that belongs to the configuration in `main_file`.
+    pub(super) fn lock(main_file: &Path) -> Self {
+        // Loading reports a missing main file, and some file systems have no locks.
+        let lock = File::open(main_file).and_then(|file| file.lock().map(|()| file));
+        Self {
+            folder: main_file.with_file_name("conf.d"),
+            _lock: lock.ok(),
+        }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.folder.join(NAME)
+    }
+
+    /// Replaces the entry `old` with `new`. Fails if another file has `old`.
+    pub(super) fn replace(
+        &self,
+        old: Option<&NamedPeer>,
+        new: Option<&NamedPeer>,
+    ) -> io::Result<()> {
+        let text = match fs::read_to_string(self.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            read => read?,
+        };
+        let mut document: Table = text.parse().map_err(io::Error::other)?;
+        let mut peers = match document.remove("peer") {
+            Some(Value::Array(peers)) => peers,
+            Some(_) | None => Vec::new(),
+        };
+        if let Some(old) = old {
+            let is_old = |peer: &Value| peer.get("name").and_then(Value::as_str) == Some(&old.name);
+            let index = peers.iter().position(is_old);
+            peers.remove(index.ok_or_else(|| io::Error::other("the site is in another file"))?);
+        }
+        if !peers.is_empty() {
+            document.insert("peer".to_owned(), peers.into());
+        }
+        let added = new.map(entry).unwrap_or_default();
+        self.write(&format!("{HEADER}{document}\n{added}"))
+    }
+
+    /// Replaces the file atomically. The gateway may run as another user, and keys are public.
+    fn write(&self, text: &str) -> io::Result<()> {
+        if !self.folder.exists() {
+            fs::create_dir(&self.folder)?;
+            fs::set_permissions(&self.folder, Permissions::from_mode(0o755))?;
+        }
+        let mut file = tempfile::NamedTempFile::new_in(&self.folder)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file()
+            .set_permissions(Permissions::from_mode(0o644))?;
+        file.as_file().sync_all()?;
+        file.persist(self.path())?;
+        File::open(&self.folder)?.sync_all()
+    }
+}
+
+/// Formats a `[[peer]]` table. Valid names need no escapes.
+pub(super) fn entry(peer: &NamedPeer) -> String {
+    let NamedPeer {
+        name, key, groups, ..
+    } = peer;
+    let keys = match peer.second_key {
+        Some(second) => format!(r#"["{key}", "{second}"]"#),
+        None => format!(r#""{key}""#),
+    };
+    format!("[[peer]]\nname = {name:?}\nkey = {keys}\ngroups = {groups:?}\n")
+}
