@@ -61,7 +61,7 @@ to = { weida = 'HUB/up' }
 overflow = 'spill'
 [[route]]
 name = 'down'
-from = { weida = 'HUB/down/s7', pattern = 'queue' }
+from = { weida = 'HUB/down/{peer}', pattern = 'queue', topic = 'cmd.#' }
 to = { listener = 'mqtt' }
 ";
 
@@ -72,8 +72,12 @@ async fn run(config: &str) -> Gateway {
 }
 
 pub(crate) async fn start_hub() -> (Gateway, SocketAddr) {
+    start_hub_with("").await
+}
+
+pub(crate) async fn start_hub_with(more: &str) -> (Gateway, SocketAddr) {
     let address = free_address();
-    let config = [BROKER, HUB]
+    let config = [BROKER, HUB, more]
         .concat()
         .replace("ADDRESS", &address.to_string());
     (run(&config).await, address)
@@ -81,7 +85,11 @@ pub(crate) async fn start_hub() -> (Gateway, SocketAddr) {
 
 pub(crate) async fn start_site(hub: &Gateway, address: SocketAddr, more: &str) -> Gateway {
     let url = format!("weida://{}@{address}", hub.fingerprint);
-    run(&[BROKER, SITE, more].concat().replace("HUB", &url)).await
+    start_site_at(&url, more).await
+}
+
+pub(crate) async fn start_site_at(url: &str, more: &str) -> Gateway {
+    run(&[BROKER, SITE, more].concat().replace("HUB", url)).await
 }
 
 pub(crate) async fn enroll(hub: &Gateway, site: &Gateway) {

@@ -1,11 +1,29 @@
-//! Enrollment of sites at a hub, and their queues.
+//! Enrollment of sites at a hub, their queues and health, and what each end may do at the other.
 
-use weida_testkit::TIMEOUT;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use weida::{ClientTrust, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta};
 use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
+use weida_testkit::{TIMEOUT, TcpRelay, free_address, wait_until};
 
 use crate::common::sites::{
-    enroll, expect_both_directions, expect_status, send, start_hub, start_site, subscriber,
+    enroll, expect_both_directions, expect_status, send, start_hub, start_hub_with, start_site,
+    start_site_at, subscriber,
 };
+
+/// Skips the events on `topic` until one contains `text`.
+async fn expect_event(events: &mut Client, topic: &str, text: &str) {
+    while !events.acknowledge_next(topic).await.contains(text) {}
+}
+
+async fn read_past(stream: &mut (impl AsyncRead + Unpin), end: &[u8]) -> String {
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(end) {
+        bytes.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn site_keeps_its_messages_while_its_key_has_no_entry() {
@@ -37,14 +55,9 @@ async fn site_keeps_its_messages_while_its_key_has_no_entry() {
             .contains(r#""online":true"#)
     );
     hub.reload_with(&site.fingerprint, &other_key).await;
-    assert!(
-        events
-            .acknowledge_next("presence/s7")
-            .await
-            .contains(r#""online":false"#)
-    );
+    expect_event(&mut events, "presence/s7", r#""online":false"#).await;
     expect_status(&site, &refusal).await;
-    expect_status(&site, "subscribe to /down/s7").await;
+    expect_status(&site, "subscribe to /down/{peer}").await;
     send(&site, "plant/early", "2").await;
     hub.reload_with(&other_key, &site.fingerprint).await;
     assert_eq!(readings.acknowledge_next("s7/plant/early").await, "2");
@@ -119,7 +132,7 @@ async fn queue_of_a_renamed_site_moves_as_the_alarm_says() {
     hub.stdout_of("spool move queue:/down/absent --to /down/s7");
     assert_eq!(commands.acknowledge_next("cmd").await, "open");
     assert_eq!(commands.acknowledge_next("cmd").await, "close");
-    weida_testkit::wait_until(|| hub.stdout_of("spool list").is_empty()).await;
+    wait_until(|| hub.stdout_of("spool list").is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,4 +179,195 @@ async fn new_site_gets_its_retained_commands_and_no_other_site_a_second_copy() {
     send(&hub, "commands/absent", "open").await;
     hub.wait_for_page("/api/v1/sites", r#""hub_backlog":2"#, TIMEOUT)
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sites_with_one_file_are_added_given_a_new_key_banned_and_removed() {
+    let (hub, address) = start_hub().await;
+    let mut old = start_site(&hub, address, "").await;
+    let new = start_site(&hub, address, "").await;
+    wait_until(|| hub.stdout_of("sites").contains(&old.fingerprint)).await;
+    hub.stdout_of(&format!("sites add s7 {}", old.fingerprint));
+    expect_both_directions(&hub, &old).await;
+    assert!(hub.stdout_of("sessions").contains("peer:s7"));
+    let mut twice = hub.command(&format!("sites add s8 {}", old.fingerprint));
+    assert!(!twice.output().unwrap().status.success());
+
+    old.stop().await;
+    hub.stdout_of(&format!("sites add s7 {}", new.fingerprint));
+    expect_both_directions(&hub, &new).await;
+    hub.stdout_of("bans add peer:s7");
+    assert_eq!(hub.stdout_of("bans").matches("peer:s7").count(), 2);
+    expect_status(&new, "banned").await;
+    hub.stdout_of("bans remove peer:s7");
+    assert!(!hub.stdout_of("bans").contains("peer:"));
+
+    hub.stdout_of(&format!("sites remove s7 {}", old.fingerprint));
+    let added = std::fs::read_to_string(hub.path("conf.d/added-sites.toml")).unwrap();
+    assert!(added.contains(&new.fingerprint) && !added.contains(&old.fingerprint));
+    hub.stdout_of("sites remove s7");
+    wait_until(|| !hub.stdout_of("sites").contains("s7")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_that_cannot_be_edited_is_printed() {
+    let (hub, _) = start_hub().await;
+    let key = format!("sha256:{}", "ab".repeat(32));
+    // Not even root can create this folder.
+    std::os::unix::fs::symlink("missing", hub.path("conf.d")).unwrap();
+    for name in ["new", "absent"] {
+        let output = hub
+            .command(&format!("sites add {name} {key}"))
+            .output()
+            .unwrap();
+        let entry = String::from_utf8(output.stdout).unwrap();
+        assert!(!output.status.success());
+        assert!(
+            entry.starts_with("[[peer]]") && entry.contains(&key),
+            "{entry}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renamed_site_follows_its_name() {
+    let (hub, address) = start_hub().await;
+    let site = start_site(&hub, address, "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    let mut commands = subscriber(&site, "cmd").await;
+    hub.reload_with("'s7'", "'s8'").await;
+    send(&hub, "commands/s8", "close").await;
+    expect_event(&mut commands, "cmd", "close").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hub_sees_the_alarms_of_a_site_and_the_site_whether_the_hub_is_reachable() {
+    let (mut hub, address) = start_hub().await;
+    let route = "[[route]]\nname = 'hub'\nfrom.weida = '$sites'\nto.listener = 'mqtt'\n# VALID";
+    let site = start_site(&hub, address, route).await;
+    enroll(&hub, &site).await;
+    let mut events = subscriber(&hub, "presence/s7").await;
+    let hash = site.get("status").await["config_hash"].to_string();
+    expect_event(&mut events, "presence/s7", &hash).await;
+
+    site.edit("# VALID", "invalid = 1");
+    site.command("reload").output().unwrap();
+    expect_event(&mut events, "presence/s7", "reload_rejected").await;
+    wait_until(|| hub.stdout_of("sites").contains("reload_rejected")).await;
+    hub.wait_for_page("/metrics", r#"site_healthy{site="s7"} 0"#, TIMEOUT)
+        .await;
+    assert_eq!(hub.page("/metrics").await.matches("site_info{").count(), 1);
+
+    let topic = format!("hub/{address}");
+    let mut reachable = subscriber(&site, &topic).await;
+    expect_event(&mut reachable, &topic, r#""online":true"#).await;
+    hub.stop().await;
+    expect_event(&mut reachable, &topic, r#""online":false"#).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn region_that_lists_the_key_of_its_hub_relays_for_its_sites() {
+    let (cloud, cloud_address) = start_hub().await;
+    let trust = format!("[identity]\ntrust = ['{}']", cloud.fingerprint);
+    let (region, address) = start_hub_with(&trust).await;
+    let relay = format!("weida = 'weida://{cloud_address}/up', topic = '{{peer}}.{{topic}}'");
+    region.edit("listener = 'mqtt', topic = '{peer}/{topic}'", &relay);
+    let site = start_site(&region, address, "").await;
+    enroll(&region, &site).await;
+    cloud.stdout_of(&format!("sites add north {}", region.fingerprint));
+    let mut readings = subscriber(&cloud, "north/#").await;
+    send(&site, "plant/temp", "21").await;
+    assert_eq!(readings.acknowledge_next("north/s7/plant/temp").await, "21");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_skips_unknown_frames_and_refuses_a_command_outside_its_filter() {
+    const ACCEPT: &[u8] = b"\x0c";
+    const UNKNOWN: &[u8] = b"\x7f\x02hi";
+    const OUTSIDE: &[u8] = b"\0\0\0\0\x06\0\x03plc1";
+    const INSIDE: &[u8] = b"\0\0\0\0\x06\0\x03cmd2";
+    const FIRST_IS_REFUSED: &[u8] = b"\x06\0\x01\x41";
+
+    let config = RuntimeConfig {
+        private_capability: Some(0x7767_0002),
+        ..RuntimeConfig::default()
+    };
+    let hub = Runtime::new(config).unwrap().listener();
+    let streams = hub.replier("/.link").unwrap();
+    let identity = Identity::generate().unwrap();
+    let address = free_address();
+    let url = format!("weida://{}@{address}", identity.fingerprint().unwrap());
+    let tls = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
+    let _binding = hub.bind_quic(address, tls).await.unwrap();
+    let site = start_site_at(&url, "").await;
+    let mut everything = subscriber(&site, "#").await;
+
+    let exchange = async {
+        let (request, mut body) = loop {
+            let mut request = streams.accept().await.unwrap();
+            let mut body = request.take_body();
+            let opening = body.read_chunk(1024).await.unwrap().unwrap();
+            if String::from_utf8_lossy(&opening).contains("/down") {
+                break (request, body);
+            }
+        };
+        let mut block = [UNKNOWN, ACCEPT, OUTSIDE, UNKNOWN, INSIDE].concat();
+        block.insert(0, u8::try_from(2 * block.len()).unwrap());
+        let mut reply = request.reply(TransferMeta::default()).await.unwrap();
+        reply.write_chunk(block).await.unwrap();
+        assert_eq!(everything.acknowledge_next("cmd").await, "2");
+        read_past(&mut body, FIRST_IS_REFUSED).await;
+    };
+    timeout(TIMEOUT, exchange).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_that_confines_a_site_removes_its_reply_address() {
+    let (hub, address) = start_hub().await;
+    hub.edit("publish = ['/up']", "publish = ['/up', '/open']");
+    hub.edit(
+        "# MORE",
+        "[[route]]\nname = 'open'\nfrom.weida = '/open'\nto.listener = 'mqtt'\n# MORE",
+    );
+    let routes = ["up", "open"].map(|path| {
+        format!(
+            "[[route]]\nname = 'to-{path}'\nfrom = {{ listener = 'mqtt', topic = '{path}' }}
+             to.weida = 'HUB/{path}'\nheaders.set.reply-to = 'commands/absent'\n"
+        )
+    });
+    let site = start_site(&hub, address, &routes.concat()).await;
+    enroll(&hub, &site).await;
+    // Only MQTT 5 has a reply address.
+    let mut consumer = TcpStream::connect(hub.mqtt_address()).await.unwrap();
+    let connect = packet(0x10, b"\0\x04MQTT\x05\x02\0\0\0\0\x01c");
+    let subscribe = packet(0x82, b"\0\x01\0\0\x01#\0");
+    consumer
+        .write_all(&[connect, subscribe].concat())
+        .await
+        .unwrap();
+    read_past(&mut consumer, b"\x90\x04\0\x01").await;
+    for (path, has_address) in [("up", false), ("open", true)] {
+        send(&site, path, "END").await;
+        let received = read_past(&mut consumer, b"END").await;
+        assert_eq!(received.contains("commands/absent"), has_address, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_uses_tcp_where_another_server_has_the_udp_port() {
+    let (hub, address) = start_hub().await;
+    let other = Runtime::new(RuntimeConfig::default()).unwrap().listener();
+    let (relay, _binding) = loop {
+        let relay = TcpRelay::start(address, 1).await.unwrap();
+        if let Ok(binding) = other
+            .bind_quic(relay.addr(), Identity::generate().unwrap())
+            .await
+        {
+            break (relay, binding);
+        }
+    };
+    let site = start_site(&hub, relay.addr(), "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
 }

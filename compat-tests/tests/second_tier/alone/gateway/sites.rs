@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufStream, copy_bidirectional};
-use tokio::net::{TcpListener, TcpStream};
-use weida_testkit::raw_mqtt::{Client, puback, publish};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
 use weida_testkit::{TIMEOUT, TcpRelay, UdpRelay};
 
 use crate::common::sites::{
@@ -152,4 +152,40 @@ async fn two_running_sites_with_one_key_raise_an_alarm() {
     let _clone = start_site(&hub, address, &identity).await;
     expect_status(&hub, "site_key_shared").await;
     assert!(hub.has_alarm("site_key_shared", "s7").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_uses_tcp_where_a_firewall_drops_udp_after_the_handshake() {
+    let (hub, address) = start_hub().await;
+    let (relay, socket) = loop {
+        let relay = TcpRelay::start(address, 1).await.unwrap();
+        if let Ok(socket) = UdpSocket::bind(relay.addr()).await {
+            break (relay, socket);
+        }
+    };
+    let mut firewall = tokio::task::JoinSet::new();
+    firewall.spawn(async move {
+        let mut packet = [0; 1500];
+        let mut since_handshake = 0;
+        let (_, site) = socket.peek_from(&mut packet).await.unwrap();
+        while let Ok((length, from)) = socket.recv_from(&mut packet).await {
+            since_handshake = if packet[0] & 0x80 == 0 {
+                since_handshake + 1
+            } else {
+                0
+            };
+            if since_handshake < 30 {
+                let to = if from == site { address } else { site };
+                socket.send_to(&packet[..length], to).await.unwrap();
+            }
+        }
+    });
+    let route = "[[route]]\nname = 'pictures'\nfrom = { listener = 'mqtt', topic = 'picture' }
+                 to = { weida = 'HUB/up', compress = false }";
+    let site = start_site(&hub, relay.addr(), route).await;
+    enroll(&hub, &site).await;
+    let mut camera = Client::connect(site.mqtt_port, "camera").await;
+    let picture = [encode_string("picture"), vec![0, 1], vec![7; 200_000]];
+    camera.send(&packet(0x32, &picture.concat())).await;
+    expect_status(&site, r#""transport":"tcp""#).await;
 }
