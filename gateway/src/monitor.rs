@@ -18,6 +18,7 @@ mod retirement;
 mod route_metrics;
 mod samples;
 mod sessions;
+mod site_health;
 mod store_full;
 mod unmatched;
 
@@ -96,6 +97,7 @@ pub struct GatewayState {
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
     requests: RequestMetrics,
     reloads: ReloadStatus,
+    config_hash: site_health::ConfigHash,
     bans: BanList,
     pub(crate) membership: OnceLock<Box<dyn Membership>>,
     commands: CommandQueue,
@@ -128,6 +130,7 @@ impl GatewayState {
             next_key: OnceLock::new(),
             requests: RequestMetrics::new(&metrics),
             reloads: ReloadStatus::new(&metrics),
+            config_hash: site_health::ConfigHash::default(),
             bans: BanList::default(),
             membership: OnceLock::new(),
             commands: CommandQueue::default(),
@@ -380,6 +383,7 @@ impl GatewayState {
     /// Updates the rates and alarms. The event loop calls this once a second.
     pub fn sample(&self, now: Instant) {
         self.monitor.sample(self, now);
+        self.sample_health();
     }
 
     /// Returns whether the event loop has ticked recently.

@@ -391,26 +391,48 @@ fn pause_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     alarms
 }
 
-/// Returns an alarm for each site that is gone, or one for all of them if they are many.
+/// Returns the alarms of the sites that are gone or unhealthy.
 fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
+    let mut offline = Vec::new();
+    let mut unhealthy = Vec::new();
+    for site in sites {
+        if site.gone {
+            offline.push(alarm(
+                "site_offline",
+                &site.name,
+                "the site is offline".to_owned(),
+            ));
+        } else if site.unhealthy {
+            let worst = site
+                .health
+                .as_ref()
+                .and_then(|health| health.alarms.first());
+            let message = match worst {
+                Some(worst) => format!(
+                    "the site reports {} for {}: {}",
+                    worst.code, worst.subject, worst.message
+                ),
+                None => "the site reports that it is unhealthy".to_owned(),
+            };
+            unhealthy.push(alarm("site_unhealthy", &site.name, message));
+        }
+    }
+    let mut alarms = merge_sites(offline, "offline", sites.len());
+    alarms.extend(merge_sites(unhealthy, "unhealthy", sites.len()));
+    alarms
+}
+
+/// Replaces the alarms of many sites, which are in the same `state`, with one.
+fn merge_sites(alarms: Vec<Alarm>, state: &str, total: usize) -> Vec<Alarm> {
     const MAX_NAMED: usize = 5;
 
-    let gone: Vec<&str> = sites
-        .iter()
-        .filter(|site| site.gone)
-        .map(|site| site.name.as_str())
-        .collect();
-    if gone.len() <= MAX_NAMED {
-        let offline = |name| alarm("site_offline", name, "the site is offline".to_owned());
-        return gone.into_iter().map(offline).collect();
+    let count = alarms.len();
+    if count <= MAX_NAMED {
+        return alarms;
     }
-    let message = format!(
-        "{} of {} sites are offline, among them {}",
-        gone.len(),
-        sites.len(),
-        gone[..MAX_NAMED].join(", ")
-    );
-    vec![alarm("site_offline", "sites", message)]
+    let names = Vec::from_iter(alarms[..MAX_NAMED].iter().map(|alarm| &*alarm.subject)).join(", ");
+    let message = format!("{count} of {total} sites are {state}, among them {names}");
+    vec![alarm(&alarms[0].code, "sites", message)]
 }
 
 /// Returns the alarms of the process as a whole.
@@ -482,6 +504,21 @@ mod tests {
 
     use super::*;
     use crate::monitor::active_config::ActiveConfig;
+
+    #[test]
+    fn unhealthy_sites_are_named_and_many_share_one_alarm() {
+        let sites = Vec::from_iter((0..7).map(|number| SiteInfo {
+            name: format!("s{number}"),
+            unhealthy: number > 0,
+            ..SiteInfo::default()
+        }));
+        for (count, subject) in [(2, "s1"), (7, "sites")] {
+            let alarms = site_alarms(&sites[..count]);
+            assert_eq!(alarms.len(), 1);
+            assert_eq!(alarms[0].code, "site_unhealthy");
+            assert_eq!(alarms[0].subject, subject);
+        }
+    }
 
     #[test]
     fn an_expiring_certificate_raises_an_alarm_at_each_stage() {

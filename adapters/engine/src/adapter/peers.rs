@@ -68,7 +68,7 @@ pub struct SiteInfo {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SiteHealth {
-    /// Whether it has no alarm, apart from those about the health of its own sites.
+    /// Whether it has no alarm above `info`, apart from those about the health of its own sites.
     pub healthy: bool,
     /// The `state` of its status.
     pub state: String,

@@ -430,6 +430,20 @@ export function queues() {
   );
 }
 
+function siteHealth({ health }) {
+  if (!health) return null;
+  const { alarms, alarm_count: total, dead_letters: dead } = health;
+  return [
+    stateLabel(health.healthy ? "flowing" : "broken", health.state),
+    dead > 0 && h("div", {}, `Dead letters: ${count(dead)}`),
+    ...alarms.map((alarm) => h("div", {}, visible(`${alarm.subject}: ${alarm.message}`))),
+    total > alarms.length && h("div", {}, `and ${count(total - alarms.length)} more`),
+  ];
+}
+
+const siteVersion = ({ health }) =>
+  health && [health.version, h("div", { title: "Configuration hash" }, code(health.config_hash))];
+
 function siteState(site) {
   if (site.online) return stateLabel("flowing", `online (${site.transport.toUpperCase()})`);
   if (site.last_seen_seconds === null) return stateLabel("idle", "never seen");
@@ -447,11 +461,13 @@ export function sites() {
         "Sites",
         items("sites")
           ?.filter(matches)
-          .toSorted((a, b) => b.gone - a.gone || a.online - b.online),
+          .toSorted((a, b) => b.gone - a.gone || b.unhealthy - a.unhealthy || a.online - b.online),
         (site) => site.key,
         [
           ["Site", (site) => (site.name === site.key ? fingerprint(site.key) : site.name)],
           ["State", siteState],
+          ["Health", siteHealth, "text"],
+          ["Version", siteVersion],
           ["Groups", (site) => site.groups.join(", "), "text"],
           ["Last seen", lastSeen, "number"],
           ["Round trip", (site) => time(site.rtt_seconds), "number"],

@@ -78,7 +78,7 @@ pub(crate) struct Status {
     site_count: usize,
     /// The number of sites that are online.
     sites_online: usize,
-    /// Up to 20 sites, those that are offline first. `/api/v1/sites` lists all.
+    /// Up to 20 sites, those that are offline or unhealthy first. `/api/v1/sites` lists all.
     sites: Vec<SiteInfo>,
     /// The gateways to which this one is connected.
     hubs: Vec<HubInfo>,
@@ -91,7 +91,7 @@ impl Status {
         let now = Instant::now();
         let links = state.peers().links();
         let mut sites: Vec<&SiteInfo> = links.sites.iter().collect();
-        sites.sort_by_key(|site| (!site.gone, site.online));
+        sites.sort_by_key(|site| (!site.gone, !site.unhealthy, site.online));
         let alarms = state.alarms();
         let mut recent_alarms = state.monitor().recent_alarms();
         recent_alarms.sort_by(|a, b| b.since.cmp(&a.since));

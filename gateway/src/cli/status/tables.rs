@@ -17,6 +17,14 @@ pub(in crate::cli) const ROUTE_HEADER: [&str; 7] = [
 ];
 const CONNECTION_HEADER: [&str; 4] = ["CONNECTION", "STATE", "KIND", "ADDRESS"];
 const SITE_HEADER: [&str; 5] = ["SITE", "STATE", "LINK", "BACKLOG THERE", "BACKLOG HERE"];
+const HEALTH_HEADER: [&str; 6] = [
+    "REPORT OF",
+    "STATE",
+    "VERSION",
+    "CONFIG",
+    "ALARMS",
+    "DEAD LETTERS",
+];
 
 /// Returns the tables that have rows.
 pub(super) fn all(screen: Screen, status: &Value) -> Vec<String> {
@@ -29,6 +37,7 @@ pub(super) fn all(screen: Screen, status: &Value) -> Vec<String> {
         table(screen, ROUTE_HEADER, items("routes").map(route_row)),
         table(screen, CONNECTION_HEADER, connections),
         table(screen, SITE_HEADER, items("sites").map(site_row)),
+        table(screen, HEALTH_HEADER, items("sites").filter_map(health_row)),
     ];
     tables.into_iter().flatten().collect()
 }
@@ -137,4 +146,16 @@ fn site_row(site: &Value) -> [String; 5] {
         there.unwrap_or_default(),
         site["hub_backlog"].to_string(),
     ]
+}
+
+fn health_row(site: &Value) -> Option<[String; 6]> {
+    let health = &site["health"];
+    Some([
+        sanitize(&site["name"]),
+        sanitize(health.get("state")?),
+        sanitize(&health["version"]),
+        sanitize(&health["config_hash"]),
+        health["alarm_count"].to_string(),
+        health["dead_letters"].to_string(),
+    ])
 }

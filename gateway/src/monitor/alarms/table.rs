@@ -216,6 +216,11 @@ const TABLE: &[AlarmKind] = &[
          `[[peer]]` entry.",
     ),
     warning(
+        "site_unhealthy",
+        "A site reports an alarm above `info`. More than five sites share one alarm.",
+        "List the site's alarms with `weida-gateway sites`, and remove their causes at the site.",
+    ),
+    warning(
         "subscriber_queue_full",
         "A subscriber has missed messages because its queue was full.",
         "Make the subscriber read faster or subscribe to less. If it is gone for good, delete its \
