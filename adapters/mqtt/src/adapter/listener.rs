@@ -3,6 +3,7 @@
 mod validate;
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use tracing::{error, warn};
 use weida_engine::access::acl::StoredPublish;
