@@ -3,6 +3,7 @@
 //! A function that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 mod admin_client;
+mod backup;
 mod bans;
 mod bridge;
 mod check;
@@ -15,6 +16,7 @@ mod draft;
 mod exit;
 mod http;
 mod identity;
+mod idle;
 mod import;
 mod init;
 mod man;
@@ -156,6 +158,8 @@ enum Command {
     /// Make a running gateway leave its work to others and deliver what it holds, before you remove
     /// it.
     Retire(retire::Arguments),
+    /// Wait for SIGTERM, to keep a container running while you restore or repair its store.
+    Idle,
     /// Print a shell completion script.
     Completions(Completions),
     /// Write man pages to a directory.
@@ -199,6 +203,7 @@ pub fn main() -> ExitCode {
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
         Command::Retire(retire) => retire::run(&global, &retire),
+        Command::Idle => Ok(idle::run()),
         Command::Man(man) => Ok(man::run(&man)),
         Command::Completions(Completions { shell }) => Ok(completions(shell)),
     };

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::backup::{self, Backup};
 use super::http::Method;
 use super::run::{block_on, runtime};
 use super::screen::Screen;
@@ -13,6 +14,7 @@ use super::store::{self, fail, progress};
 use super::{Exit, GlobalArgs, terminal};
 use crate::cluster::Cluster;
 use crate::storage::log::FolderError;
+use crate::storage::log::tools::Snapshot;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -32,7 +34,7 @@ enum Command {
     },
     /// Move this gateway's store, or a backup, into the cluster. All gateways must be stopped.
     Import {
-        /// Folder that `store backup` has written. Default: the store in `data_dir`.
+        /// Folder that `store backup` has written, or `-` for stdin. Default: the store in `data_dir`.
         folder: Option<PathBuf>,
         /// Delete what the cluster has stored so far.
         #[arg(long)]
@@ -122,18 +124,32 @@ pub(super) fn run_store(
     }
 }
 
+fn back_up(cluster: &Cluster, target: &Path) -> Result<Exit, Exit> {
+    let config = &cluster.config;
+    if !backup::is_stream(target) {
+        let rows = read_store(cluster, target)?;
+        return Ok(backup::finish_folder(config, target, rows));
+    }
+    let temporary = backup::temporary_folder(config)?;
+    let folder = temporary.path().join("store");
+    read_store(cluster, &folder)?;
+    let snapshot = Snapshot::open(&folder).map_err(|error| terminal::fail(&error))?;
+    Ok(backup::write_stream(
+        config,
+        &snapshot,
+        &mut progress("copied"),
+    ))
+}
+
 /// Reads the store from the cluster's log, because a gateway's copy may be incomplete.
-fn back_up(cluster: &Cluster, folder: &Path) -> Result<Exit, Exit> {
+fn read_store(cluster: &Cluster, folder: &Path) -> Result<u64, Exit> {
     let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
     let files = folder.read_dir().into_iter().flatten();
     if files.count() > 0 {
         return Err(failed(&FolderError::NotEmpty(folder.to_owned())));
     }
     let backup = Box::pin(cluster.back_up(folder));
-    let rows =
-        block_on(runtime(&cluster.config)?, backup).map_err(|error| failed(&error.reason))?;
-    let folder = folder.display();
-    Ok(terminal::out(format!("copied {rows} records to {folder}")))
+    block_on(runtime(&cluster.config)?, backup).map_err(|error| failed(&error.reason))
 }
 
 fn describe(cluster: &Value) -> String {
@@ -162,9 +178,12 @@ fn describe(cluster: &Value) -> String {
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<Exit, Exit> {
     let cluster = load_cluster(global)?;
-    let folder = backup.unwrap_or(&cluster.settings.standalone_store);
+    let source = backup.unwrap_or(&cluster.settings.standalone_store);
+    let source = Backup::receive(&cluster.config, source)?;
+    let folder = &source.folder;
     // Any other folder would be opened as an empty store, which would replace the cluster's.
     store::open_intact(folder, &cluster.config.store.path)?;
+    source.check_key(&cluster.config);
     let name = &cluster.settings.name;
     terminal::note(format!("waiting for the store of cluster {name}"));
     let import = Box::pin(cluster.import(folder, replace, progress("copied")));

@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::time::Instant;
-use weida_store::DamageKind;
+use weida_store::{Damage, DamageKind};
 
+use super::backup::{self, Backup};
 use super::{Exit, terminal};
 use crate::config::{Config, StoreSettings};
 use crate::monitor::{BANS_KEY, merge_ban_rows};
@@ -58,14 +59,14 @@ pub(super) enum Command {
         #[arg(long, conflicts_with = "dry_run")]
         start_empty: bool,
     },
-    /// Copy the store to a new folder. The gateway may be running.
+    /// Copy the store to a new folder or to stdout. The gateway may be running.
     Backup {
-        /// Folder to create.
+        /// Folder to create, or `-` for stdout.
         folder: PathBuf,
     },
     /// Replace the store by a backup, and keep the old files. The gateway must be stopped.
     Restore {
-        /// Folder that `store backup` has written.
+        /// Folder that `store backup` has written, or `-` for stdin.
         folder: PathBuf,
     },
 }
@@ -84,13 +85,20 @@ pub(super) fn run_on(
         Command::Verify => verify(&open()?, Exit::Failed),
         Command::Repair { dry_run: true, .. } => verify(&open()?, Exit::Success),
         Command::Repair { start_empty, .. } => repair(config, *start_empty),
+        Command::Backup { folder } if backup::is_stream(folder) => {
+            let snapshot = open()?;
+            let exit = backup::write_stream(config, &snapshot, &mut progress("copied"));
+            for damage in snapshot.findings.list() {
+                terminal::note(describe(&damage));
+            }
+            Ok(exit)
+        }
         Command::Backup { folder } => {
             let snapshot = open()?;
             let rows = snapshot.back_up(folder, &mut progress("copied"));
             let rows = rows.map_err(|error| fail("cannot write the backup", folder, &error))?;
             print_findings(&snapshot.findings);
-            let folder = folder.display();
-            Ok(terminal::out(format!("copied {rows} records to {folder}")))
+            Ok(backup::finish_folder(config, folder, rows))
         }
         Command::Restore { folder } => restore(config, folder),
     }
@@ -159,7 +167,8 @@ fn repair(config: &Config, start_empty: bool) -> Result<Exit, Exit> {
 fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
     let _lock = lock(config)?;
     let folder = &config.store.path;
-    let backup = open_intact(source, folder)?;
+    let source = Backup::receive(config, source)?;
+    let backup = open_intact(&source.folder, folder)?;
     // A restore must not let a banned client back in.
     let key = BANS_KEY;
     let bans_of = |store: &Snapshot| match store.reader.get(&key).ok()? {
@@ -181,6 +190,7 @@ fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
     if current.is_none() {
         terminal::note(LOST_BANS);
     }
+    source.check_key(config);
     for clients in only_in_backup {
         terminal::out(format!("restored the ban of {clients:?}"));
     }
@@ -231,6 +241,13 @@ pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> 
     terminal::fail_with(format!("{action} at {}: {error}", path.display()))
 }
 
+fn describe(damage: &Damage) -> String {
+    format!(
+        "{}: {} (records: {})",
+        damage.file, damage.kind, damage.records
+    )
+}
+
 /// Prints the damage, and returns the number of lost records if there is any damage.
 fn print_findings(findings: &Findings) -> Option<u64> {
     let findings = findings.list();
@@ -238,10 +255,7 @@ fn print_findings(findings: &Findings) -> Option<u64> {
         return None;
     }
     for damage in &findings {
-        let file = &damage.file;
-        let kind = damage.kind;
-        let records = damage.records;
-        terminal::out(format!("{file}: {kind} (records: {records})"));
+        terminal::out(describe(damage));
     }
     let losses = findings.iter().filter(|damage| damage.kind.is_loss());
     let records = losses.map(|damage| damage.records);

@@ -12,6 +12,7 @@
 //! | `writer` | Group commit, size limits and the schedule of maintenance |
 //! | `marker` | Notices at startup that the store is gone |
 //! | `tools` | The operations of the `store` command |
+//! | `archive` | A backup as one stream |
 //! | `memory` | The engine `memory` |
 
 use std::io;
@@ -27,6 +28,7 @@ pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
 pub(crate) use marker::{mark_store, report_missing_store};
 pub use metrics::StoreMetrics;
 
+pub(crate) mod archive;
 mod disk;
 mod marker;
 mod memory;

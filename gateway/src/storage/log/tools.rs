@@ -14,7 +14,7 @@ use weida_store::{
 use super::{FolderError, create_private_dir, create_store_dir, is_state, sync_parent};
 
 /// Bytes per write while copying.
-const PAGE_BYTES: u64 = 1 << 20;
+pub(super) const PAGE_BYTES: u64 = 1 << 20;
 
 /// Receives the amount of work that is done, and the total.
 pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
@@ -83,13 +83,7 @@ impl Snapshot {
         folder: &Path,
         progress: Progress<'_>,
     ) -> Result<u64, FolderError> {
-        create_store_dir(folder)?;
-        if std::fs::read_dir(folder)?.next().is_some() {
-            return Err(FolderError::NotEmpty(folder.to_owned()));
-        }
-        let fs = Arc::new(Directory::new(folder));
-        let import = Import::begin(fs, Options::default(), || Ok(()))?;
-        self.copy(import, None, progress)
+        self.copy(begin_backup(folder)?, None, progress)
     }
 
     /// Replaces the store at `folder` by this one, with the row `kept` in place of its own. Returns
@@ -110,6 +104,20 @@ impl Snapshot {
         kept: Option<(&[u8], &[u8])>,
         progress: Progress<'_>,
     ) -> Result<u64, FolderError> {
+        let copied = self.for_each_page(progress, |page| Ok(import.put(page)?))?;
+        if kept.is_some() {
+            import.put(kept)?;
+        }
+        import.finish()?;
+        Ok(copied)
+    }
+
+    /// Passes the keys and values of the intact rows to `write`, and returns their number.
+    pub(super) fn for_each_page(
+        &self,
+        progress: Progress<'_>,
+        mut write: impl FnMut(Vec<(&[u8], &[u8])>) -> Result<(), FolderError>,
+    ) -> Result<u64, FolderError> {
         let total = self.reader.usage().rows;
         let mut start = Vec::new();
         let mut done = 0;
@@ -120,16 +128,24 @@ impl Snapshot {
             start = [&last.key[..], &[0]].concat();
             let intact = rows.iter();
             let intact = intact.filter_map(|row| Some((&*row.key, row.value.as_deref()?)));
-            import.put(intact.inspect(|_| copied += 1))?;
+            let page = Vec::from_iter(intact);
+            copied += page.len() as u64;
+            write(page)?;
             done += rows.len() as u64;
             progress(done, total);
         }
-        if kept.is_some() {
-            import.put(kept)?;
-        }
-        import.finish()?;
         Ok(copied)
     }
+}
+
+/// Begins to write a store into a new or empty folder.
+pub(super) fn begin_backup(folder: &Path) -> Result<Import, FolderError> {
+    create_store_dir(folder)?;
+    if std::fs::read_dir(folder)?.next().is_some() {
+        return Err(FolderError::NotEmpty(folder.to_owned()));
+    }
+    let fs = Arc::new(Directory::new(folder));
+    Ok(Import::begin(fs, Options::default(), || Ok(()))?)
 }
 
 /// Opens the backup at `source` for restoring it to `folder`.

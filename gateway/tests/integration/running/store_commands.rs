@@ -116,6 +116,57 @@ fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
     assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
 }
 
+/// Runs `store restore -`, and returns whether it succeeded, and its stderr.
+fn restore_stream(gateway: &BlockingGateway, archive: &[u8]) -> (bool, String) {
+    std::fs::write(gateway.path("archive"), archive).unwrap();
+    let file = std::fs::File::open(gateway.path("archive")).unwrap();
+    let output = gateway
+        .command("store restore -")
+        .stdin(file)
+        .output()
+        .unwrap();
+    (
+        output.status.success(),
+        String::from_utf8(output.stderr).unwrap(),
+    )
+}
+
+#[test]
+fn streamed_backup_is_restored_only_if_it_is_complete() {
+    let (mut gateway, _socket) = with_backlog();
+    let archive = gateway.command("store backup -").output().unwrap().stdout;
+    gateway.stop();
+    let before = store_files(&gateway);
+    for length in [0, archive.len() / 2, archive.len() - 1] {
+        let (is_ok, error) = restore_stream(&gateway, &archive[..length]);
+        assert!(!is_ok && error.contains("truncated"), "{error}");
+        assert!(store_files(&gateway) == before);
+    }
+    std::fs::remove_dir_all(gateway.path("data/store")).unwrap();
+    let (is_ok, notes) = restore_stream(&gateway, &archive);
+    assert!(is_ok && !notes.contains("warning"), "{notes}");
+    gateway.start();
+    assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
+}
+
+#[test]
+fn restore_warns_of_a_missing_or_different_key() {
+    let (mut gateway, _socket) = with_backlog();
+    let archive = gateway.command("store backup -").output().unwrap().stdout;
+    gateway.stdout_of("store backup copy");
+    gateway.stop();
+    let assert_warns = |expected: &str| {
+        let (is_ok, notes) = restore_stream(&gateway, &archive);
+        assert!(is_ok && notes.contains(expected), "{notes}");
+        let output = gateway.command("store restore copy").output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(expected));
+    };
+    std::fs::remove_dir_all(gateway.path("data")).unwrap();
+    assert_warns("identity.key is missing");
+    gateway.stdout_of("identity init");
+    assert_warns("identity.key differs");
+}
+
 /// Rewrites the version in both checkpoints. It follows the length and the checksum of their body.
 fn set_format_version(gateway: &BlockingGateway, version: u64) {
     for path in ["data/store/index-a", "data/store/index-b"] {

@@ -1,0 +1,123 @@
+//! The two forms of a backup: a folder, or an archive on stdout or stdin. Both have the fingerprint
+//! of the gateway's key, and neither has the key.
+
+use std::io::{BufWriter, IsTerminal as _, stdin, stdout};
+use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
+
+use super::{Exit, terminal};
+use crate::config::Config;
+use crate::process::identity;
+use crate::storage::log::tools::{Progress, Snapshot};
+use crate::storage::log::{archive, create_private_dir};
+
+const FINGERPRINT_FILE: &str = "fingerprint";
+
+/// Returns whether an argument names stdin or stdout instead of a folder.
+pub(super) fn is_stream(argument: &Path) -> bool {
+    argument.as_os_str() == "-"
+}
+
+/// Returns the fingerprint of the gateway's key, if that can be read.
+fn own_fingerprint(config: &Config) -> Option<String> {
+    let key = identity::load(&config.settings.identity).ok()?;
+    Some(key.fingerprint().ok()?.to_string())
+}
+
+/// Creates a temporary folder. The default is not `/tmp`, which may be read-only or in memory.
+pub(super) fn temporary_folder(config: &Config) -> Result<TempDir, Exit> {
+    let parent = std::env::var_os("TMPDIR");
+    let parent = parent.map_or_else(|| config.gateway.data_dir.clone(), PathBuf::from);
+    create_private_dir(&parent)
+        .and_then(|()| TempDir::with_prefix_in("temporary-backup-", &parent))
+        .map_err(|error| {
+            let parent = parent.display();
+            terminal::fail_with(format!("cannot create a folder in {parent}: {error}"))
+        })
+}
+
+/// Completes a backup whose `rows` have been copied to `folder`.
+pub(super) fn finish_folder(config: &Config, folder: &Path, rows: u64) -> Exit {
+    let file = folder.join(FINGERPRINT_FILE);
+    match std::fs::write(&file, own_fingerprint(config).unwrap_or_default()) {
+        Ok(()) => terminal::out(format!("copied {rows} records to {}", folder.display())),
+        Err(error) => terminal::fail_with(format!("cannot write {}: {error}", file.display())),
+    }
+}
+
+/// Writes an archive to stdout. Unlike with other output, a closed pipe is an error.
+pub(super) fn write_stream(config: &Config, snapshot: &Snapshot, progress: Progress<'_>) -> Exit {
+    if stdout().is_terminal() {
+        return terminal::usage(
+            "a terminal would damage the backup; redirect the output, and use `exec` without `-t`",
+        );
+    }
+    let fingerprint = own_fingerprint(config).unwrap_or_default();
+    match archive::pack(
+        snapshot,
+        &fingerprint,
+        BufWriter::new(stdout().lock()),
+        progress,
+    ) {
+        Ok(rows) => {
+            terminal::note(format!("copied {rows} records"));
+            Exit::Success
+        }
+        Err(error) => terminal::fail_with(format!("cannot write the backup: {error}")),
+    }
+}
+
+/// A backup to restore.
+pub(super) struct Backup {
+    pub(super) folder: PathBuf,
+    /// Empty if it is unknown.
+    fingerprint: String,
+    _temporary: Option<TempDir>,
+}
+
+impl Backup {
+    /// Takes a folder, or unpacks stdin into a temporary one.
+    pub(super) fn receive(config: &Config, argument: &Path) -> Result<Self, Exit> {
+        if !is_stream(argument) {
+            let fingerprint = std::fs::read_to_string(argument.join(FINGERPRINT_FILE));
+            return Ok(Self {
+                folder: argument.to_owned(),
+                fingerprint: fingerprint.unwrap_or_default(),
+                _temporary: None,
+            });
+        }
+        if stdin().is_terminal() {
+            return Err(terminal::usage(
+                "stdin is a terminal; redirect it from the backup, and use `exec -i` without `-t`",
+            ));
+        }
+        let temporary = temporary_folder(config)?;
+        let folder = temporary.path().join("store");
+        let fingerprint = archive::unpack(stdin().lock(), &folder).map_err(|error| {
+            terminal::fail_with(format!(
+                "cannot unpack the backup on stdin: {error}; nothing was changed"
+            ))
+        })?;
+        Ok(Self {
+            folder,
+            fingerprint,
+            _temporary: Some(temporary),
+        })
+    }
+
+    /// Warns if this gateway lacks the key of the one that wrote the backup.
+    pub(super) fn check_key(&self, config: &Config) {
+        let problem = match own_fingerprint(config) {
+            None => "is missing or unreadable",
+            Some(own) if self.fingerprint.is_empty() || own == self.fingerprint => return,
+            Some(_) => "differs from the one that the backup was made with",
+        };
+        terminal::note(format!(
+            "warning: the gateway's key in {} {problem}. With another key, weida peers do not \
+             recognize this gateway, and its sessions and consumers at brokers may stay behind. \
+             Put the original key and `gateway.id` back before you start it",
+            config.settings.identity.key_file.display()
+        ));
+    }
+}
