@@ -147,7 +147,7 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
     if let Some(chain) = &table.cert_file {
         let location = section.value("cert_file");
         check::key_pair(chain, location, &key_file, key_location, out);
-    } else if out.is_lenient()
+    } else if (out.is_lenient() || is_on_read_only_mount(&key_file))
         && let Some(problem) = key_problem(&key_file, data_dir)
     {
         report!(out, unavailable "E013" at key_location,
@@ -175,6 +175,15 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
         cert_file: table.cert_file.map(|file| file.to_path_buf()),
         trust,
     }
+}
+
+/// Returns whether the gateway must read its key from a folder in which it cannot create one, such
+/// as a mounted secret.
+fn is_on_read_only_mount(key_file: &Path) -> bool {
+    use rustix::fs::{StatVfsMountFlags, statvfs};
+    let mount = key_file.ancestors().find_map(|path| statvfs(path).ok());
+    !files::is_in_snapshot(key_file)
+        && mount.is_some_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 /// Returns why the key with which a gateway has run is unusable. An operator deletes the key in the
