@@ -38,6 +38,6 @@ USER 65532:65532
 ENV PATH=/ SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
 STOPSIGNAL SIGTERM
 EXPOSE 7443/udp 7443 1883 8883 5671 5672 5555 7480
-HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["/weida-gateway", "status", "--ready"]
+HEALTHCHECK --interval=10s --timeout=3s --start-period=60s --retries=3 CMD ["/weida-gateway", "status", "--available"]
 ENTRYPOINT ["/weida-gateway"]
 CMD ["run"]

@@ -310,6 +310,7 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
     let probes = Router::new()
         .route("/livez", get(probes::livez))
         .route("/readyz", get(probes::readyz))
+        .route("/availablez", get(probes::availablez))
         .route("/metrics", get(probes::metrics));
     let view = view_endpoints();
     let operate = operate_endpoints();

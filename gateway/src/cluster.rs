@@ -10,6 +10,7 @@
 //! | `copy` | The local copy of the store |
 //! | `gateway_id` | The ID that the active gateway uses at brokers |
 //! | `network`, `address` | Detects that another gateway's process has ended |
+//! | `role_label` | Marks the active gateway's pod in Kubernetes |
 //! | `transfer` | `store backup`, `cluster import` and `cluster recover` |
 
 mod address;
@@ -18,6 +19,7 @@ mod gateway_id;
 mod membership;
 mod network;
 mod notes;
+mod role_label;
 #[cfg(feature = "demo")]
 #[cfg(test)]
 mod testing;
@@ -40,6 +42,7 @@ use weida_engine::cluster::{LogError, LogPart, ReplicatedLog};
 use self::copy::CopyFolder;
 pub use self::membership::metrics::ALL as METRICS;
 use self::network::Transport;
+use self::role_label::{LabelStatus, RoleLabel};
 use crate::config::{ClusterConfig, Config, StoreSettings};
 use crate::process::resources::Resources;
 use crate::process::sockets::Sockets;
@@ -113,6 +116,15 @@ impl Cluster {
             checkpoints: self.saved_checkpoints(),
             ..ClusterStatus::default()
         });
+        let mut background = JoinSet::new();
+        let label_status = match RoleLabel::from_environment().map_err(fatal)? {
+            Some(label) => {
+                let status = label.status();
+                background.spawn(Box::pin(label.maintain(observed.clone())));
+                status
+            }
+            None => watch::channel(LabelStatus::default()).1,
+        };
         let addresses = address::choose(&self.config, &self.settings).await;
         let transport =
             Transport::start(self.lease, addresses, key_of(&resources)?, observed.clone());
@@ -121,7 +133,7 @@ impl Cluster {
         profile.address = Some(transport.address.clone());
         profile.lock_id = data_dir.lock_id();
         let cluster = &self.settings.name;
-        state.join_cluster(cluster, &profile.name, observed.clone());
+        state.join_cluster(cluster, &profile.name, observed.clone(), label_status);
         info!(
             code = "CLU001",
             cluster,
@@ -132,7 +144,6 @@ impl Cluster {
         let copy = CopyFolder::new(&self, state.metrics(), observed.clone());
         let (own_notes, notes) = watch::channel(serde_json::Value::Null);
         let broker = self.settings.broker.clone();
-        let mut background = JoinSet::new();
         background.spawn(notes::exchange(
             Arc::clone(state),
             broker,

@@ -21,6 +21,7 @@ use super::problem::Problem;
     paths(
         probes::livez,
         probes::readyz,
+        probes::availablez,
         probes::metrics,
         process::status,
         process::config,

@@ -25,7 +25,7 @@ pub(super) async fn count_request(
 /// Returns the path segment that names the handler.
 fn handler(path: &str) -> &str {
     let endpoint = path.strip_prefix("/api/v1/").unwrap_or_else(|| match path {
-        "/livez" | "/readyz" | "/metrics" => &path[1..],
+        "/livez" | "/readyz" | "/availablez" | "/metrics" => &path[1..],
         "/" => "dashboard",
         _ if path.starts_with("/dashboard/") => "dashboard",
         _ => "",

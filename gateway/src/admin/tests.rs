@@ -227,8 +227,10 @@ fn readyz_tracks_startup_store_memory_and_drain() {
     assert!(body.contains("not all listeners are bound"), "{body}");
     let (fake_state, _) = open_components(&state);
     assert_eq!(ready("/readyz").0, 503);
+    assert_eq!(ready("/availablez").0, 503);
     state.set_started();
     assert_eq!(ready("/readyz").0, 200);
+    assert_eq!(ready("/availablez").0, 200);
     let (code, body) = ready("/readyz?verbose");
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(code, 200);

@@ -25,6 +25,9 @@ pub(super) struct Arguments {
     /// Report readiness by exit code only: 0 ready, 8 not ready, 7 unreachable.
     #[arg(long, conflicts_with_all = ["live", "json"])]
     ready: bool,
+    /// Like `--ready`, but also succeed on a standby that has caught up.
+    #[arg(long, conflicts_with_all = ["ready", "live", "json", "watch"])]
+    available: bool,
     /// Report liveness by exit code only: 0 alive, 8 not alive, 7 unreachable.
     #[arg(long, conflicts_with = "json")]
     live: bool,
@@ -38,10 +41,19 @@ pub(super) struct Arguments {
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
-    if arguments.live || arguments.ready {
-        let path = if arguments.live { "/livez" } else { "/readyz" };
+    let probes = [
+        (arguments.live, "/livez"),
+        (arguments.ready, "/readyz"),
+        (arguments.available, "/availablez"),
+    ];
+    if let Some((_, path)) = probes.into_iter().find(|(is_chosen, _)| *is_chosen) {
         return Ok(match client.get(path) {
             Ok(HttpResponse { status: 200, .. }) => Exit::Success,
+            // Kubernetes and Docker show the output of a probe that has failed.
+            Ok(response) if response.status == 503 && arguments.available => {
+                terminal::note(sanitize(&response.body.into()));
+                Exit::NotReady
+            }
             Ok(HttpResponse { status: 503, .. }) => Exit::NotReady,
             Ok(response) => client.report_status(&response),
             Err(error) => client.report_unreachable(&error),

@@ -13,6 +13,7 @@ use weida_engine::adapter::members::GatewayRole;
 use weida_engine::metrics::DescriptorEncoder;
 
 use super::notes;
+use super::role_label::LabelStatus;
 use crate::monitor::{Alarm, ClusterView, GatewayState, Membership, alarm};
 
 /// How long the log may be unavailable, or no gateway active, before it counts as an outage.
@@ -39,6 +40,7 @@ struct Member {
     cluster: String,
     gateway: String,
     status: watch::Receiver<ClusterStatus>,
+    label: watch::Receiver<LabelStatus>,
     /// When each current outage was first sampled, by the code and the subject of its alarm.
     outages: Mutex<BTreeMap<(&'static str, String), Instant>>,
 }
@@ -79,6 +81,19 @@ fn outages(status: &ClusterStatus) -> Vec<(&'static str, &str, String)> {
     outages
 }
 
+/// Returns why a standby could not take over at once.
+fn standby_problem(status: &ClusterStatus) -> Option<&'static str> {
+    let Some(own) = status.own().filter(|own| own.state == Running) else {
+        return Some("this standby is joining or leaving the cluster");
+    };
+    if status.problem.is_some() || status.lost_log.is_some() {
+        return Some("this standby cannot follow the cluster's log");
+    }
+    // The lag is also 0 before the first read.
+    let has_caught_up = own.position > 0 && own.lag == 0 && status.checkpoints.copy.is_some();
+    (!has_caught_up).then_some("this standby has not caught up")
+}
+
 impl Membership for Member {
     fn view(&self) -> ClusterView {
         let status = self.status.borrow().clone();
@@ -117,6 +132,17 @@ impl Membership for Member {
             .is_none_or(|active| !active.is_self)
     }
 
+    fn availability_problem(&self) -> Option<&'static str> {
+        // An update must not replace the active gateway by one that clients could not reach.
+        if self.label.borrow().is_pending {
+            return Some("this gateway has not labelled its pod yet");
+        }
+        if !self.is_standby() {
+            return None;
+        }
+        standby_problem(&self.status.borrow())
+    }
+
     fn sample(&self, now: Instant) -> Vec<Alarm> {
         let status = self.status.borrow().clone();
         let mut alarms = Vec::new();
@@ -125,7 +151,11 @@ impl Membership for Member {
         }
         let mut current = self.outages.lock();
         let previous = std::mem::take(&mut *current);
-        for (code, subject, message) in outages(&status) {
+        let mut outages = outages(&status);
+        if let Some(problem) = &self.label.borrow().problem {
+            outages.push(("role_label_failing", "cluster", problem.clone()));
+        }
+        for (code, subject, message) in outages {
             let key = (code, subject.to_owned());
             let since = previous.get(&key).copied().unwrap_or(now);
             current.insert(key, since);
@@ -161,19 +191,86 @@ impl Membership for Member {
 
 impl GatewayState {
     /// Marks the gateway as a member of a cluster. Later calls have no effect.
-    pub(crate) fn join_cluster(
+    pub(super) fn join_cluster(
         &self,
         cluster: &str,
         gateway: &str,
         status: watch::Receiver<ClusterStatus>,
+        label: watch::Receiver<LabelStatus>,
     ) {
         self.membership.get_or_init(|| {
             Box::new(Member {
                 cluster: cluster.to_owned(),
                 gateway: gateway.to_owned(),
                 status,
+                label,
                 outages: Mutex::default(),
             })
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_cluster::Checkpoint;
+    use weida_engine::adapter::members::GatewayView;
+    use weida_engine::metrics::MetricsScope;
+
+    use super::*;
+
+    fn standby(change: fn(&mut ClusterStatus, &mut LabelStatus)) -> std::sync::Arc<GatewayState> {
+        let mut status = ClusterStatus::default();
+        status.checkpoints.copy = Some(Checkpoint::default());
+        status.gateways.push(GatewayView {
+            is_self: true,
+            state: Running,
+            position: 7,
+            ..GatewayView::default()
+        });
+        let mut label = LabelStatus::default();
+        change(&mut status, &mut label);
+        let state = GatewayState::new("gateway".into(), None, MetricsScope::default());
+        state.join_cluster(
+            "plant",
+            "a",
+            watch::channel(status).1,
+            watch::channel(label).1,
+        );
+        state
+    }
+
+    #[tokio::test]
+    async fn standby_is_available_only_if_it_can_take_over() {
+        let caught_up = standby(|_, _| {});
+        assert_eq!(caught_up.availability_problem(), None);
+        assert!(!caught_up.is_ready());
+        for state in [
+            standby(|status, _| status.gateways[0].state = Joining),
+            standby(|status, _| status.gateways[0].state = Leaving),
+            standby(|status, _| status.gateways[0].position = 0),
+            standby(|status, _| status.gateways[0].lag = 1),
+            standby(|status, _| status.checkpoints.copy = None),
+            standby(|status, _| status.problem = Some("no quorum".into())),
+            standby(|_, label| label.is_pending = true),
+        ] {
+            assert!(
+                state.availability_problem().is_some(),
+                "{:?}",
+                state.cluster()
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn outage_of_the_api_server_is_an_alarm_and_fails_no_probe() {
+        let state = standby(|_, label| label.problem = Some("refused".into()));
+        let has_alarm = |now| {
+            let alarms = state.membership().unwrap().sample(now);
+            alarms.iter().any(|alarm| alarm.message == "refused")
+        };
+        let start = Instant::now();
+        assert!(!has_alarm(start));
+        assert!(has_alarm(start + OUTAGE_DELAY));
+        assert_eq!(state.availability_problem(), None);
     }
 }

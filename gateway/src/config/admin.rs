@@ -33,7 +33,7 @@ pub(super) struct AdminTable {
     /// The bearer token, or `sha256:` and its digest, or lines of `ROLE:SHA-256` with the roles
     /// `view`, `operate` and `admin`.
     token: Option<Secret>,
-    /// Requires the token also for `/metrics`, `/livez` and `/readyz`.
+    /// Requires the token also for `/metrics` and the probes.
     metrics_auth: bool,
     /// Serves the dashboard at `/`.
     #[default(true)]
@@ -62,7 +62,7 @@ pub struct AdminConfig {
     pub bind: SocketAddr,
     /// The contents of the token file. See [`parse_tokens`].
     pub token: Option<Secret>,
-    /// Whether `/metrics`, `/livez` and `/readyz` need the token.
+    /// Whether `/metrics` and the probes need the token.
     pub metrics_auth: bool,
     /// Whether the dashboard is served.
     pub dashboard: bool,

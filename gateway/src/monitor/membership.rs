@@ -42,6 +42,9 @@ pub(crate) trait Membership: Send + Sync {
 
     fn is_standby(&self) -> bool;
 
+    /// Returns why the cluster cannot rely on this gateway, apart from its readiness.
+    fn availability_problem(&self) -> Option<&'static str>;
+
     /// Updates the outages, and returns an alarm for each that has lasted.
     fn sample(&self, now: Instant) -> Vec<Alarm>;
 

@@ -2,6 +2,7 @@
 
 use weida_engine::adapter::pressure::PressureLevel;
 
+use super::membership::Membership;
 use super::{GatewayState, alarms};
 
 /// The name of a readiness check, with the reason if it fails.
@@ -36,6 +37,16 @@ impl GatewayState {
             check("retiring", self.is_retiring(), "the gateway is retiring"),
             check("draining", self.is_draining(), "the process is draining"),
         ]
+    }
+
+    /// Returns why the gateway is neither ready nor a standby that can take over.
+    pub(crate) fn availability_problem(&self) -> Option<String> {
+        let problem = self.membership().and_then(Membership::availability_problem);
+        if problem.is_some() || self.is_standby() {
+            return problem.map(str::to_owned);
+        }
+        let mut checks = self.readiness_checks().into_iter();
+        checks.find_map(|(_, problem)| problem)
     }
 
     /// Returns whether all readiness checks pass.

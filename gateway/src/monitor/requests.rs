@@ -3,9 +3,10 @@
 use weida_engine::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
 
 /// The values of the label `handler`. The last one is used for all other paths.
-const HANDLERS: [&str; 25] = [
+const HANDLERS: [&str; 26] = [
     "livez",
     "readyz",
+    "availablez",
     "metrics",
     "status",
     "sessions",

@@ -1,4 +1,4 @@
-//! The liveness and readiness probes, and the metrics.
+//! The probes and the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,6 +78,20 @@ pub(in crate::admin) async fn readyz(
         checks: verbose.then(|| results.collect()),
     };
     (code, axum::Json(body)).into_response()
+}
+
+/// Probe for container engines. Returns 200 if the gateway is ready, or is a standby that has
+/// caught up.
+#[utoipa::path(get, path = "/availablez", tag = "probes",
+    responses(
+        (status = 200, description = "available", body = String, content_type = "text/plain"),
+        (status = 503, description = "the reason why the gateway is unavailable", body = String,
+            content_type = "text/plain")))]
+pub(in crate::admin) async fn availablez(State(state): State<Arc<GatewayState>>) -> Response {
+    match state.availability_problem() {
+        None => (StatusCode::OK, "ok\n").into_response(),
+        Some(problem) => (StatusCode::SERVICE_UNAVAILABLE, problem + "\n").into_response(),
+    }
 }
 
 /// Returns all metrics in the OpenMetrics text format.

@@ -345,6 +345,12 @@ const TABLE: &[AlarmKind] = &[
         "Give all gateways the same configuration, and reload them.",
     ),
     warning(
+        "role_label_failing",
+        "The Kubernetes role label cannot be checked for ten seconds, so clients may not follow a \
+         failover.",
+        "Check the API server, the chart's Role and the pod's network policies.",
+    ),
+    warning(
         "token_keys",
         "A [token issuer's](../guides/logins.md#log-in-with-a-json-web-token) keys cannot be \
          fetched or used.",
