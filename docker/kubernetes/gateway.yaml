@@ -1,4 +1,15 @@
 ---
+# Source: weida-gateway/templates/account.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: plant-weida-gateway
+  labels:
+    app.kubernetes.io/name: weida-gateway
+    app.kubernetes.io/instance: plant
+automountServiceAccountToken: false
+
+---
 # Source: weida-gateway/templates/gateway.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -10,7 +21,8 @@ metadata:
 data:
   gateway.toml: "# Example for docker/helm: publishes topics from an in-cluster MQTT broker to weida subscribers.\n[gateway]\ndata_dir = \"/var/lib/weida-gateway\"\ndrain_timeout = \"8s\"\n\n[[listener]]\nname = \"weida\"\nprotocol = \"weida\"\nbind = \"0.0.0.0:7443\"\n\n[[broker]]\nname = \"mosquitto\"\nprotocol = \"mqtt\"\nurl = \"mqtt://mosquitto:1883\"\n\n[[route]]\nname = \"readings\"\nfrom = { broker = \"mosquitto\", topic = \"plant/#\" }\nto = { weida = \"/readings\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\n[[acl]]\nprincipals = [\"peer:*\"]\nlistener = \"weida\"\nsubscribe = [\"/readings\"]\n"
 ---
-# Source: weida-gateway/templates/gateway.yaml
+# Source: weida-gateway/templates/service.yaml
+# This Service may be public, so it has only the listeners.
 apiVersion: v1
 kind: Service
 metadata:
@@ -18,30 +30,34 @@ metadata:
   labels:
     app.kubernetes.io/name: weida-gateway
     app.kubernetes.io/instance: plant
-  annotations:
-    {}
 spec:
   type: ClusterIP
   selector:
     app.kubernetes.io/name: weida-gateway
     app.kubernetes.io/instance: plant
   ports:
-    - name: weida
-      port: 7443
-      protocol: UDP
-      targetPort: weida
-    - name: weida-tcp
-      port: 7443
-      protocol: TCP
-      targetPort: weida-tcp
-    - name: mqtt
-      port: 1883
-      protocol: TCP
-      targetPort: mqtt
-    - name: admin
-      port: 7480
-      protocol: TCP
-      targetPort: admin
+    - { name: weida, port: 7443, protocol: UDP, targetPort: weida }
+    - { name: weida-tcp, port: 7443, protocol: TCP, targetPort: weida-tcp }
+    - { name: mqtt, port: 1883, protocol: TCP, targetPort: mqtt }
+---
+# Source: weida-gateway/templates/service.yaml
+# The dashboard and the admin API, which must also work while the gateway is not ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: plant-weida-gateway-admin
+  labels:
+    app.kubernetes.io/name: weida-gateway
+    app.kubernetes.io/instance: plant
+spec:
+  type: ClusterIP
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: weida-gateway
+    app.kubernetes.io/instance: plant
+  ports:
+    - { name: admin, port: 7480, protocol: TCP, targetPort: admin }
+
 ---
 # Source: weida-gateway/templates/gateway.yaml
 apiVersion: apps/v1
@@ -51,9 +67,13 @@ metadata:
   labels:
     app.kubernetes.io/name: weida-gateway
     app.kubernetes.io/instance: plant
+  annotations:
+    weida-gateway/storage: "2Gi"
 spec:
   replicas: 1
   serviceName: plant-weida-gateway
+  # With the default policy, a rollback would wait for the broken pod to become ready.
+  podManagementPolicy: Parallel
   selector:
     matchLabels:
       app.kubernetes.io/name: weida-gateway
@@ -65,54 +85,61 @@ spec:
         app.kubernetes.io/instance: plant
       annotations:
         # Restarts the pod when the configuration changes.
-        checksum/config: 40118cf3b33e40ff0a2f78b24b3562a8043ca0f8932bb79813c56ec4c856b3e0
+        checksum/config: 282e3e55cfd18232d17d8b6d0d94c049eb734b4c13837bf253def7a983b9082e
     spec:
       terminationGracePeriodSeconds: 20
+      serviceAccountName: plant-weida-gateway
       automountServiceAccountToken: false
       securityContext:
+        fsGroup: 65532
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: gateway
           image: "weida-gateway:0.2.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          ports:
-            - { name: weida, containerPort: 7443, protocol: UDP }
-            - { name: weida-tcp, containerPort: 7443, protocol: TCP }
-            - { name: mqtt, containerPort: 1883, protocol: TCP }
-            - { name: admin, containerPort: 7480, protocol: TCP }
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 100m
+              memory: 128Mi
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - { name: config, mountPath: /etc/weida-gateway, readOnly: true }
+            - { name: data, mountPath: /var/lib/weida-gateway }
           # Exec probes allow the admin address to stay on loopback.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
-            periodSeconds: 2
-            failureThreshold: 30
+            periodSeconds: 1
+            timeoutSeconds: 3
+            failureThreshold: 120
           livenessProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 10
             timeoutSeconds: 3
           readinessProbe:
-            exec: { command: [/weida-gateway, status, --ready] }
+            exec: { command: [/weida-gateway, status, --available] }
             periodSeconds: 5
             timeoutSeconds: 3
-          resources:
-            limits:
-              memory: 1Gi
-            requests:
-              cpu: 100m
-              memory: 128Mi
-          volumeMounts:
-            - { name: config, mountPath: /etc/weida-gateway, readOnly: true }
-            - { name: data, mountPath: /var/lib/weida-gateway }
+          ports:
+            - { name: weida, containerPort: 7443, protocol: UDP }
+            - { name: weida-tcp, containerPort: 7443, protocol: TCP }
+            - { name: mqtt, containerPort: 1883, protocol: TCP }
+            - { name: admin, containerPort: 7480, protocol: TCP }
       volumes:
         - name: config
-          configMap: { name: plant-weida-gateway }
+          configMap:
+            name: plant-weida-gateway
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -17,15 +17,12 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- $name := include "nats.name" (first .) -}}
 [{{ range $index := until 3 }}{{ if $index }}, {{ end }}"nats://{{ $name }}-{{ $index }}.{{ $name }}:{{ last $ }}"{{ end }}]
 {{- end -}}
-{{- /* Prefers a separate node for each pod. Takes the pods' labels. */ -}}
-{{- define "antiAffinity" -}}
-podAntiAffinity:
-  preferredDuringSchedulingIgnoredDuringExecution:
-    - weight: 100
-      podAffinityTerm:
-        topologyKey: kubernetes.io/hostname
-        labelSelector:
-          matchLabels: {{- . | nindent 12 }}
+{{- define "account.name" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "name" .) "default" .Values.serviceAccount.create) }}
+{{- end -}}
+{{- /* The names of a cluster's pods, with commas between them. */ -}}
+{{- define "cluster.pods" -}}
+{{ range $index := until (int .Values.cluster.replicas) }}{{ if $index }},{{ end }}{{ include "name" $ }}-{{ $index }}{{ end }}
 {{- end -}}
 {{- define "cluster.toml" -}}
 [cluster]

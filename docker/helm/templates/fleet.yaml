@@ -14,7 +14,7 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ include "name" $ }}-{{ $index }}
   ports:
     {{- range $.Values.ports }}
-    - { name: {{ .name }}, port: {{ .port }}, protocol: {{ .protocol }} }
+    - { name: {{ .name }}, port: {{ .port }}, protocol: {{ .protocol | default "TCP" }} }
     {{- end }}
     - { name: admin, port: 7480, protocol: TCP }
 ---
@@ -43,20 +43,12 @@ spec:
         checksum/config: {{ include "haproxy.cfg" . | sha256sum }}
     spec:
       automountServiceAccountToken: false
-      affinity: {{- include "antiAffinity" (include "haproxy.labels" .) | nindent 8 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+      {{- include "pod.common" . | nindent 6 }}
+      affinity: {{- include "pod.affinity" (list . (include "haproxy.labels" .)) | nindent 8 }}
       containers:
         - name: haproxy
           image: {{ $haproxy.image | quote }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           ports:
             - { name: mqtt, containerPort: {{ include "haproxy.port" . }} }
           readinessProbe:
@@ -90,14 +82,4 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "haproxy.labels" . | nindent 6 }}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ include "name" . }}
-  labels: {{- include "labels" . | nindent 4 }}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {{- include "labels" . | nindent 6 }}
 {{- end }}

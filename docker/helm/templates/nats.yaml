@@ -35,6 +35,7 @@ kind: StatefulSet
 metadata:
   name: {{ include "nats.name" . }}
   labels: {{- include "nats.labels" . | nindent 4 }}
+  annotations: {{- include "storage.annotation" (list . (include "nats.name" .) $nats.storageSize) | nindent 4 }}
 spec:
   replicas: 3
   serviceName: {{ include "nats.name" . }}
@@ -46,23 +47,15 @@ spec:
       labels: {{- include "nats.labels" . | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      affinity: {{- include "antiAffinity" (include "nats.labels" .) | nindent 8 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+      {{- include "pod.common" . | nindent 6 }}
+      affinity: {{- include "pod.affinity" (list . (include "nats.labels" .)) | nindent 8 }}
       containers:
         - name: nats
           image: {{ $nats.image | quote }}
           args: [--config, /etc/nats/nats.conf, --name, $(POD_NAME)]
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           # Succeeds once the streams have caught up, so that an update keeps the quorum.
           readinessProbe:
             httpGet: { path: /healthz, port: 8222 }
@@ -78,17 +71,7 @@ spec:
       volumes:
         - name: config
           configMap: { name: {{ include "nats.name" . }} }
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ $nats.storageSize }}
+  volumeClaimTemplates: {{- include "storage.claim" (list . $nats.storageSize) | nindent 4 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -9,13 +9,16 @@ spec:
     matchLabels: {{- include "labels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
+    {{- /* A rule without ports would allow all of them. */}}
+    {{- if or .Values.ports .Values.serviceMonitor.enabled }}
     - ports:
         {{- range .Values.ports }}
-        - { port: {{ .port }}, protocol: {{ .protocol }} }
+        - { port: {{ .port }}, protocol: {{ .protocol | default "TCP" }} }
         {{- end }}
         {{- if .Values.serviceMonitor.enabled }}
         - { port: 7480, protocol: TCP }
         {{- end }}
+    {{- end }}
     {{- if .Values.cluster.enabled }}
     - from:
         - podSelector:

@@ -67,7 +67,7 @@ fn assert_valid(text: &str) {
 /// The plain manifests must equal the rendered chart. `BLESS=1` rewrites them.
 #[test]
 fn manifests_match_the_chart() {
-    let rendered = render(&CONFIG).unwrap();
+    let rendered = render(&[&CONFIG[..], &["--no-hooks"]].concat()).unwrap();
     assert_valid(&rendered);
     let file = docker().join("kubernetes/gateway.yaml");
     if std::env::var_os("BLESS").is_some() {
@@ -97,6 +97,52 @@ fn every_part_of_the_chart_renders() {
     }
     let error = render(&[]).unwrap_err().to_string();
     assert!(error.contains("give the configuration"), "{error}");
+}
+
+#[test]
+fn usual_values_reach_their_objects() {
+    // The pods are those of the gateways, of the check, and of NATS or HAProxy.
+    let counts = [
+        ("imagePullSecrets[0].name=our-registry", 3),
+        ("podSecurityContext.runAsUser=1000450001", 3),
+        ("securityContext.runAsGroup=1000450002", 3),
+        ("nodeSelector.pool=our-nodes", 3),
+        ("tolerations[0].key=our-taint", 3),
+        ("priorityClassName=our-priority", 3),
+        ("env[0].name=OUR_VARIABLE", 2),
+        ("envFrom[0].secretRef.name=our-login", 2),
+        ("podAnnotations.team=our-annotation", 2),
+        ("podLabels.team=our-label", 1),
+        (
+            "extraVolumeMounts[0].name=v,extraVolumeMounts[0].mountPath=/our-path",
+            2,
+        ),
+        (
+            "extraVolumes[0].name=v,extraVolumes[0].persistentVolumeClaim.claimName=our-data",
+            1,
+        ),
+        ("serviceAccount.annotations.role=our-role", 1),
+        (
+            "serviceMonitor.enabled=true,serviceMonitor.labels.release=our-prometheus",
+            1,
+        ),
+    ];
+    let values = counts.map(|(value, _)| value).join(",");
+    for mode in ["cluster.enabled=true,secret=key", "fleet.enabled=true"] {
+        let rendered = render(&[&CONFIG[..], &["--set", mode, "--set", &values]].concat()).unwrap();
+        for (value, count) in counts {
+            let (_, text) = value.rsplit_once('=').unwrap();
+            assert_eq!(rendered.matches(text).count(), count, "{mode}: {value}");
+        }
+    }
+}
+
+#[test]
+fn schema_rejects_unknown_values_and_a_numeric_tag() {
+    for value in ["persistence.size=1Gi", "cluster.nats.size=1", "image.tag=1"] {
+        let error = render(&[&CONFIG[..], &["--set", value]].concat()).unwrap_err();
+        assert!(error.to_string().contains("schema"), "{error}");
+    }
 }
 
 /// Returns the text of the block scalar `key` of a ConfigMap.
@@ -137,15 +183,14 @@ fn chart_renders_a_cluster() {
         render(&[&CONFIG[..], &["--set", &values]].concat())
     };
     let bundled = render_with("secret=key").unwrap();
-    assert_eq!(bundled.matches("kind: PodDisruptionBudget").count(), 1);
+    assert_eq!(bundled.matches("kind: PodDisruptionBudget").count(), 2);
     assert_nats_accepts(&embedded_file(&bundled, "nats.conf"));
     let main = docker().join("kubernetes/gateway.toml");
     assert_gateway_accepts(&main, &embedded_file(&bundled, "cluster.toml"));
 
-    // Standbys are never ready, so nothing may wait for them.
     let standbys = render_with("secret=key,cluster.broker=own").unwrap();
-    assert!(standbys.contains("maxUnavailable: 100%"));
-    assert!(!standbys.contains("PodDisruptionBudget") && !standbys.contains("StatefulSet"));
+    assert!(standbys.contains("resourceNames: [plant-weida-gateway-0,plant-weida-gateway-1]"));
+    assert!(!standbys.contains("volumeClaimTemplates"));
     let own = "\n[[broker]]\nname = 'own'\nurl = 'nats://own'";
     assert_gateway_accepts(&main, &(embedded_file(&standbys, "cluster.toml") + own));
     assert_valid(&(bundled + &standbys));
@@ -220,7 +265,10 @@ fn chart_renders_a_fleet() {
 
     for (values, expected) in [
         ("cluster.enabled=true,secret=key", "set only one of"),
-        ("ports[0].name=other", "an entry named `mqtt`"),
+        (
+            "ports[0].name=other,ports[0].port=1",
+            "an entry named `mqtt`",
+        ),
     ] {
         let error = render_fleet(values).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
