@@ -37,6 +37,9 @@ jobs:
           - name: containers
             steps: second-tier containers
             options: --privileged
+          - name: Helm
+            steps: second-tier helm
+            options: --privileged --cgroupns=host
     container:
       image: rust:1.95.0-bookworm
       options: --init ${{ matrix.options }}
