@@ -8,8 +8,8 @@ use tokio::time::Instant;
 const QUICK_RETRIES: Duration = Duration::from_secs(20);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 
-/// The later pauses. An attempt costs up to 15 kB, and takes up to half a minute.
-const MIN_PAUSE: Duration = Duration::from_secs(90);
+/// The later pauses. An attempt costs up to 20 kB, and takes up to half a minute.
+const MIN_PAUSE: Duration = Duration::from_secs(150);
 const MAX_PAUSE: Duration = Duration::from_secs(570);
 
 /// A connection that has lasted this long was not refused.
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refused_site_tries_every_one_to_ten_minutes_after_its_first_minute() {
+    fn refused_site_tries_every_two_to_ten_minutes_after_its_first_minute() {
         let mut history = DialHistory::default();
         let start = Instant::now();
         let mut elapsed = Duration::ZERO;
@@ -73,7 +73,7 @@ mod tests {
             let pause = history.record_refusal(start + elapsed);
             elapsed += pause;
             attempts += 1;
-            assert!(elapsed.as_secs() < 60 || (60..600).contains(&pause.as_secs()));
+            assert!(elapsed.as_secs() < 60 || (120..600).contains(&pause.as_secs()));
         }
         assert!(attempts < 200, "{attempts}");
 
