@@ -101,7 +101,6 @@ impl Recipe {
                     let proxy = self.deployment.tcp_proxy(name, address).await;
                     format!("url = '{protocol}://{proxy}'")
                 }
-                "key" => format!("key = '{}'", self.deployment.gateways[0].fingerprint),
                 "principals" if value.starts_with("peer:sha256:") => {
                     format!(
                         "principals = ['peer:{}']",
@@ -114,6 +113,13 @@ impl Recipe {
                 }
                 _ => line.to_owned(),
             });
+        }
+        // The guide adds this entry with `sites add`.
+        if config.contains("group:sites") {
+            let key = &self.deployment.gateways[0].fingerprint;
+            lines.push(format!(
+                "[[peer]]\nname = 'site-7'\nkey = '{key}'\ngroups = ['sites']"
+            ));
         }
         lines.join("\n")
     }
