@@ -221,7 +221,7 @@ impl Component<MqttListener> for MqttServer {
         )))
     }
 
-    fn local_addresses(&self) -> Vec<(std::sync::Arc<str>, Bind)> {
+    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         self.addresses()
     }
 
