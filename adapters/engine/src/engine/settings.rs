@@ -76,6 +76,8 @@ pub struct RouteSettings {
     /// Whether [`Unroutable::DeadLetter`] treats a message like one with a denied topic, which waits
     /// in the spool while the dead-letter queue is full.
     pub keeps_unroutable: bool,
+    /// Whether the route's own ordering key contains the sending peer, as the default one does.
+    pub has_keys_per_peer: bool,
     /// The destination of rejected messages.
     pub dead_letter: DeadLetterTarget,
     /// Whether a message is rejected when the dead-letter store is full. Otherwise the route waits.
@@ -122,6 +124,7 @@ impl Default for RouteSettings {
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
             on_unroutable: Unroutable::Retry,
             keeps_unroutable: false,
+            has_keys_per_peer: false,
             dead_letter: DeadLetterTarget::Discard,
             refuse_when_dead_letters_full: false,
             max_attempts: 16,

@@ -10,7 +10,8 @@
 //!
 //! Every admitted message gets a sequence number, and messages are sent in that order. They wait in
 //! one queue until their ordering key needs special treatment, for example after a failure. The key
-//! then gets its own queue (see [`keys`]), so that it does not hold up other keys.
+//! then gets its own queue (see [`keys`]), so that it does not hold up other keys. The sites
+//! of a hub take turns (see [`lanes`]).
 //!
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 //!
@@ -27,6 +28,7 @@ mod evidence;
 mod isolate;
 mod key_state;
 mod keys;
+mod lanes;
 mod memory;
 mod order;
 mod park;
@@ -43,17 +45,16 @@ mod throttle;
 mod timers;
 mod window;
 
-use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
 
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
-use self::keys::{Keys, Queue};
+use self::keys::Keys;
+use self::lanes::Lanes;
 use self::memory::{Entries, OpenRequests};
 use self::order::{Confirmation, SendLists, SendOrder};
 use self::park::Parked;
@@ -67,7 +68,7 @@ use self::timers::{Outage, RouteClock};
 use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
-use super::settings::{Ordering, RouteSettings};
+use super::settings::RouteSettings;
 use super::store::SpoolContents;
 use super::{ConnectionState, Span};
 use crate::engine::ack::AckTag;
@@ -102,7 +103,7 @@ pub(crate) struct RouteCore {
     open_requests: OpenRequests,
     next_seq: u64,
     /// Queued messages, except those in the queue of their key.
-    ready: Queue,
+    ready: Lanes,
     keys: Keys,
     window: SendWindow,
     send_lists: SendLists,
@@ -313,7 +314,7 @@ impl RouteCore {
             entries: Entries::default(),
             open_requests: OpenRequests::default(),
             next_seq: found.range.end,
-            ready: Queue::default(),
+            ready: Lanes::default(),
             keys: Keys::default(),
             window: SendWindow::default(),
             send_lists: SendLists::default(),
@@ -536,16 +537,6 @@ impl RouteCore {
     /// Returns the next source that has something new to poll.
     pub(crate) fn poll_notified(&mut self) -> Option<SourceId> {
         self.sources.poll_notified()
-    }
-
-    fn key_of(&self, envelope: &Envelope) -> u64 {
-        match (self.settings.ordering, &envelope.ordering_key) {
-            (Ordering::Total, _) => 0,
-            (Ordering::None | Ordering::PerKey, Some(key)) => FxBuildHasher.hash_one(&**key),
-            (Ordering::None | Ordering::PerKey, None) => {
-                FxBuildHasher.hash_one(envelope.topic.as_str().as_bytes())
-            }
-        }
     }
 
     fn is_at_most_once(&self, envelope: &Envelope) -> bool {

@@ -5,6 +5,7 @@ mod failures;
 mod limits;
 mod report;
 mod simulation;
+mod sites;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,6 +24,7 @@ use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
 use crate::message::outcome::DropCause;
+use crate::message::reserved::PEER_NAME_HEADER;
 use crate::message::route_id::RouteId;
 use crate::message::topic::Topic;
 
@@ -40,7 +41,8 @@ pub struct Envelope {
     pub trace: Option<Box<Trace>>,
     /// When the message expires.
     pub expires_at: Option<Instant>,
-    /// Messages with the same key keep their order. Defaults to the topic.
+    /// Messages with the same key keep their order. Defaults to the topic, together with the
+    /// [sending peer](Self::peer_name).
     pub ordering_key: Option<Bytes>,
     /// The headers, and the properties that only one protocol has.
     pub headers: Headers,
@@ -128,6 +130,16 @@ impl Envelope {
     pub fn peer_text(&self) -> Option<Cow<'_, str>> {
         let authenticated = self.peer.map(|peer| Cow::Owned(peer.to_string()));
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
+    }
+
+    /// Returns the `[[peer]]` name that the sender had when the message arrived.
+    #[must_use]
+    #[inline]
+    pub fn peer_name(&self) -> Option<&str> {
+        if self.peer.is_none() && self.stored_peer_id.is_none() {
+            return None;
+        }
+        self.headers.get(PEER_NAME_HEADER)
     }
 
     /// Returns whether the message has expired at `now`.

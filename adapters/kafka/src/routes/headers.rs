@@ -170,9 +170,13 @@ pub(super) fn ordering_key(envelope: &Envelope) -> Cow<'_, [u8]> {
     }
     // A record that has crossed a link between gateways has its key only in a header.
     let mut headers = envelope.headers.outgoing();
-    match headers.find(|header| matches!(header.name, KEY | KEYLESS)) {
-        Some(header) => header.bytes(),
-        None => Cow::Borrowed(envelope.topic.as_str().as_bytes()),
+    if let Some(header) = headers.find(|header| matches!(header.name, KEY | KEYLESS)) {
+        return header.bytes();
+    }
+    let topic = envelope.topic.as_str();
+    match envelope.peer_name() {
+        Some(site) => Cow::Owned(format!("{site}.{topic}").into_bytes()),
+        None => Cow::Borrowed(topic.as_bytes()),
     }
 }
 
@@ -398,5 +402,19 @@ mod tests {
         let envelope = read(&record);
         assert!(envelope.headers.iter().all(|(_, value)| value != "forged"));
         assert_eq!(&*ordering_key(&envelope), b"in-3");
+    }
+
+    #[test]
+    fn default_key_has_the_sending_site() {
+        let topic = weida_engine::Topic::new(&weida_engine::WEIDA, "plant.temp");
+        let mut envelope = Envelope::new(topic, Bytes::new(), tokio::time::Instant::now());
+        envelope.stored_peer_id = Some("key".into());
+        envelope
+            .headers
+            .push("gateway.peer-name", "site-7")
+            .unwrap();
+        assert_eq!(&*ordering_key(&envelope), b"site-7.plant.temp");
+        envelope.headers.push(KEY, "own").unwrap();
+        assert_eq!(&*ordering_key(&envelope), b"own");
     }
 }

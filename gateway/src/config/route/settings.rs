@@ -77,6 +77,10 @@ impl RouteDraft {
             timeout: message_timeout,
             unresponsive_after: attempt_timeout,
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
+            has_keys_per_peer: options
+                .ordering_key
+                .as_ref()
+                .is_some_and(|key| key.contains("{peer}")),
             on_unroutable: self.on_unroutable(),
             // A missing binding is usually a mistake in the set-up.
             keeps_unroutable: self.options.on_unroutable.is_none(),

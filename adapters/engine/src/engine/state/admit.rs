@@ -19,6 +19,8 @@ use crate::metrics::RetryCause;
 pub(super) enum Admission {
     /// Leave it in the backlog.
     Wait,
+    /// Leave it in the backlog, and try the other sources. See [`lanes`](super::lanes).
+    PassTurn,
     /// Queue it in memory.
     Queue,
     /// Write it to the spool.
@@ -215,8 +217,15 @@ impl RouteCore {
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
-        loop {
+        let mut passed = 0;
+        while passed < self.sources.blocked().len() {
             let admission = self.next_admission(now);
+            if matches!(admission, Admission::PassTurn) {
+                self.sources.pass_turn();
+                passed += 1;
+                continue;
+            }
+            passed = 0;
             if matches!(admission, Admission::Wait) {
                 return;
             }
@@ -266,7 +275,13 @@ impl RouteCore {
             if !self.spool.has_capacity(size, self.max_write_bytes()) {
                 return Admission::Wait;
             }
+            if self.exceeds_share(&message.envelope, true) {
+                return Admission::PassTurn;
+            }
             return Admission::Spill(reason);
+        }
+        if self.exceeds_share(&message.envelope, false) {
+            return Admission::PassTurn;
         }
         if can_queue {
             return Admission::Queue;
@@ -366,7 +381,7 @@ impl RouteCore {
             (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
             (Admission::Spill(reason), None) => self.spill(index, reason),
             (Admission::Park, None) => self.park(index),
-            (Admission::Queue | Admission::Wait, None) => {
+            (Admission::Queue | Admission::Wait | Admission::PassTurn, None) => {
                 self.spool.has_unspooled_entries = true;
                 self.enqueue_new(index, now);
             }
@@ -394,9 +409,14 @@ impl RouteCore {
             .controls
             .memory_limit
             .map_or(limit, |lower| lower.min(limit));
+        limit.saturating_sub(self.used_slots())
+    }
+
+    /// Returns the number of messages that count toward the buffer.
+    pub(super) fn used_slots(&self) -> usize {
         let used = self.entries.len() - self.spool.spilling.len() - self.window.exempt_count();
         let used = used - self.reports.held.len() - self.parked.queue.len();
-        limit.saturating_sub(used.max(self.open_requests.count()))
+        used.max(self.open_requests.count())
     }
 
     /// Returns the size of the entries that count toward the buffer.
@@ -425,7 +445,7 @@ impl RouteCore {
                 let index = key.queue.indices().find(may_drop)?;
                 Some((self.entries[index].seq, index))
             });
-            let Some((_, index)) = waiting.chain(self.ready.front()).min() else {
+            let Some((_, index)) = waiting.chain(self.ready.fronts()).min() else {
                 break;
             };
             self.dequeue(index, now);

@@ -2,7 +2,8 @@
 
 use tokio::time::Instant;
 
-use super::keys::{Keys, Queue};
+use super::keys::Keys;
+use super::lanes::Lanes;
 use super::park::Parked;
 use super::report::Reports;
 use super::{Entry, Phase, RouteCore, Row, State};
@@ -379,7 +380,7 @@ impl RouteCore {
         let keys = std::mem::take::<Keys>(&mut self.keys);
         let skipped = keys.table.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
-        self.ready = Queue::default();
+        self.ready = Lanes::default();
         self.parked = Parked::default();
         self.reports = Reports::default();
         self.send_lists.clear();

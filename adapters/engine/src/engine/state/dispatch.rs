@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::lanes::{Lane, SHARED_LANE, lane_of};
 use super::{Phase, RouteCore, State};
 use crate::engine::dedup::DedupId;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -99,15 +100,28 @@ impl RouteCore {
         due.find_map(|((_, seq), key)| self.next_of_key(*key, *seq))
     }
 
-    /// Returns the next message of the queue that has the oldest sendable one, apart from the
-    /// queues of failing keys.
+    /// Returns the first lane from `start` on that has a sendable message.
+    fn first_lane_from(&self, start: Lane) -> Option<Lane> {
+        let runnable = self.keys.runnable.range(((start, 0), 0)..).next();
+        let of_keys = runnable.map(|((lane, _), _)| *lane);
+        of_keys
+            .into_iter()
+            .chain(self.ready.first_from(start))
+            .min()
+    }
+
+    /// Returns the oldest sendable message of the lane whose turn it is, apart from the queues of
+    /// failing keys.
     fn next_in_order(&self) -> Option<Candidate> {
-        if let Some((seq, key)) = self.keys.runnable.first()
+        let later = self.first_lane_from(self.ready.last_sent + 1);
+        let lane = later.or_else(|| self.first_lane_from(SHARED_LANE))?;
+        if let Some(((_, seq), key)) = self.keys.runnable.range(((lane, 0), 0)..).next()
+            && lane_of(*key) == lane
             && let Some(candidate) = self.next_of_key(*key, *seq)
         {
             return Some(candidate);
         }
-        self.ready.front().map(|(_, index)| Candidate {
+        self.ready.front(lane).map(|(_, index)| Candidate {
             index,
             is_in_key_queue: false,
         })
@@ -117,7 +131,11 @@ impl RouteCore {
     /// has an older message. The older message could have the same key, and must then be sent
     /// first.
     fn next_of_key(&self, key: u64, first_seq: u64) -> Option<Candidate> {
-        if self.ready.front().is_some_and(|(seq, _)| seq <= first_seq) {
+        if self
+            .ready
+            .front(lane_of(key))
+            .is_some_and(|(seq, _)| seq <= first_seq)
+        {
             return None;
         }
         Some(Candidate {
@@ -135,7 +153,7 @@ impl RouteCore {
         if candidate.is_in_key_queue || !self.keys.table.contains_key(&key) {
             return false;
         }
-        self.ready.pop_front();
+        self.ready.remove(key, self.entries[candidate.index].seq);
         self.enqueue(candidate.index, now);
         true
     }
@@ -246,10 +264,14 @@ impl RouteCore {
         let entry = &self.entries[candidate.index];
         let key_id = entry.key;
         if !candidate.is_in_key_queue {
-            self.ready.pop_front();
+            self.ready.remove(key_id, entry.seq);
         }
         self.keys.last_sent_was_retry = false;
         let has_state = !self.keys.table.is_empty() && self.keys.table.contains_key(&key_id);
+        // A retry has its own turn. If it set the lane's, the same lane would follow each one.
+        if !(has_state && self.keys.table[&key_id].is_failing()) {
+            self.ready.last_sent = lane_of(key_id);
+        }
         if !has_state && !self.is_one_in_flight_per_key() {
             return;
         }

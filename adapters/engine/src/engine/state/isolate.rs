@@ -181,6 +181,12 @@ impl RouteCore {
     /// Returns whether the next message of a source or of the spool does not fit into memory.
     pub(super) fn is_full(&self) -> bool {
         let next_in_backlog = self.sources.peek();
+        if let Some((message, _)) = next_in_backlog
+            && (self.exceeds_share(&message.envelope, false)
+                || self.exceeds_share(&message.envelope, true))
+        {
+            return true;
+        }
         let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
         let next = next_in_backlog
             .map(|(message, _)| message.size)

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::evidence::KeyEvidence;
 use super::key_state::{KeyState, Wait, WaitCause};
+use super::lanes::{Lane, lane_of};
 use super::order::Overtaking;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
@@ -34,6 +35,9 @@ impl Queue {
     }
 
     pub(super) fn remove(&mut self, seq: u64) -> bool {
+        if self.0.pop_front_if(|(first, _)| *first == seq).is_some() {
+            return true;
+        }
         let found = self.0.binary_search_by_key(&seq, |(seq, _)| *seq);
         found.is_ok_and(|at| self.0.remove(at).is_some())
     }
@@ -55,10 +59,6 @@ impl Queue {
         self.0.front().copied()
     }
 
-    pub(super) fn pop_front(&mut self) {
-        self.0.pop_front();
-    }
-
     pub(super) fn indices(&self) -> impl Iterator<Item = usize> {
         self.0.iter().map(|(_, index)| *index)
     }
@@ -75,10 +75,10 @@ impl Queue {
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
-    /// Keys that can send now and are not [failing](Key::is_failing), by the sequence number
-    /// of their first message.
-    pub(super) runnable: BTreeSet<(u64, u64)>,
-    /// Failing keys that can send now, by the end of their backoff and then as in `runnable`.
+    /// Keys that can send now and are not [failing](Key::is_failing), by their lane and the
+    /// sequence number of their first message.
+    pub(super) runnable: BTreeSet<((Lane, u64), u64)>,
+    /// Failing keys that can send now, by the end of their backoff and their first message.
     pub(super) due_retries: BTreeSet<((Instant, u64), u64)>,
     /// Whether the route's last delivery was for a failing key.
     pub(super) last_sent_was_retry: bool,
@@ -110,7 +110,7 @@ pub(super) struct Key {
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
-    runnable: Option<u64>,
+    runnable: Option<(Lane, u64)>,
     due_retry: Option<(Instant, u64)>,
     timer: Option<Instant>,
     needs_refill: Option<u64>,
@@ -272,7 +272,7 @@ impl RouteCore {
         let (in_order, due_retry) = if key.is_failing() {
             (None, deadline.zip(sendable))
         } else {
-            (sendable, None)
+            (sendable.map(|seq| (lane_of(id), seq)), None)
         };
         let needed = key.needed_row();
         let timer = deadline.filter(|at| *at > now);
@@ -292,7 +292,7 @@ impl RouteCore {
         let seq = entry.seq;
         let key_id = entry.key;
         match self.keys.table.get_mut(&key_id) {
-            None => self.ready.insert(seq, index),
+            None => self.ready.insert(key_id, seq, index),
             Some(key) => {
                 key.queue.insert(seq, index);
                 if entry.row == Row::None {
@@ -307,7 +307,7 @@ impl RouteCore {
     pub(super) fn dequeue(&mut self, index: usize, now: Instant) {
         let seq = self.entries[index].seq;
         let key_id = self.entries[index].key;
-        if !self.ready.remove(seq)
+        if !self.ready.remove(key_id, seq)
             && !self.remove_parked(index)
             && let Some(key) = self.keys.table.get_mut(&key_id)
         {

@@ -2,8 +2,10 @@
 
 use std::ops::{Index, IndexMut};
 
+use rustc_hash::FxHashMap;
 use slab::Slab;
 
+use super::lanes::{Lane, SHARED_LANE, lane_of};
 use super::{Entry, SourceId};
 
 /// The messages in memory. The index of a removed entry is reused.
@@ -12,12 +14,15 @@ pub(super) struct Entries {
     slab: Slab<Entry>,
     /// The sum of all `Entry::size`.
     bytes: usize,
+    /// The number and size of the entries of each site that has any.
+    sites: FxHashMap<Lane, (usize, usize)>,
 }
 
 impl Entries {
     #[inline]
     pub(super) fn insert(&mut self, entry: Entry) -> usize {
         self.bytes += entry.size;
+        self.count(entry.key, entry.size);
         self.slab.insert(entry)
     }
 
@@ -25,7 +30,46 @@ impl Entries {
     pub(super) fn remove(&mut self, index: usize) -> Entry {
         let entry = self.slab.remove(index);
         self.bytes -= entry.size;
+        self.uncount(entry.key, entry.size);
         entry
+    }
+
+    /// Changes the ordering key of an entry that is in no queue.
+    pub(super) fn set_key(&mut self, index: usize, key: u64) {
+        let entry = &mut self.slab[index];
+        let size = entry.size;
+        let old = std::mem::replace(&mut entry.key, key);
+        self.count(key, size);
+        self.uncount(old, size);
+    }
+
+    fn count(&mut self, key: u64, size: usize) {
+        let lane = lane_of(key);
+        if lane != SHARED_LANE {
+            let (messages, bytes) = self.sites.entry(lane).or_default();
+            *messages += 1;
+            *bytes += size;
+        }
+    }
+
+    fn uncount(&mut self, key: u64, size: usize) {
+        let lane = lane_of(key);
+        if let Some((messages, bytes)) = self.sites.get_mut(&lane) {
+            *messages -= 1;
+            *bytes -= size;
+            if *messages == 0 {
+                self.sites.remove(&lane);
+            }
+        }
+    }
+
+    pub(super) fn has_sites(&self) -> bool {
+        !self.sites.is_empty()
+    }
+
+    /// Returns the number and size of a site's entries.
+    pub(super) fn of_site(&self, lane: Lane) -> (usize, usize) {
+        self.sites.get(&lane).copied().unwrap_or_default()
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&Entry> {

@@ -122,6 +122,11 @@ impl Sources {
         Some((source.backlog.front()?, options))
     }
 
+    /// Moves the source of the next message to the back.
+    pub(super) fn pass_turn(&mut self) {
+        self.blocked.rotate_left(1);
+    }
+
     /// Takes the message that `peek` returns. Its source moves to the back, unless it has priority.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<(SourceId, PendingMessage)> {

@@ -592,8 +592,8 @@ impl RouteCore {
             self.spool.bytes = self.spool.bytes.saturating_sub(envelope.spooled_bytes());
             self.spool.oldest = envelope.received_at;
             let index = self.insert(PendingMessage::new(None, envelope), None, seq, now);
+            self.entries.set_key(index, key_id);
             let entry = &mut self.entries[index];
-            entry.key = key_id;
             entry.row = if is_expendable {
                 Row::None
             } else {

@@ -139,6 +139,7 @@ impl RouteCore {
             self.spool_waiting(now);
             self.keep_unacknowledged(now);
             self.unload_waiting(now);
+            self.find_crowding_sites();
             self.shed_waiting(now);
             self.evict_unroutable(now);
             self.review_denied(now);
