@@ -229,6 +229,7 @@ impl Adapter for WeidaAdapter {
             },
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
+            carries_timeout: pattern != SinkPattern::Request,
             initial_status: (!binds).then_some(NOT_CONNECTED),
             ..caps
         }

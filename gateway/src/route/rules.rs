@@ -8,6 +8,7 @@ mod place;
 mod second_pass;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -41,6 +42,7 @@ pub struct RouteRules {
     /// The name of the reply address, if the route removes it.
     reply_address: Option<HeaderNames>,
     ordering_key: Option<Template>,
+    carried_timeout: Option<Duration>,
     series: Vec<Template>,
     query_values: Vec<Template>,
     /// Whether the destination's format contains the arrival time.
@@ -84,6 +86,7 @@ impl RouteRules {
                 .removes_reply_address
                 .then(|| HeaderNames::from_iter([REPLY_TO])),
             ordering_key: config.ordering_key.clone(),
+            carried_timeout: config.carried_timeout,
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
@@ -224,6 +227,10 @@ impl RouteRules {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
+        if let Some(timeout) = self.carried_timeout {
+            let end = envelope.received_at + timeout;
+            envelope.deliver_by = Some(envelope.deliver_by.map_or(end, |earlier| earlier.min(end)));
+        }
         self.loops.mark_place(&self.route, envelope);
         if self.reports && has_topic && !is_final {
             envelope.pin_arrival();

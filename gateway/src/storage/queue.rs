@@ -70,9 +70,9 @@ impl QueueStorage for QueueStore {
                 SpooledMessage {
                     seq,
                     size: row.size(),
+                    expires_at: row.deadline().map(|at| self.spool.clock().instant(at)),
                     topic: row.topic.into(),
                     received_at: now.checked_sub(age).unwrap_or(now),
-                    expires_at: row.expires_at.map(|at| self.spool.clock().instant(at)),
                     headers: headers
                         .map(|(name, value)| (name.into(), value.into()))
                         .collect(),

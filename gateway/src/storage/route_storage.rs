@@ -171,6 +171,8 @@ impl RouteStore for RouteStorage {
 
     fn dead_letter(&self, mut dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
         let mut original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
+        // A replay starts the timeout again.
+        original.deliver_by = None;
         original.is_live = false;
         dead_letter.envelope = Arc::new(original);
         Box::pin(async move {

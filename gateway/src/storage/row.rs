@@ -60,7 +60,7 @@ pub(crate) struct MessageRow<'a> {
     pub(crate) received_at: u64,
     pub(crate) content_type: Option<Cow<'a, str>>,
     trace: Option<(String, Option<String>)>,
-    pub(crate) expires_at: Option<u64>,
+    lifetime: Lifetime,
     ordering_key: Option<Bytes>,
     pub(crate) headers: Headers,
     via: Vec<[u8; 8]>,
@@ -72,6 +72,35 @@ pub(crate) struct MessageRow<'a> {
     name_values: Headers,
     is_part: bool,
     arrival: Option<NonZeroU64>,
+}
+
+/// The time limits of a stored message. The first two variants are encoded like an `Option`.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
+enum Lifetime {
+    #[default]
+    Unlimited,
+    Expiry(u64),
+    /// The expiry, and [`Envelope::deliver_by`].
+    Timeout(Option<u64>, u64),
+}
+
+impl Lifetime {
+    const fn new(expires_at: Option<u64>, deliver_by: Option<u64>) -> Self {
+        match (expires_at, deliver_by) {
+            (None, None) => Self::Unlimited,
+            (Some(at), None) => Self::Expiry(at),
+            (_, Some(at)) => Self::Timeout(expires_at, at),
+        }
+    }
+
+    /// Returns the arguments of [`new`](Self::new).
+    const fn limits(self) -> [Option<u64>; 2] {
+        match self {
+            Self::Unlimited => [None, None],
+            Self::Expiry(at) => [Some(at), None],
+            Self::Timeout(expires_at, at) => [expires_at, Some(at)],
+        }
+    }
 }
 
 /// The guarantee of a stored message.
@@ -155,7 +184,10 @@ impl<'a> MessageRow<'a> {
                 .trace
                 .as_ref()
                 .map(|trace| (trace.parent.clone(), trace.state.clone())),
-            expires_at: envelope.expires_at.map(timestamp),
+            lifetime: Lifetime::new(
+                envelope.expires_at.map(timestamp),
+                envelope.deliver_by.map(timestamp),
+            ),
             ordering_key: envelope.ordering_key.clone(),
             headers: envelope.headers.clone(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
@@ -175,6 +207,11 @@ impl<'a> MessageRow<'a> {
         self.is_part.then_some(self.id.0)
     }
 
+    /// See [`Envelope::deadline`].
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        self.lifetime.limits().into_iter().flatten().min()
+    }
+
     /// See [`Envelope::spooled_bytes`].
     pub(crate) fn spooled_bytes(&self) -> usize {
         let original = self.original.parts();
@@ -190,12 +227,14 @@ impl<'a> MessageRow<'a> {
     /// write.
     pub(crate) fn envelope(self, clock: &StoreClock) -> Option<Envelope> {
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
+        let [expires_at, deliver_by] = self.lifetime.limits();
         let mut envelope = Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
                 .trace
                 .map(|(parent, state)| Box::new(Trace { parent, state })),
-            expires_at: self.expires_at.map(|at| clock.instant(at)),
+            expires_at: expires_at.map(|at| clock.instant(at)),
+            deliver_by: deliver_by.map(|at| clock.instant(at)),
             ordering_key: self.ordering_key,
             headers: self.headers,
             original: self.original,
@@ -291,6 +330,7 @@ mod tests {
             parent: "00-1-2-01".into(),
             state: Some("x=1".into()),
         }));
+        before.deliver_by = Some(now + Duration::from_secs(30));
         before.expires_at = Some(now + Duration::from_secs(60));
         before.ordering_key = Some(Bytes::from_static(b"key"));
         before.headers.push("site", "1").unwrap();
@@ -325,6 +365,7 @@ mod tests {
             (&after.trace, &after.headers),
             (&before.trace, &before.headers)
         );
+        assert_eq!(after.deliver_by, before.deliver_by);
         assert_eq!(
             (after.expires_at, after.received_at, &after.ordering_key),
             (before.expires_at, before.received_at, &before.ordering_key)

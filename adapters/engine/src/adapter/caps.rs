@@ -443,6 +443,8 @@ pub struct SinkCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
+    /// Whether the sink passes [`Envelope::deliver_by`](crate::Envelope::deliver_by) on.
+    pub carries_timeout: bool,
     /// The ways in which the sink can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -487,6 +489,7 @@ impl SinkCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
+            carries_timeout: false,
             losses: Vec::new(),
         }
     }

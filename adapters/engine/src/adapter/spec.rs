@@ -203,6 +203,8 @@ pub struct RouteSpec {
     pub allows_own_window: bool,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
+    /// The explicit `timeout`, if the sink [carries](SinkCaps::carries_timeout) it.
+    pub carried_timeout: Option<Duration>,
     /// The changes to each message's headers.
     pub headers: HeaderChanges,
     /// The maximum number of requests that wait for a reply.
@@ -241,6 +243,7 @@ impl RouteSpec {
             checks_subscribers: false,
             allows_own_window: true,
             ordering_key: None,
+            carried_timeout: None,
             headers: HeaderChanges::default(),
             max_pending_replies: 256,
             is_two_way: false,

@@ -419,7 +419,7 @@ impl RouteCore {
     pub(crate) fn correct_times(&mut self, correct: impl Fn(&mut Envelope)) {
         for (_, entry) in self.entries.iter_mut() {
             correct(Arc::make_mut(&mut entry.envelope));
-            let deadlines = [entry.deadline, entry.envelope.expires_at];
+            let deadlines = [entry.deadline, entry.envelope.deadline()];
             entry.deadline = deadlines.into_iter().flatten().min();
         }
     }
@@ -565,7 +565,7 @@ impl RouteCore {
         let deadline = message
             .deadline
             .into_iter()
-            .chain(envelope.expires_at)
+            .chain(envelope.deadline())
             .min();
         self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
         let size = message.size + ENTRY_OVERHEAD;

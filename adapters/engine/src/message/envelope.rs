@@ -41,6 +41,9 @@ pub struct Envelope {
     pub trace: Option<Box<Trace>>,
     /// When the message expires.
     pub expires_at: Option<Instant>,
+    /// The end of a route's `timeout`, which also holds in a queue and at the next gateway. Unlike
+    /// an expiry, it is not passed to the destination.
+    pub deliver_by: Option<Instant>,
     /// Messages with the same key keep their order. Defaults to the topic, together with the
     /// [sending peer](Self::peer_name).
     pub ordering_key: Option<Bytes>,
@@ -96,6 +99,7 @@ impl Envelope {
             content_type: None,
             trace: None,
             expires_at: None,
+            deliver_by: None,
             ordering_key: None,
             headers: Headers::new(),
             name_values: Headers::new(),
@@ -140,6 +144,13 @@ impl Envelope {
             return None;
         }
         self.headers.get(PEER_NAME_HEADER)
+    }
+
+    /// Returns the earlier of [`expires_at`](Self::expires_at) and [`deliver_by`](Self::deliver_by).
+    #[must_use]
+    #[inline]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.expires_at.into_iter().chain(self.deliver_by).min()
     }
 
     /// Returns whether the message has expired at `now`.

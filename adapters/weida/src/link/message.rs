@@ -41,7 +41,7 @@ pub(crate) struct Encoded {
     pub(crate) key: Option<u64>,
     pub(super) arrival: u64,
     pub(super) expires_at: Option<Instant>,
-    /// When the sender of a request stops waiting.
+    /// When the sender of a request stops waiting, or the `timeout` of a message ends.
     pub(crate) deadline: Option<Instant>,
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn encode(envelope: &Envelope, topic: &str, key: u64, buffer: &mut By
         key: Some(key),
         arrival: envelope.arrival_nanos(),
         expires_at: envelope.expires_at,
-        deadline: None,
+        deadline: envelope.deliver_by,
     }
 }
 

@@ -288,12 +288,15 @@ impl LinkReceiver {
                 return target.reject(error, None);
             }
         };
-        if self.confirm == Confirm::Reply
+        if self.confirm != Confirm::State
             && arrived.deadline.is_some_and(|deadline| deadline <= now)
         {
             return self.verdicts.push((number, Err(EXPIRED)));
         }
         envelope.expires_at = arrived.expires_at;
+        if self.confirm != Confirm::Reply {
+            envelope.deliver_by = arrived.deadline;
+        }
         envelope.redeliverable = self.confirm == Confirm::Outcome;
         envelope.accepts_several_replies &= self.confirm == Confirm::Reply;
         // An anonymous peer is an ordinary client, whose times are not trusted.

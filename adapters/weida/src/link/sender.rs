@@ -106,7 +106,7 @@ impl<T> LinkSender<T> {
         let is_urgent = self
             .delay
             .as_ref()
-            .zip(message.expires_at)
+            .zip(message.expires_at.into_iter().chain(message.deadline).min())
             .is_some_and(|(delay, at)| at < delay.deadline() + self.options.max_delay);
         self.outbox.push(message, token);
         if is_urgent || !self.outbox.has_room() {

@@ -124,7 +124,7 @@ impl Codec for EnvelopeCodec {
     }
 
     fn expires_at(envelope: &Envelope) -> Option<Instant> {
-        envelope.expires_at
+        envelope.deadline()
     }
 
     fn subscription(envelope: &Envelope) -> Option<u64> {

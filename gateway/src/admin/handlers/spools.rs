@@ -64,7 +64,7 @@ impl ExportedMessage {
             id,
             topic: row.topic.to_string(),
             received_at_ms: clock.unix_millis(row.received_at),
-            expires_at_ms: row.expires_at.map(|at| clock.unix_millis(at)),
+            expires_at_ms: row.deadline().map(|at| clock.unix_millis(at)),
             content_type: row.content_type.as_deref().map(Into::into),
             headers: headers
                 .map(|(name, value)| [name.to_string(), value.to_string()])

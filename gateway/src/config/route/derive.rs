@@ -326,6 +326,10 @@ impl<'a> RouteLoader<'a> {
             },
             checks_message_size: options.max_message_bytes.is_some(),
             checks_subscribers: options.on_unroutable.is_some(),
+            carried_timeout: match options.timeout {
+                Some(timeout) if draft.sink.carries_timeout => Some(timeout.get()),
+                _ => None,
+            },
             allows_own_window: !section.has("max_in_flight"),
             ordering_key,
             headers: options.headers.clone(),

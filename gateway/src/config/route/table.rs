@@ -77,7 +77,8 @@ pub struct RouteOptions {
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
     /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may
-    /// state other defaults.
+    /// state other defaults. On a route to weida, an explicit value also counts the time of an
+    /// outage, in a queue and at the next gateway.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without

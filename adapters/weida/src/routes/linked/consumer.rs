@@ -102,7 +102,7 @@ async fn send(
                 let topic = message.topic.as_str();
                 let key = message.ordering_key.as_deref().unwrap_or(topic.as_bytes());
                 let encoded = message::encode(&message, topic, hasher.hash_one(key), &mut buffer);
-                sender.push(encoded, Some((result, message.expires_at)));
+                sender.push(encoded, Some((result, message.deadline())));
             }
             advanced = advance(sender, served) => if advanced.is_err() {
                 return;
