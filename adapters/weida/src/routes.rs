@@ -217,6 +217,11 @@ impl ActiveRoutes {
         self.queues.backlogs()
     }
 
+    /// Lets the queues of stalled sites give way.
+    pub(crate) fn limit_stalled_sites(&self) {
+        self.queues.limit_stalled_sites();
+    }
+
     fn start_sources(
         &mut self,
         sources: Vec<(Arc<WeidaRoute>, SourceConfig)>,

@@ -50,6 +50,11 @@ impl QueueStorage for QueueStore {
         self.spool.is_durable()
     }
 
+    fn store_usage(&self) -> Option<(u64, u64)> {
+        let space = self.persistence.store().space()?;
+        Some((space.bytes, super::shares::capacity(space)))
+    }
+
     fn set_tenant(&self, tenant: Option<&Arc<str>>) {
         self.persistence.set_tenant(&self.name, tenant);
     }

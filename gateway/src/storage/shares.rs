@@ -37,7 +37,7 @@ pub(super) const fn headroom(capacity: u64) -> u64 {
 }
 
 /// Returns the size that the store can reach within its limit and on its disk.
-fn capacity(space: StoreSpace) -> u64 {
+pub(super) fn capacity(space: StoreSpace) -> u64 {
     let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
     on_disk.min(space.max_bytes)
 }

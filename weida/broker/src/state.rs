@@ -124,6 +124,8 @@ pub(crate) struct QueueState<C: Codec> {
     /// Full subscriptions that got a message, and must give up their oldest ones.
     overfull: BTreeSet<GroupId>,
     has_overflow: bool,
+    /// The size above which a plain queue [gives way](Self::give_way), and its `active_at` then.
+    giving_way: Option<(u64, Instant)>,
     producers: ProducerTable,
     /// The messages below this sequence number may have been delivered before the last start.
     restored_end: u64,
@@ -154,6 +156,7 @@ impl<C: Codec> QueueState<C> {
             save_waiters: Vec::new(),
             overfull: BTreeSet::new(),
             has_overflow: false,
+            giving_way: None,
             producers: ProducerTable::default(),
             restored_end: 0,
             has_lost_subscription: false,
@@ -324,8 +327,9 @@ impl<C: Codec> QueueState<C> {
     /// Removes a group's copy of a message that the group no longer lists.
     fn remove(&mut self, id: GroupId, seq: u64) {
         let size = self.log.release(seq);
+        let limits = self.current_limits();
         if let Some(group) = self.groups.get_mut(&id) {
-            let was_full = group.is_full(&self.limits);
+            let was_full = group.is_full(&limits);
             group.remove(seq, size);
             if group.owner.is_some() {
                 self.unsaved.insert(id);

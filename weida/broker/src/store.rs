@@ -190,6 +190,6 @@ pub enum DeadLetterCause {
     #[error("{0} connections of consumers ended with this message in flight")]
     ConnectionsLost(u32),
     /// The message was the oldest of a full subscription without an active consumer.
-    #[error("the subscription is full, and its consumer is absent or stalled")]
+    #[error("the queue or subscription is full, and its consumer is absent or stalled")]
     SubscriptionFull,
 }

@@ -112,6 +112,9 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
     /// Returns whether the store survives a restart.
     fn is_durable(&self) -> bool;
 
+    /// Returns the size of the whole store and the size that it can reach, in bytes, if known.
+    fn store_usage(&self) -> Option<(u64, u64)>;
+
     /// Counts the messages toward the quota of `tenant`.
     fn set_tenant(&self, tenant: Option<&Arc<str>>);
 

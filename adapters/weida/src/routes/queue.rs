@@ -7,6 +7,7 @@
 mod admin;
 mod host;
 mod sink;
+mod stalled;
 mod store;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -16,6 +17,7 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::Fingerprint;
 use weida_broker::{QueueKind, QueueLimits};
@@ -29,6 +31,7 @@ use weida_engine::{BoxFuture, Completer, ComponentContext, Outcome, RouteId, Rou
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
 use self::sink::QueueSink;
+use self::stalled::SiteQueue;
 use self::store::GatewayStore;
 use crate::config::{SinkConfig, SinkPattern, WeidaConfig, is_inlet};
 use crate::listener::Listener;
@@ -50,6 +53,8 @@ pub(super) struct QueueLease {
     resync_token: Mutex<Option<u64>>,
     /// The ordering keys whose messages wait in their routes, because the queue has refused one.
     refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
+    /// When a site last received a part of a large message, or else when the queue started.
+    pub(super) progress_at: Mutex<Instant>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
@@ -360,6 +365,30 @@ impl ActiveQueues {
         backlogs
     }
 
+    /// Lets the queues of stalled sites give way. Call this every second.
+    pub(crate) fn limit_stalled_sites(&self) {
+        let of_sites = self.served.iter().filter(|served| served.is_for_one_peer);
+        let leases = of_sites.map(|served| &served.lease);
+        let Some(first) = leases.clone().next() else {
+            return;
+        };
+        let (used, capacity) = first.store.storage.store_usage().unwrap_or((0, u64::MAX));
+        let queues = Vec::from_iter(leases.clone().map(|lease| {
+            let stats = lease.queue.stats();
+            let since_progress = lease.progress_at.lock().elapsed();
+            SiteQueue {
+                messages: stats.messages,
+                bytes: stats.bytes,
+                stalled_for: lease.queue.stalled_for().min(since_progress),
+                has_consumer: stats.consumers > 0,
+                is_refusing: !lease.refused.lock().is_empty(),
+            }
+        }));
+        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity)) {
+            lease.queue.give_way(limit);
+        }
+    }
+
     fn start(
         &mut self,
         name: &RouteId,
@@ -382,6 +411,7 @@ impl ActiveQueues {
             site: Mutex::default(),
             resync_token: Mutex::default(),
             refused: Mutex::default(),
+            progress_at: Mutex::new(Instant::now()),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),
             _running: stop.clone().drop_guard(),
@@ -416,13 +446,24 @@ impl ActiveQueues {
             message: "durable subscriptions are refused: `to.max_subscriptions` is reached".into(),
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
         });
-        let incidents = leases.map(|lease| Incident {
-            code: "subscription_full",
-            subject: Arc::clone(&lease.store.path),
-            message: "a durable subscription is full and has no active consumer, so its oldest \
-                      messages become dead letters"
-                .into(),
-            count: lease.queue.counters().overflowed.load(Relaxed),
+        let incidents = leases.map(|lease| {
+            let (code, cause) = if lease.queue.kind() == QueueKind::Subscriptions {
+                (
+                    "subscription_full",
+                    "a durable subscription is full and has no active consumer",
+                )
+            } else {
+                (
+                    "site_queue_full",
+                    "the site takes no messages and its queue is full",
+                )
+            };
+            Incident {
+                code,
+                subject: Arc::clone(&lease.store.path),
+                message: format!("{cause}, so its oldest messages become dead letters").into(),
+                count: lease.queue.counters().overflowed.load(Relaxed),
+            }
         });
         incidents.chain(refusals).collect()
     }

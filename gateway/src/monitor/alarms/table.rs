@@ -216,6 +216,14 @@ const TABLE: &[AlarmKind] = &[
          `[[peer]]` entry.",
     ),
     warning(
+        "site_queue_full",
+        "The full queue of an [absent or stalled site](../guides/sites.md#add-more-sites) has \
+         dead-lettered its oldest messages.",
+        "Bring the site back and replay its dead letters, or run `weida-gateway sites remove`. To \
+         keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
+    )
+    .lasting(10 * 60),
+    warning(
         "site_unhealthy",
         "A site reports an alarm above `info`. More than five sites share one alarm.",
         "List the site's alarms with `weida-gateway sites`, and remove their causes at the site.",

@@ -1,6 +1,7 @@
 //! A queue's statistics, and the operations of an operator.
 
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -36,6 +37,18 @@ impl<C: Codec> Queue<C> {
     /// Changes the limits. Messages beyond lowered limits stay.
     pub fn set_limits(&self, limits: QueueLimits) {
         self.update(|state, _| state.set_limits(limits));
+    }
+
+    /// Returns how long a plain queue has had messages without any progress of a consumer.
+    #[must_use]
+    pub fn stalled_for(&self) -> Duration {
+        self.state.lock().stalled_for(Instant::now())
+    }
+
+    /// Lets a full plain queue dead-letter its oldest messages instead of refusing new ones, and
+    /// keeps it within `max_bytes`. This ends with `None`, or when a consumer makes progress.
+    pub fn give_way(&self, max_bytes: Option<u64>) {
+        self.update(|state, _| state.give_way(max_bytes));
     }
 
     /// Returns the event counters.

@@ -261,7 +261,7 @@ impl<C: Codec> Queue<C> {
                             code = "QUE007",
                             path = &*self.path,
                             subscription = subscription_path(id),
-                            "a full subscription is dead-lettering its oldest messages"
+                            "a full queue or subscription is dead-lettering its oldest messages"
                         );
                     }
                 }

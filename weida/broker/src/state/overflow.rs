@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::group::Group;
 use super::log::Row;
-use super::{GroupId, OfferError, QueueState};
+use super::{GroupId, OfferError, QueueLimits, QueueState, SHARED_GROUP};
 use crate::codec::Codec;
 use crate::store::IndexEntry;
 
@@ -24,6 +24,40 @@ const BATCH_BYTES: u64 = 4 << 20;
 const MAX_EXPIRING: usize = 16_384;
 
 impl<C: Codec> QueueState<C> {
+    /// See [`Queue::stalled_for`](crate::Queue::stalled_for).
+    pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
+        match self.groups.get(&SHARED_GROUP) {
+            Some(group) if group.messages > 0 => now.saturating_duration_since(group.active_at),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// See [`Queue::give_way`](crate::Queue::give_way).
+    pub(crate) fn give_way(&mut self, max_bytes: Option<u64>) {
+        let Some(group) = self.groups.get(&SHARED_GROUP) else {
+            return;
+        };
+        self.giving_way = max_bytes.map(|bytes| (bytes, group.active_at));
+        if max_bytes.is_some_and(|bytes| group.bytes > bytes) {
+            self.overfull.insert(SHARED_GROUP);
+            self.has_overflow = true;
+        }
+    }
+
+    /// Returns the size above which a plain queue gives way, unless it has made progress since.
+    fn gives_way_above(&self) -> Option<u64> {
+        let (bytes, active_at) = self.giving_way?;
+        (self.groups.get(&SHARED_GROUP)?.active_at == active_at).then_some(bytes)
+    }
+
+    pub(super) fn current_limits(&self) -> QueueLimits {
+        let lowered = self.gives_way_above().unwrap_or(u64::MAX);
+        QueueLimits {
+            max_bytes: self.limits.max_bytes.min(lowered),
+            ..self.limits
+        }
+    }
+
     /// Checks whether the `matching` groups can take a message.
     ///
     /// A full group makes the sender wait. But if its consumer is absent or stalled and another
@@ -35,7 +69,7 @@ impl<C: Codec> QueueState<C> {
         row: &Row,
         now: Instant,
     ) -> Result<(), OfferError> {
-        let limits = self.limits;
+        let limits = self.current_limits();
         if matching.is_empty() {
             return Err(match row.subscription {
                 Some(_) => OfferError::SubscriptionGone,
@@ -46,16 +80,23 @@ impl<C: Codec> QueueState<C> {
         let mut full = groups.filter(|group| group.is_full(&limits));
         let is_active =
             |group: &Group| now < group.active_at + STALLED_AFTER && group.has_consumers();
-        if self.log.len() >= limits.max_messages.max(MAX_ROWS)
+        let must_wait = self.log.len() >= limits.max_messages.max(MAX_ROWS)
             || full.clone().count() == matching.len() && row.subscription.is_none()
-            || !limits.drop_oldest && full.clone().any(is_active)
-        {
+            || !limits.drop_oldest && full.clone().any(is_active);
+        let gives_way = self.gives_way_above().is_some();
+        // Many plain queues may give way at once, in a store that is nearly full.
+        let excess_bytes = if gives_way {
+            (limits.max_bytes / 8).clamp(1, EXCESS_BYTES)
+        } else {
+            EXCESS_BYTES
+        };
+        if must_wait && !gives_way {
             return Err(OfferError::Full);
         }
         self.overfull.extend(full.clone().map(|group| group.id));
         let exceeds = |group: &Group, (messages, bytes)| {
             group.messages.saturating_sub(messages) >= EXCESS_MESSAGES
-                || group.bytes.saturating_sub(bytes) >= EXCESS_BYTES
+                || group.bytes.saturating_sub(bytes) >= excess_bytes
         };
         // The messages that consumers hold cannot be given up, so waiting would not help.
         let is_far_over = full.any(|group| {
@@ -87,7 +128,7 @@ impl<C: Codec> QueueState<C> {
         room: Option<(usize, u64)>,
     ) -> Option<(GroupId, Vec<u64>)> {
         let (max_messages, max_bytes) = room.unwrap_or((usize::MAX, u64::MAX));
-        let limits = self.limits;
+        let limits = self.current_limits();
         // The subscription with the most messages is the one that stops the senders first.
         let mut ids = Vec::from_iter(self.overfull.iter().copied());
         ids.sort_by_key(|id| self.groups.get(id).map(|group| group.messages));

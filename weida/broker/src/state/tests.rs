@@ -717,3 +717,24 @@ fn messages_of_a_lost_subscription_wait_for_its_return() {
         assert_eq!(queue.state.size().0, u64::from(has_other));
     }
 }
+
+#[test]
+fn plain_queue_gives_way_until_its_consumer_is_back() {
+    let mut fixture = Fixture::new(false);
+    fixture.state.limits.max_messages = 4;
+    fixture.send("a", 4);
+    assert_eq!(fixture.offer("a"), Err(OfferError::Full));
+    fixture.now += STALLED_AFTER;
+    assert_eq!(fixture.state.stalled_for(fixture.now), STALLED_AFTER);
+
+    fixture.state.give_way(Some(u64::MAX));
+    fixture.send("a", 2);
+    assert_eq!(fixture.overflow(Overflow::DeadLettered), [0, 1]);
+    let (_, bytes) = fixture.state.size();
+    fixture.state.give_way(Some(bytes / 2));
+    assert_eq!(fixture.overflow(Overflow::DeadLettered), [2, 3]);
+
+    fixture.attach(SHARED_GROUP, 1, "", 0);
+    fixture.send("a", 2);
+    assert_eq!(fixture.offer("a"), Err(OfferError::Full));
+}

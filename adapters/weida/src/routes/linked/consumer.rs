@@ -120,6 +120,9 @@ async fn advance(
     if let SenderEvent::Resync(token) = event {
         served.request_resync(token);
     }
+    if matches!(event, SenderEvent::Progress) {
+        *served.lease.progress_at.lock() = Instant::now();
+    }
     let SenderEvent::Settled(messages, verdict) = event else {
         return Ok(());
     };

@@ -1,0 +1,121 @@
+//! Decides which queues of sites give up their oldest messages, so that the other sites keep
+//! getting theirs. A site that makes progress never does.
+
+use std::time::Duration;
+
+/// How long a site may make no progress before its full queue gives way.
+const STALLED_AFTER: Duration = Duration::from_mins(1);
+/// The same for a site without a connection while the store is full, which stops all sites.
+const ABSENT_AFTER: Duration = Duration::from_secs(10);
+/// The part of the store from which large queues and spools can hardly grow.
+const FULL_PERCENT: u64 = 85;
+/// The part of the store that the queues of stalled sites share.
+const STALLED_PERCENT: u64 = 75;
+/// The size that a stored message has besides its payload, topic and headers.
+const ROW_OVERHEAD: u64 = 192;
+
+/// The state of a site's queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SiteQueue {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    pub(super) stalled_for: Duration,
+    pub(super) has_consumer: bool,
+    /// Whether a route has messages that the queue has refused.
+    pub(super) is_refusing: bool,
+}
+
+impl SiteQueue {
+    const fn stored_bytes(&self) -> u64 {
+        self.bytes + self.messages * ROW_OVERHEAD
+    }
+}
+
+/// Returns the argument of [`give_way`](weida_broker::Queue::give_way) for each queue, in a store
+/// that has `used` of `capacity` bytes.
+pub(super) fn limits(queues: &[SiteQueue], used: u64, capacity: u64) -> Vec<Option<u64>> {
+    let is_store_full = used > capacity / 100 * FULL_PERCENT;
+    let is_stalled = |queue: &SiteQueue| {
+        let is_in_the_way = is_store_full && !queue.has_consumer;
+        queue.stalled_for
+            >= if is_in_the_way {
+                ABSENT_AFTER
+            } else {
+                STALLED_AFTER
+            }
+    };
+    let stalled = queues.iter().filter(|queue| is_stalled(queue));
+    let sizes = stalled.map(SiteQueue::stored_bytes).collect();
+    let share = fair_share(sizes, capacity / 100 * STALLED_PERCENT);
+    let limit = |queue: &SiteQueue| {
+        let counted = queue.bytes as f64 / queue.stored_bytes().max(1) as f64;
+        let limit = (share as f64 * counted) as u64;
+        // The store may refuse a queue that is below its share, which then has to shrink first.
+        if is_store_full && queue.is_refusing {
+            limit.min(queue.bytes - queue.bytes / 16)
+        } else {
+            limit
+        }
+    };
+    queues
+        .iter()
+        .map(|queue| is_stalled(queue).then(|| limit(queue)))
+        .collect()
+}
+
+/// Returns the size to which the largest of `sizes` can grow, or must shrink, for all to fill `room`.
+fn fair_share(mut sizes: Vec<u64>, mut room: u64) -> u64 {
+    sizes.sort_unstable();
+    let mut others = sizes.len() as u64;
+    for size in sizes {
+        if others == 1 || size > room / others {
+            return room / others;
+        }
+        room -= size;
+        others -= 1;
+    }
+    room
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue(bytes: u64, seconds: u64, has_consumer: bool) -> SiteQueue {
+        SiteQueue {
+            messages: 0,
+            bytes,
+            stalled_for: Duration::from_secs(seconds),
+            has_consumer,
+            is_refusing: false,
+        }
+    }
+
+    #[test]
+    fn stalled_sites_share_three_quarters_and_the_largest_give_way() {
+        let queues = [
+            queue(50, 60, false),
+            queue(400, 60, true),
+            queue(360, 900, false),
+            queue(10, 59, false),
+        ];
+        assert_eq!(
+            limits(&queues, 820, 1000),
+            [Some(350), Some(350), Some(350), None]
+        );
+    }
+
+    #[test]
+    fn full_store_shrinks_the_queue_of_an_absent_site_but_not_of_a_slow_one() {
+        let queues = [
+            queue(160, 10, false),
+            queue(160, 9, false),
+            queue(160, 59, true),
+        ];
+        let queues = queues.map(|queue| SiteQueue {
+            is_refusing: true,
+            ..queue
+        });
+        assert_eq!(limits(&queues, 920, 1000), [Some(150), None, None]);
+    }
+}
