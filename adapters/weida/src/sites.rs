@@ -208,6 +208,11 @@ impl Sites {
         )
     }
 
+    /// Returns the name of the `[[peer]]` that has `key`.
+    pub(crate) fn peer_name(&self, key: Fingerprint) -> Option<String> {
+        Some(self.peers.load().get(&key)?.name.to_string())
+    }
+
     /// Gives a message the value of `{peer}`, if its sender has a name.
     pub(crate) fn add_name(&self, envelope: &mut Envelope) {
         if let Some(key) = envelope.peer.and_then(|peer| peer.key())

@@ -171,6 +171,9 @@ pub struct SubscriptionRecord {
     pub absent_millis: u64,
     /// The number of missed messages that its consumer has not been told of.
     pub missed: u64,
+    /// See [`LocalConsumer::peer_name`](crate::LocalConsumer::peer_name).
+    #[serde(default)]
+    pub peer_name: Option<String>,
 }
 
 /// The reason why a message is dead-lettered.

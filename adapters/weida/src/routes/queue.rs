@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::Fingerprint;
-use weida_broker::{QueueKind, QueueLimits};
+use weida_broker::{QueueKind, QueueLimits, SubscriptionInfo};
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, Incident, QueueControl, QueueStorage, Queues,
 };
@@ -51,6 +51,8 @@ pub(super) struct QueueLease {
     pub(super) site: Mutex<Option<Fingerprint>>,
     /// The token with which a gateway has last asked for the state of the routes' sources.
     resync_token: Mutex<Option<u64>>,
+    /// The same for each durable subscription, with its filter, by its path.
+    subscription_tokens: Mutex<BTreeMap<String, (u64, String)>>,
     /// The ordering keys whose messages wait in their routes, because the queue has refused one.
     refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
     /// When a site last received a part of a large message, or else when the queue started.
@@ -101,20 +103,42 @@ pub(super) struct ServedQueue {
     pub(super) has_inlet: bool,
     pub(super) compress: bool,
     is_for_one_peer: bool,
+    /// The durable subscription that a stream consumes.
+    subscription: Option<Arc<SubscriptionInfo>>,
     /// Asks each route that fills the queue for its state.
     resyncs: Vec<Arc<Notify>>,
 }
 
 impl ServedQueue {
+    /// Returns the queue as `peer` reaches it after registering the subscription `name`, if any.
+    pub(super) fn for_consumer(&self, peer: Option<Fingerprint>, name: Option<&str>) -> Self {
+        let all = self.lease.queue.subscriptions();
+        let paths: HashSet<_> = all.iter().map(|info| &info.path).collect();
+        self.lease
+            .subscription_tokens
+            .lock()
+            .retain(|path, _| paths.contains(path));
+        let own = all
+            .iter()
+            .find(|info| Some(info.owner) == peer && Some(&*info.name) == name);
+        Self {
+            subscription: own.cloned().map(Arc::new),
+            ..self.clone()
+        }
+    }
+
     /// Has the sources add their state to the queue, unless they have done so for this token.
     pub(super) fn request_resync(&self, token: u64) {
-        // Other subscriptions or competing consumers would get what only this one has asked for.
-        let queue = &self.lease.queue;
-        let has_competitors = !self.is_for_one_peer && queue.stats().consumers > 1;
-        if queue.kind() == QueueKind::Subscriptions || has_competitors {
-            return;
-        }
-        if self.lease.resync_token.lock().replace(token) != Some(token) {
+        let is_new = if let Some(info) = &self.subscription {
+            let request = (token, info.filter.clone().unwrap_or_default());
+            let mut tokens = self.lease.subscription_tokens.lock();
+            tokens.insert(info.path.clone(), request.clone()) != Some(request)
+        } else {
+            // Competing consumers would get what only this one has asked for.
+            let has_competitors = !self.is_for_one_peer && self.lease.queue.stats().consumers > 1;
+            !has_competitors && self.lease.resync_token.lock().replace(token) != Some(token)
+        };
+        if is_new {
             for resync in &self.resyncs {
                 resync.notify_one();
             }
@@ -322,6 +346,7 @@ impl ActiveQueues {
             served.push(ServedQueue {
                 resyncs: resyncs.collect(),
                 is_for_one_peer: config.site.is_some(),
+                subscription: None,
                 lease,
                 route: Arc::clone(first),
                 has_inlet: config.inlet.is_some(),
@@ -410,6 +435,7 @@ impl ActiveQueues {
             queue: Arc::clone(&queue),
             site: Mutex::default(),
             resync_token: Mutex::default(),
+            subscription_tokens: Mutex::default(),
             refused: Mutex::default(),
             progress_at: Mutex::new(Instant::now()),
             store: Arc::clone(&store),

@@ -398,3 +398,33 @@ async fn command_times_out_in_the_queue_and_at_the_site() {
     let expired = r#"queue_expired_total{queue="/down/absent"} 1"#;
     hub.wait_for_page("/metrics", expired, TIMEOUT).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_for_all_reach_a_new_site_and_a_replaced_one() {
+    const TO_ALL: &str = "[[route]]\nname = 'all'\nfrom = { listener = 'mqtt', topic = 'all/#' }
+        to = { weida = '/all', pattern = 'subscriptions' }\noverflow = 'block'
+        [[acl]]\nprincipals = ['group:sites']\nsubscribe = ['/all']";
+    const FROM_HUB: &str = "[[route]]\nname = 'all'\nto = { listener = 'mqtt' }
+        from = { weida = 'HUB/all', subscription = 'all' }";
+    let (hub, address) = start_hub_with(TO_ALL).await;
+    let mut sender = Client::connect(hub.mqtt_port, "").await;
+    let mut retained = publish("all/settings", 1, b"v2");
+    retained[0] |= 1;
+    sender.send(&retained).await;
+    sender.expect_bytes(&puback(1)).await;
+
+    let old = start_site(&hub, address, FROM_HUB).await;
+    let mut settings = subscriber(&old, "all/settings").await;
+    enroll(&hub, &old).await;
+    assert_eq!(settings.acknowledge_next("all/settings").await, "v2");
+    let old_key = old.fingerprint.clone();
+    drop(old);
+    send(&hub, "all/recall", "41").await;
+
+    let new = start_site(&hub, address, FROM_HUB).await;
+    let mut settings = subscriber(&new, "all/settings").await;
+    let mut recalls = subscriber(&new, "all/recall").await;
+    hub.reload_with(&old_key, &new.fingerprint).await;
+    assert_eq!(recalls.acknowledge_next("all/recall").await, "41");
+    assert_eq!(settings.acknowledge_next("all/settings").await, "v2");
+}

@@ -17,6 +17,9 @@ use crate::state::{Attachment, GroupId, SHARED_GROUP};
 pub struct LocalConsumer {
     /// The key for which it consumes. It replaces an earlier consumer with this key and filter.
     pub peer: Option<Fingerprint>,
+    /// This program's own name for `peer`. A subscription passes to the next key with that name,
+    /// so it must never come from the peer.
+    pub peer_name: Option<String>,
     /// The name of the durable subscription to register, which `peer` then owns.
     pub subscription: Option<String>,
     /// The topic filter.
@@ -106,7 +109,16 @@ impl<C: Codec> Queue<C> {
                 .map(|()| SHARED_GROUP)
                 .map_err(|error| error.to_string()),
             (Some(name), Some(key)) if is_subscription_name(name) => {
-                register(self, key, name, &consumer.filter).await
+                let claim = || {
+                    if let Some(peer_name) = &consumer.peer_name {
+                        self.update(|state, _| state.claim(key, peer_name, name));
+                    }
+                };
+                claim();
+                let registered = register(self, key, name, &consumer.filter).await;
+                // The subscription may be new.
+                claim();
+                registered
             }
             (Some(_), _) => Err("a subscription needs a key and a valid name".to_owned()),
         };

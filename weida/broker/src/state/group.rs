@@ -54,6 +54,8 @@ pub(super) struct Group {
 pub(super) struct Owner {
     pub(super) key: Fingerprint,
     pub(super) name: String,
+    /// See [`LocalConsumer::peer_name`](crate::LocalConsumer::peer_name).
+    pub(super) peer_name: Option<String>,
     /// How long the subscription has had no consumer.
     pub(super) absent: Duration,
     /// The value of `absent` in the store.
@@ -109,6 +111,7 @@ impl Group {
             owner: Some(Owner {
                 key: Fingerprint::from_bytes([0; 32]),
                 name: "(unknown)".to_owned(),
+                peer_name: None,
                 absent: Duration::ZERO,
                 saved_absent: Duration::ZERO,
                 is_synced: false,

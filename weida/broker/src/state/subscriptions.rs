@@ -127,6 +127,7 @@ impl<C: Codec> QueueState<C> {
         let owner = group.owner.get_or_insert_with(|| Owner {
             key,
             name: name.to_owned(),
+            peer_name: None,
             absent: Duration::ZERO,
             saved_absent: Duration::ZERO,
             is_synced: false,
@@ -141,6 +142,24 @@ impl<C: Codec> QueueState<C> {
         self.unsaved.insert(id);
         self.signal_room();
         Ok((id, Some(synced)))
+    }
+
+    /// Records that `key` has `peer_name`. If it has no subscription `name`, it takes over that of
+    /// the key that had this peer name before.
+    pub(crate) fn claim(&mut self, key: Fingerprint, peer_name: &str, name: &str) {
+        let is_peer = |owner: &Owner| owner.peer_name.as_deref() == Some(peer_name);
+        let groups = self.groups.iter_mut();
+        let owners = groups.filter_map(|(id, group)| Some((*id, group.owner.as_mut()?)));
+        let found = owners
+            .filter(|(_, owner)| owner.name == name && (owner.key == key || is_peer(owner)))
+            .max_by_key(|(_, owner)| owner.key == key);
+        if let Some((id, owner)) = found
+            && (owner.key != key || !is_peer(owner))
+        {
+            owner.key = key;
+            owner.peer_name = Some(peer_name.to_owned());
+            self.unsaved.insert(id);
+        }
     }
 
     /// Adds a stored subscription.
@@ -159,6 +178,7 @@ impl<C: Codec> QueueState<C> {
             owner: Some(Owner {
                 key,
                 name: row.name,
+                peer_name: row.peer_name,
                 absent,
                 saved_absent: absent,
                 is_synced: true,
@@ -308,6 +328,7 @@ impl<C: Codec> QueueState<C> {
             filters: group.filters.clone(),
             cursor: group.cursor,
             missed: group.missed,
+            peer_name: owner.peer_name.clone(),
             unsettled: ready.chain(self.unsettled(group)).collect(),
             absent_millis: u64::try_from(owner.absent.as_millis()).unwrap_or(u64::MAX),
         })

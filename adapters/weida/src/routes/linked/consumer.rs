@@ -40,6 +40,7 @@ pub(super) async fn serve(
 ) {
     let queue = &served.lease.queue;
     let peer = consumer.peer;
+    let name = consumer.subscription.clone();
     let (handoff, mut deliveries) = mpsc::channel(HANDOFF);
     let task = match queue.consume(consumer, handoff).await {
         Ok(task) => task,
@@ -59,6 +60,7 @@ pub(super) async fn serve(
     if let Some(peer) = peer {
         served.lease.site.lock().get_or_insert(peer);
     }
+    let served = &served.for_consumer(peer, name.as_deref());
     stream.accept();
     let mut sender = LinkSender::new(
         stream,

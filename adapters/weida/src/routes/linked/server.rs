@@ -356,6 +356,7 @@ impl Grant<'_> {
             ) => {
                 let consumer = LocalConsumer {
                     peer: stream.connection().peer().and_then(|peer| peer.key()),
+                    peer_name: self.key.and_then(|key| self.server.sites.peer_name(key)),
                     subscription: (!name.is_empty()).then_some(name),
                     filter,
                     prefetch,

@@ -42,8 +42,9 @@ pub(super) struct QueueSink {
     pub(super) sent: SentState,
 }
 
-/// The deliveries that wait for their commit, each with its outcome and its value if it is state.
-type Uncommitted = PendingCommits<(DeliveryId, Outcome, Option<SentValue>)>;
+/// The messages that wait for their commit, each with the delivery that it completes, and its
+/// values if it is state.
+type Uncommitted = PendingCommits<(Option<(DeliveryId, Outcome)>, Vec<SentValue>)>;
 
 impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
@@ -99,11 +100,11 @@ impl QueueSink {
     fn confirm(&self, uncommitted: &mut Uncommitted) {
         let mut stored = Vec::new();
         let mut values = Vec::new();
-        while let Some(((id, outcome, value), is_stored)) = uncommitted.pop() {
+        while let Some(((delivery, value), is_stored)) = uncommitted.pop() {
             if is_stored {
                 values.extend(value);
-                stored.push((id, outcome));
-            } else {
+                stored.extend(delivery);
+            } else if let Some((id, _)) = delivery {
                 self.refuse(&self.path, id, OfferError::StoreFull);
             }
         }
@@ -131,11 +132,86 @@ impl QueueSink {
         self.sent.has_value((lease.queue.path(), token), digest)
     }
 
-    /// Records a message that a queue has taken, if its consumer keeps state.
-    fn record(&self, lease: &QueueLease, envelope: &Envelope) -> Option<SentValue> {
-        let token = (*lease.resync_token.lock())?;
+    /// Records a message that a queue has taken, for each consumer that keeps state.
+    fn record(&self, lease: &QueueLease, envelope: &Envelope) -> Vec<SentValue> {
+        let tokens = lease.subscription_tokens.lock();
+        let of_queue = *lease.resync_token.lock();
+        if of_queue.is_none() && tokens.is_empty() {
+            return Vec::new();
+        }
         let digest = self.sent.digest(envelope, envelope.topic.as_str());
-        self.sent.record((lease.queue.path(), token), digest)
+        if let Some(token) = of_queue {
+            return Vec::from_iter(self.sent.record((lease.queue.path(), token), digest));
+        }
+        let only = envelope.headers.get(SUBSCRIPTION_HEADER);
+        let subscribers = tokens
+            .iter()
+            .filter(|(path, _)| only.is_none_or(|only| only == *path));
+        subscribers
+            .filter_map(|subscriber| self.sent.record(subscriber, digest))
+            .collect()
+    }
+
+    /// Adds the `converted` message of a delivery to its queue.
+    fn store(
+        &self,
+        lease: &QueueLease,
+        delivery: &Delivery,
+        converted: Arc<Envelope>,
+        uncommitted: &mut Uncommitted,
+    ) -> Result<(), OfferError> {
+        let envelope = &delivery.envelope;
+        let is_replay = envelope.headers.get(QUEUE_HEADER).is_some();
+        if Resent::of(envelope).is_some()
+            && !is_replay
+            && !lease.subscription_tokens.lock().is_empty()
+        {
+            return self.resend(lease, delivery, &converted, uncommitted);
+        }
+        let commit = lease.queue.offer(converted)?;
+        let values = self.record(lease, envelope);
+        uncommitted.push(commit, (Some((delivery.id, lease.stored())), values));
+        Ok(())
+    }
+
+    /// Gives a resent value only to the durable subscriptions that have asked for state and lack it.
+    fn resend(
+        &self,
+        lease: &QueueLease,
+        delivery: &Delivery,
+        converted: &Envelope,
+        uncommitted: &mut Uncommitted,
+    ) -> Result<(), OfferError> {
+        let digest = self
+            .sent
+            .digest(&delivery.envelope, delivery.envelope.topic.as_str());
+        let mut copies = Vec::new();
+        let mut result = Ok(());
+        for subscriber @ (path, (_, filter)) in lease.subscription_tokens.lock().iter() {
+            if self.sent.has_value(subscriber, digest)
+                || !weida::filter::matches(converted.topic.as_str(), filter)
+            {
+                continue;
+            }
+            let mut copy = converted.clone();
+            // At the size limit, every subscription gets the copy.
+            let _: Result<(), _> = copy.headers.push(SUBSCRIPTION_HEADER, path.as_str());
+            match lease.queue.offer(Arc::new(copy)) {
+                Ok(commit) => copies.push((commit, self.sent.record(subscriber, digest))),
+                Err(OfferError::SubscriptionGone) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        if copies.is_empty() && result.is_ok() {
+            self.sink.complete([(delivery.id, Outcome::Filtered)]);
+        }
+        let last = copies.len();
+        for (number, (commit, value)) in (1..).zip(copies) {
+            let completed =
+                (number == last && result.is_ok()).then(|| (delivery.id, lease.stored()));
+            uncommitted.push(commit, (completed, Vec::from_iter(value)));
+        }
+        result
     }
 
     fn select(&self, envelope: &Envelope) -> Result<Arc<QueueLease>, SendFailure> {
@@ -186,20 +262,14 @@ impl QueueSink {
                     continue;
                 }
             };
-            match queue.offer(envelope) {
-                Ok(commit) => {
-                    let value = self.record(&lease, &delivery.envelope);
-                    uncommitted.push(commit, (delivery.id, lease.stored(), value));
-                }
-                Err(error) => {
-                    self.refuse(queue.path(), delivery.id, error);
-                    // A message that was spooled waits for a subscription whatever the route says.
-                    lease.record_refusal(&self.route, &self.sink, delivery.key);
-                    if error != OfferError::SubscriptionGone
-                        && (error != OfferError::NoSubscription || retries_unroutable)
-                    {
-                        blocked.push((delivery.key, error));
-                    }
+            if let Err(error) = self.store(&lease, &delivery, envelope, uncommitted) {
+                self.refuse(queue.path(), delivery.id, error);
+                // A message that was spooled waits for a subscription whatever the route says.
+                lease.record_refusal(&self.route, &self.sink, delivery.key);
+                if error != OfferError::SubscriptionGone
+                    && (error != OfferError::NoSubscription || retries_unroutable)
+                {
+                    blocked.push((delivery.key, error));
                 }
             }
         }
