@@ -195,6 +195,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         // Adding a site must not restart the listeners of other protocols.
         let without_peers = |settings: &GatewaySettings| GatewaySettings {
             peers: Vec::new(),
+            memory_high: None,
             ..settings.clone()
         };
         without_peers(current) == without_peers(next)

@@ -270,6 +270,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         cluster_lease,
         limits,
         machine_memory,
+        memory_high: memory.map(|memory| memory.high),
         store_is_durable: store.engine != StoreEngine::Memory,
         // Replicas protect a cluster's store from the power failure of one machine.
         store_syncs: cluster_lease.is_some() || store.sync != SyncMode::Off,

@@ -98,6 +98,8 @@ struct State {
     /// Whether the peer has opened enough streams to get the full stream limits.
     is_busy: bool,
     has_ended: bool,
+    /// Replaces [`Limits::connection_receive_window`].
+    receive_window: Option<u64>,
 }
 
 impl AcceptedConnection {
@@ -161,13 +163,26 @@ impl AcceptedConnection {
             binding.permitted.fetch_sub(1, Ordering::AcqRel);
             quic_config::restrict(quic, &binding.limits);
         } else if try_increment(&binding.permitted, binding.max_permitted) {
-            quic_config::unrestrict(quic, &binding.limits, state.is_busy);
+            let mut limits = binding.limits.clone();
+            if let Some(bytes) = state.receive_window {
+                limits.connection_receive_window = bytes;
+            }
+            quic_config::unrestrict(quic, &limits, state.is_busy);
         } else {
             drop(state);
             self.report_limit(LISTENER_FULL);
             return self.close(codes::LIMIT_EXCEEDED, "too many connections");
         }
         state.is_permitted = is_permitted;
+    }
+
+    /// Sets the flow-control window, in bytes, that the connection gets when it is next permitted.
+    pub fn set_receive_window(&self, bytes: u64) {
+        self.0.state.lock().receive_window = Some(bytes);
+    }
+
+    pub(crate) fn receive_window(&self) -> Option<u64> {
+        self.0.state.lock().receive_window
     }
 
     /// Closes the connection with one of the [`codes`] and a reason phrase.

@@ -73,6 +73,8 @@ pub struct GatewaySettings {
     pub limits: Limits,
     /// The memory of the machine or its control group, in bytes.
     pub machine_memory: Option<u64>,
+    /// `limits.memory_high` in bytes.
+    pub memory_high: Option<u64>,
     /// Whether the store outlives the process.
     pub store_is_durable: bool,
     /// Whether the store syncs its writes to disk.

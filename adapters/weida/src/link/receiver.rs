@@ -30,10 +30,6 @@ const MAX_BACKLOG: usize = 64;
 /// The largest window, which is that of a QUIC stream.
 const MAX_WINDOW_BYTES: u64 = 1 << 20;
 
-/// The streams of a connection share half of its flow-control window, so that stalled routes cannot
-/// use it up.
-const CONNECTION_BYTES: usize = 8 << 20;
-
 /// The window is renewed after this many bytes.
 const WINDOW_STEP_BYTES: u64 = 8 << 10;
 
@@ -113,6 +109,9 @@ pub(crate) struct LinkReceiver {
     pub(crate) stream: LinkStream,
     confirm: Confirm,
     inbox: Inbox,
+    /// The part of the connection's window that its streams share. It is half, so that stalled
+    /// routes cannot use the window up.
+    connection_bytes: u64,
     streams: Arc<()>,
     large_messages: PollSemaphore,
     large_permit: Option<OwnedSemaphorePermit>,
@@ -135,6 +134,7 @@ impl LinkReceiver {
         let now = Instant::now();
         Self {
             inbox: Inbox::new(now, stream.latency()),
+            connection_bytes: stream.connection().receive_window() / 2,
             stream,
             confirm,
             streams: share.streams,
@@ -230,8 +230,10 @@ impl LinkReceiver {
     }
 
     fn window(&self, target: &dyn Target) -> u64 {
-        let of_connection = CONNECTION_BYTES / Arc::strong_count(&self.streams);
-        (of_connection.min(target.window_bytes()) as u64).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES)
+        let of_connection = self.connection_bytes / Arc::strong_count(&self.streams) as u64;
+        of_connection
+            .min(target.window_bytes() as u64)
+            .clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES)
     }
 
     fn may_read(&mut self, cx: &mut Context<'_>, target: &dyn Target, window: u64) -> bool {

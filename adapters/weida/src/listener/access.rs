@@ -32,6 +32,7 @@ use weida_net::accept::wait_for_turn;
 
 use crate::link;
 use crate::listener::acl::ListenerAcl;
+use crate::windows::KeyWindows;
 
 /// The access policy of one listener.
 pub(crate) struct ListenerAccess {
@@ -41,6 +42,7 @@ pub(crate) struct ListenerAccess {
     admission: Arc<Admission>,
     security: Arc<Security>,
     clients: ClientRegistry,
+    windows: Arc<KeyWindows>,
     /// Signals a change of the ACL to the connections.
     acl_changed: watch::Sender<()>,
     /// The counters of the routes that receive at each path.
@@ -61,6 +63,7 @@ impl ListenerAccess {
             query_path,
             security: Arc::clone(cx.security()),
             clients: cx.client_registry(),
+            windows: cx.shared(),
             acl_changed: watch::Sender::default(),
             sources: RwLock::default(),
             tunnels: Mutex::default(),
@@ -172,6 +175,11 @@ impl ListenerAccess {
             datagrams: AtomicU64::new(0),
         }));
 
+        let key = connection.peer().and_then(PeerIdentity::key);
+        let window = key.map(|key| self.windows.grant(key));
+        if let Some(window) = &window {
+            connection.set_receive_window(window.bytes);
+        }
         let acl = self.acl.clone();
         let connection = connection.clone();
         let mut acl_changed = self.acl_changed.subscribe();
@@ -186,7 +194,7 @@ impl ListenerAccess {
         };
         authorize();
         Ok(Box::pin(async move {
-            let _guards = (registration, listed, tunnel_guard);
+            let _guards = (registration, listed, tunnel_guard, window);
             let follow_acl = async {
                 while acl_changed.changed().await.is_ok() {
                     authorize();

@@ -146,6 +146,15 @@ impl RawConnection {
         self.is_tunneled
     }
 
+    /// Returns the flow-control window for all streams that the connection receives, in bytes.
+    pub fn receive_window(&self) -> u64 {
+        let own = self
+            .connection
+            .access()
+            .and_then(AcceptedConnection::receive_window);
+        own.unwrap_or_else(|| self.connection.limits().connection_receive_window)
+    }
+
     /// Returns the QUIC statistics, or `None` on a local transport.
     pub fn stats(&self) -> Option<TransportStats> {
         self.connection.link().stats()

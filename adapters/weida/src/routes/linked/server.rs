@@ -36,6 +36,9 @@ use crate::routes::resync::next_request;
 use crate::runtime::RuntimeContext;
 use crate::sites::Sites;
 
+/// The most connections of one key. A site needs a second one while it changes its line.
+const MAX_CONNECTIONS: usize = 4;
+
 /// The most streams of one peer, and of those the most at one path.
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_PATH: usize = 32;
@@ -63,6 +66,29 @@ pub(crate) struct LinkServer {
 struct PeerStreams {
     all: Arc<()>,
     by_path: HashMap<String, Arc<Semaphore>>,
+    /// Oldest first.
+    connections: Vec<RawConnection>,
+}
+
+impl PeerStreams {
+    /// Counts a stream on `connection`. The oldest connection makes room for a new one, because a
+    /// site's dead connections stay until they time out.
+    fn add(&mut self, connection: RawConnection) -> Arc<()> {
+        if self
+            .connections
+            .iter()
+            .all(|other| other.id() != connection.id())
+        {
+            self.connections.push(connection);
+        }
+        self.connections.retain(|other| !other.is_closed());
+        if self.connections.len() > MAX_CONNECTIONS {
+            self.connections
+                .remove(0)
+                .close(codes::SHUTDOWN, "replaced");
+        }
+        Arc::clone(&self.all)
+    }
 }
 
 /// The peer, path and purpose of a stream, for ACL checks.
@@ -110,12 +136,13 @@ impl LinkServer {
                 },
                 () = self.stop_sources.cancelled(), if streams.is_empty() => return,
                 Ok(mut request) = replier.accept() => {
-                    if !RawConnection::of(request.body()).has_capability() {
+                    let connection = RawConnection::of(request.body());
+                    if !connection.has_capability() {
                         request.refuse(ErrorCode::UnknownEndpoint).await;
                         continue;
                     }
                     let peer = SenderKey::new(request.meta().peer, request.connection());
-                    let counted = Arc::clone(&self.peers.lock().entry(peer).or_default().all);
+                    let counted = self.peers.lock().entry(peer).or_default().add(connection);
                     // Streams just above the limit are closed with a reason.
                     if Arc::strong_count(&counted) <= 2 * MAX_STREAMS {
                         let server = Arc::clone(&self);

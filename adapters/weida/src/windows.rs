@@ -1,0 +1,83 @@
+//! Divides the memory for unread input among the connections of one key.
+//!
+//! QUIC must keep whatever follows a gap in a stream, and cannot take a window back. So each
+//! connection gets at most half of what its key has left.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use weida::{Fingerprint, Limits};
+
+/// One key may use this part of `limits.memory_high`.
+const BUDGET_DIVISOR: u64 = 4;
+/// The window of a connection whose key has used up its budget.
+const MIN_WINDOW_BYTES: u64 = 256 << 10;
+
+/// The windows of all keys. It is a [shared value](weida_engine::ComponentContext::shared).
+#[derive(Default)]
+pub(crate) struct KeyWindows(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    memory_high: Option<u64>,
+    granted: HashMap<Fingerprint, u64>,
+}
+
+/// The window of one connection. Dropping it returns the bytes to its key.
+pub(crate) struct Window {
+    pub(crate) bytes: u64,
+    key: Fingerprint,
+    windows: Arc<KeyWindows>,
+}
+
+impl KeyWindows {
+    pub(crate) fn set_memory_high(&self, bytes: Option<u64>) {
+        self.0.lock().memory_high = bytes;
+    }
+
+    pub(crate) fn grant(self: &Arc<Self>, key: Fingerprint) -> Window {
+        let mut state = self.0.lock();
+        let budget = state.memory_high.unwrap_or(u64::MAX) / BUDGET_DIVISOR;
+        let granted = state.granted.entry(key).or_default();
+        let half = budget.saturating_sub(*granted) / 2;
+        let bytes = half.clamp(
+            MIN_WINDOW_BYTES,
+            Limits::default().connection_receive_window,
+        );
+        *granted += bytes;
+        Window {
+            bytes,
+            key,
+            windows: Arc::clone(self),
+        }
+    }
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        let all = &mut self.windows.0.lock().granted;
+        if let Some(granted) = all.remove(&self.key)
+            && granted > self.bytes
+        {
+            all.insert(self.key, granted - self.bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_of_one_key_share_a_budget() {
+        let windows = Arc::<KeyWindows>::default();
+        windows.set_memory_high(Some(64 << 20));
+        let [stolen, honest] = [1, 2].map(|byte| Fingerprint::from_bytes([byte; 32]));
+        let all = Vec::from_iter((0..64).map(|_| windows.grant(stolen)));
+        assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 32 << 20);
+        assert_eq!(windows.grant(honest).bytes, 8 << 20);
+        drop(all);
+        assert!(windows.0.lock().granted.is_empty());
+    }
+}
