@@ -96,7 +96,7 @@ impl Credentials {
             if let Some(path) = &config.file {
                 match PasswordFile::read(path) {
                     Ok(file) => {
-                        sources.decoys.extend(file.hashes());
+                        sources.decoys.add(&file);
                         sources.files.push(file);
                     }
                     Err(_) if is_lenient || previous.lacks_passwords => {

@@ -167,19 +167,27 @@ impl PasswordFile {
         rest.lines().next().map(str::trim_end)
     }
 
-    pub(crate) fn hashes(&self) -> impl Iterator<Item = &str> {
-        (0..self.names.len()).filter_map(|index| self.hash_at(index))
+    /// Returns one hash for each set of parameters, with the number of users that have them.
+    pub(crate) fn kinds(&self) -> impl Iterator<Item = (&str, u32)> {
+        let mut kinds = BTreeMap::new();
+        for hash in (0..self.names.len()).filter_map(|index| self.hash_at(index)) {
+            kinds.entry(hash::parameters(hash)).or_insert((hash, 0)).1 += 1;
+        }
+        kinds.into_values()
     }
 
     /// Returns the number of slow hashes, and the estimated processor time to check each once.
-    pub(crate) fn slow_hashes(&self) -> (usize, Duration) {
-        let costs = self
-            .hashes()
-            .map(hash::cost)
-            .filter(|cost| hash::is_slow(*cost));
-        costs.fold((0, Duration::ZERO), |(count, total), cost| {
-            (count + 1, total + cost)
-        })
+    pub(crate) fn slow_hashes(&self) -> (u32, Duration) {
+        let mut count = 0;
+        let mut total = Duration::ZERO;
+        for (hash, users) in self.kinds() {
+            let cost = hash::cost(hash);
+            if hash::is_slow(cost) {
+                count += users;
+                total += cost * users;
+            }
+        }
+        (count, total)
     }
 
     /// Returns the position of a user's line, with its line break.

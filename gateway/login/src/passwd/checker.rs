@@ -163,7 +163,8 @@ mod tests {
         let names = Vec::from_iter((0..100).map(|number| format!("d{number}")));
         let passwords = file.generate(&names).unwrap();
         let mut decoys = Decoys::default();
-        decoys.extend(file.hashes());
+        decoys.add(&file);
+        assert_eq!(file.kinds().count(), 2);
         assert_eq!(decoys.iter().count(), 2);
         let checker = PasswordChecker::default();
         checker.permits.resize(0);

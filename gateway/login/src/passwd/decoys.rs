@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::hash;
+use super::{PasswordFile, hash};
 
 /// The most decoys. Beyond that, the cheapest are left out.
 const MAX_DECOYS: usize = 6;
@@ -13,8 +13,8 @@ const MAX_DECOYS: usize = 6;
 pub(crate) struct Decoys(BTreeMap<Duration, Box<str>>);
 
 impl Decoys {
-    pub(crate) fn extend<'a>(&mut self, hashes: impl Iterator<Item = &'a str>) {
-        for hash in hashes {
+    pub(crate) fn add(&mut self, file: &PasswordFile) {
+        for (hash, _) in file.kinds() {
             self.0
                 .entry(hash::cost(hash))
                 .or_insert_with(|| hash.into());

@@ -44,6 +44,13 @@ pub(super) fn validate(hash: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
+/// Returns a valid hash without its salt and its output.
+pub(super) fn parameters(hash: &str) -> &str {
+    // bcrypt has no separator between the two.
+    let parts = if hash.starts_with("$2") { 2 } else { 3 };
+    hash.rsplitn(parts, '$').last().unwrap_or(hash)
+}
+
 /// Estimates the processor time of one check against a valid hash, on a small server. The
 /// odd factors give different algorithms different costs.
 pub(super) fn cost(hash: &str) -> Duration {
