@@ -69,6 +69,8 @@ pub(super) struct State {
     pub(super) unanswered: FxHashSet<u64>,
     /// The rate at which connections get a permission.
     pub(super) rate: Schedule,
+    /// The rate at which handshakes start while `rate` is near its limit.
+    pub(super) starts: Schedule,
 }
 
 #[derive(Debug)]
@@ -104,6 +106,21 @@ impl State {
     pub(super) fn rate_delay(&self) -> Option<Duration> {
         self.limits.new_connections_per_second?;
         self.rate.delay(BURST, Instant::now())
+    }
+
+    /// Returns `new_connections_per_second` if logins have used half of its burst. Handshakes then
+    /// start at that rate, or all queued ones would start before the first is counted. Failed logins
+    /// alone never cause this.
+    fn start_rate(&self) -> Option<usize> {
+        let per_second = self.limits.new_connections_per_second?;
+        self.rate.delay(BURST / 2, Instant::now())?;
+        Some(per_second.get())
+    }
+
+    fn rate_allows_start(&self) -> bool {
+        self.start_rate().is_none()
+            || (self.rate_delay().is_none()
+                && self.starts.delay(BURST / 2, Instant::now()).is_none())
     }
 
     pub(super) fn insert(
@@ -196,7 +213,7 @@ impl State {
 
     /// Starts a handshake, or queues the connection and returns the signal of its turn.
     pub(super) fn request_turn(&mut self, number: u64) -> Option<oneshot::Receiver<()>> {
-        if self.turns.is_empty() && self.has_free_place() && self.rate_delay().is_none() {
+        if self.turns.is_empty() && self.has_free_place() && self.rate_allows_start() {
             self.start_handshake(number);
             return None;
         }
@@ -214,7 +231,7 @@ impl State {
     /// Starts the handshakes of queued connections for as long as there are places.
     pub(super) fn grant_turns(&mut self) {
         while let Some(&(own, Reverse(next))) = self.turns.first()
-            && self.rate_delay().is_none()
+            && self.rate_allows_start()
         {
             // Otherwise, an address could queue thousands of guesses before the first has failed.
             let address = self.addresses.get(&self.connections[&next.number].address);
@@ -237,6 +254,9 @@ impl State {
     }
 
     fn start_handshake(&mut self, number: u64) {
+        if let Some(per_second) = self.start_rate() {
+            self.starts.record(per_second, Instant::now());
+        }
         let protected_until = Instant::now() + INITIAL_PROTECTION;
         self.set_stage(number, Stage::Handshaking { protected_until });
         let connection = self.connections.get_mut(&number);
