@@ -35,7 +35,7 @@ use super::pacer::Pacer;
 use crate::config::Limits;
 
 /// The time without a first byte after which a connection counts as silent.
-const SILENT_AFTER: Duration = Duration::from_secs(3);
+const SILENT_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a handshake keeps its place after a key exchange or a successful check. A
 /// microcontroller can need many seconds for its part of TLS.
