@@ -1,6 +1,8 @@
 //! Tests of client admission: bans, rate limits, session management and key revocation.
 
+use std::cell::OnceCell;
 use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -34,17 +36,68 @@ fn dial_from(gateway: &BlockingGateway, address: [u8; 4]) -> MqttStream {
     stream
 }
 
+/// Returns a client's handshake with the user name `a` and the password `b`.
+fn password_login(protocol: &str) -> Vec<u8> {
+    match protocol {
+        "amqp10" => b"AMQP\x03\x01\0\0\0\0\0\x1b\x02\x01\0\0\0\x53\x41\xc0\x0e\x02\
+                      \xa3\x05PLAIN\xa0\x04\0a\0b"
+            .to_vec(),
+        "http" => b"POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic YTpi\r\n\r\n".to_vec(),
+        "mqtt" => b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01b".to_vec(),
+        _ => {
+            let mut hello = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01PLAIN".to_vec();
+            hello.resize(64, 0);
+            hello.extend(b"\x04\x0a\x05HELLO\x01a\x01b");
+            hello
+        }
+    }
+}
+
+#[test]
+fn login_in_progress_is_not_evicted_for_the_next_client() {
+    for protocol in ["amqp10", "http", "mqtt", "zmq"] {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        server.set_nonblocking(true).unwrap();
+        let listener = match protocol {
+            "zmq" => ZMQ.to_owned(),
+            _ => AMQP.replace("amqp10", protocol),
+        };
+        let gateway = BlockingGateway::run(&format!(
+            "{listener}\nauth = ['http']\nhandshake_timeout = '60s'\n[limits]\nmax_handshakes = 1\n\
+             [[credential]]\nhttp.url = 'http://{}/'\nhttp.timeout = '60s'",
+            server.local_addr().unwrap()
+        ));
+        let log_in = || {
+            let mut client = gateway.dial();
+            client.0.write_all(&password_login(protocol)).unwrap();
+            client
+        };
+        let next_request = || {
+            let request = OnceCell::new();
+            wait_until(|| {
+                server
+                    .accept()
+                    .is_ok_and(|(stream, _)| request.set(stream).is_ok())
+            });
+            request
+        };
+        let first = log_in();
+        let request = next_request();
+        let _second = log_in();
+        assert!(gateway.get("refusals")["items"][0].is_null(), "{protocol}");
+        assert!(server.accept().is_err(), "{protocol}: the second must wait");
+
+        // The first client is still there to be refused, and then makes room.
+        drop(request);
+        wait_until(|| gateway.get("refusals")["items"][0]["claimed_user"] == "a");
+        drop(first);
+        next_request();
+    }
+}
+
 #[test]
 fn every_listener_takes_the_client_address_from_the_proxy_header() {
-    let sasl_plain = b"AMQP\x03\x01\0\0\0\0\0\x1b\x02\x01\0\0\0\x53\x41\xc0\x0e\x02\
-                       \xa3\x05PLAIN\xa0\x04\0a\0b";
-    let basic = b"POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic YTpi\r\n\r\n";
-    let connect = b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01b";
-    for (protocol, wrong_login) in [
-        ("amqp10", &sasl_plain[..]),
-        ("http", basic),
-        ("mqtt", connect),
-    ] {
+    for protocol in ["amqp10", "http", "mqtt"] {
         let mut gateway = BlockingGateway::new(&format!(
             "[[listener]]\nname = 'in'\nprotocol = '{protocol}'\nbind = '127.0.0.1:0'\n\
              auth = ['password']\nproxy_protocol = ['127.0.0.0/8']\n[[credential]]\nfile = 'users'"
@@ -52,7 +105,7 @@ fn every_listener_takes_the_client_address_from_the_proxy_header() {
         gateway.write("users", "");
         gateway.start();
         let mut client = dial_from(&gateway, [192, 0, 2, 7]);
-        client.0.write_all(wrong_login).unwrap();
+        client.0.write_all(&password_login(protocol)).unwrap();
         wait_until(|| gateway.get("refusals").to_string().contains("192.0.2.7"));
     }
 }
