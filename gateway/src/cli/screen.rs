@@ -101,16 +101,8 @@ impl Screen {
         header: [&str; N],
         body: impl Iterator<Item = [String; N]>,
     ) -> String {
-        let rows = Vec::from_iter(body);
-        let mut table = Table::new();
-        table.load_style(NOTHING).set_header(header);
-        for row in &rows {
-            table.add_row(
-                row.iter()
-                    .map(|cell| if cell.is_empty() { "-" } else { cell.as_str() }),
-            );
-        }
-        let mut widths = table.column_max_content_widths();
+        let mut rows = Vec::from_iter(body);
+        let mut widths = plain_table(header, &rows).column_max_content_widths();
         if let Some(width) = self.width {
             let least: [u16; N] = std::array::from_fn(|column| {
                 let words = rows.iter().flat_map(|row| row[column].split(' '));
@@ -125,7 +117,11 @@ impl Screen {
                 return Vec::from_iter(blocks).join("\n\n");
             };
             widths = narrowed;
+            for (cell, width) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(&widths)) {
+                break_list(cell, usize::from(*width));
+            }
         }
+        let mut table = plain_table(header, &rows);
         for (column, width) in table.column_iter_mut().zip(&widths) {
             let width = Width::Fixed(width.saturating_add(GAP));
             column
@@ -167,6 +163,24 @@ pub(super) fn state_style(state: &str) -> Style {
             AnsiColor::Red.on_default()
         }
         _ => Style::new(),
+    }
+}
+
+/// Returns a table without borders, and with `-` in empty cells.
+fn plain_table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> Table {
+    let mut table = Table::new();
+    table.load_style(NOTHING).set_header(header);
+    for row in rows {
+        let cells = row.iter().map(String::as_str);
+        table.add_row(cells.map(|cell| if cell.is_empty() { "-" } else { cell }));
+    }
+    table
+}
+
+/// Gives each item of a list that is too wide its own line, so that a count stays with its name.
+fn break_list(cell: &mut String, width: usize) {
+    if cell.len() > width && cell.split(", ").all(|item| item.len() < width) {
+        *cell = cell.replace(", ", ",\n");
     }
 }
 
