@@ -143,9 +143,13 @@ async fn error_shows_a_whole_type_conflict_and_the_start_of_a_longer_body() {
         r#"partial write: field type conflict: input field \"ENERGY_Power\" on measurement "#,
         r#"\"tasmota\" is type string, already exists as type float dropped=1"}"#,
     );
+    let json: serde_json::Value = serde_json::from_str(conflict).unwrap();
     let long = "€".repeat(1000);
     let cases = [
-        (conflict, format!(": {conflict:?}")),
+        (
+            conflict,
+            format!("Entity: {}", json["message"].as_str().unwrap()),
+        ),
         (long.as_str(), format!(": {:?}...", "€".repeat(106))),
     ];
     for (body, expected) in cases {
