@@ -20,6 +20,7 @@
 //! moves to disk.
 
 mod admit;
+mod bypass;
 mod complete;
 mod dead_letters;
 mod denied;
@@ -352,6 +353,9 @@ impl RouteCore {
         self.reset_reports(now);
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
+        if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
+            self.spool.bypass.forget_lanes(self.next_seq);
+        }
         if old.rate != new.rate {
             self.throttle = Throttle::new(new.rate);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
+use super::lanes::SHARED_LANE;
 use super::spool::{SPOOL_AFTER, SpoolReason};
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
@@ -270,17 +271,23 @@ impl RouteCore {
 
         // A message that is queued in memory would overtake the unread rows.
         let is_spool_drained = self.spool.cursor == self.next_seq;
-        let can_queue = is_spool_drained && !is_held && self.has_capacity(size);
-        if let Some(reason) = self.reason_on_arrival(message, options, can_queue, now) {
+        let lane = self.lane_of_message(&message.envelope);
+        let exceeds_share = self.exceeds_share(lane);
+        let can_queue = is_spool_drained && !is_held && !exceeds_share && self.has_capacity(size);
+        // The other sites would wait for each row of a site's waiting key. So that message is queued,
+        // and written at the next tick.
+        if let Some(reason) = self.reason_on_arrival(message, options, can_queue, now)
+            && (lane == SHARED_LANE || reason != SpoolReason::BlocksOthers)
+        {
             if !self.spool.has_capacity(size, self.max_write_bytes()) {
                 return Admission::Wait;
             }
-            if self.exceeds_share(&message.envelope, true) {
+            if self.is_crowding(lane) {
                 return Admission::PassTurn;
             }
             return Admission::Spill(reason);
         }
-        if self.exceeds_share(&message.envelope, false) {
+        if exceeds_share && (options.replay || self.settings.overflow == Overflow::Block) {
             return Admission::PassTurn;
         }
         if can_queue {
@@ -297,7 +304,7 @@ impl RouteCore {
         if !is_spool_drained && !self.is_expendable(&message.envelope) {
             return Admission::Wait;
         }
-        self.apply_overflow(size, now)
+        self.apply_overflow(size, exceeds_share, now)
     }
 
     /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
@@ -341,12 +348,12 @@ impl RouteCore {
     }
 
     /// Applies the `overflow` policy to a message that can be neither queued in order nor spooled.
-    fn apply_overflow(&mut self, size: usize, now: Instant) -> Admission {
+    fn apply_overflow(&mut self, size: usize, exceeds_share: bool, now: Instant) -> Admission {
         let overflow = self.settings.overflow;
         match overflow {
             Overflow::Block | Overflow::Spill => Admission::Wait,
             // An at-most-once message does not wait for the spool.
-            _ if self.has_capacity(size) => Admission::Queue,
+            _ if !exceeds_share && self.has_capacity(size) => Admission::Queue,
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
             Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
             Overflow::DropNewest | Overflow::DropOldest => {

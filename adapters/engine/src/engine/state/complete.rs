@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 
+use super::bypass::Bypass;
 use super::keys::Keys;
 use super::lanes::Lanes;
 use super::park::Parked;
@@ -403,6 +404,7 @@ impl RouteCore {
             }
         }
         self.spool.rewind(first_row);
+        self.spool.bypass = Bypass::new(self.next_seq);
         if !reopen {
             self.phase = Phase::Closed;
         }

@@ -113,6 +113,9 @@ impl RouteCore {
     /// Returns the oldest sendable message of the lane whose turn it is, apart from the queues of
     /// failing keys.
     fn next_in_order(&self) -> Option<Candidate> {
+        if !self.entries.has_sites() && self.keys.runnable.is_empty() {
+            return self.first_ready(SHARED_LANE);
+        }
         let later = self.first_lane_from(self.ready.last_sent + 1);
         let lane = later.or_else(|| self.first_lane_from(SHARED_LANE))?;
         if let Some(((_, seq), key)) = self.keys.runnable.range(((lane, 0), 0)..).next()
@@ -121,6 +124,10 @@ impl RouteCore {
         {
             return Some(candidate);
         }
+        self.first_ready(lane)
+    }
+
+    fn first_ready(&self, lane: Lane) -> Option<Candidate> {
         self.ready.front(lane).map(|(_, index)| Candidate {
             index,
             is_in_key_queue: false,

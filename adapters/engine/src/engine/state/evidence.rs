@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::RouteCore;
 use super::key_state::Wait;
 use super::keys::Key;
+use super::lanes::lane_of;
 use crate::engine::settings::DeadLetterTarget;
 
 /// How long the first message of a key fails before later ones are sent as probes.
@@ -158,7 +159,10 @@ impl RouteCore {
         let isolated_after = if self.cannot_skip() {
             // After an outage, the spool's reader can get this far within a few retries.
             1
-        } else if self.is_full() || key.is_some_and(|key| !self.may_spool_key(key)) {
+        } else if self.is_full()
+            || self.exceeds_share(lane_of(key_id))
+            || key.is_some_and(|key| !self.may_spool_key(key))
+        {
             ISOLATED_AFTER
         } else {
             u32::MAX

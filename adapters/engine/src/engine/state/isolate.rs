@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::evidence::PROBE_AFTER;
 use super::key_state::{Wait, WaitCause};
 use super::keys::Key;
+use super::lanes::lane_of;
 use super::saturation::MIN_WINDOW;
 use super::spool::{MAX_SKIPPED, READ_ROWS, SPOOL_AFTER};
 use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
@@ -181,12 +182,6 @@ impl RouteCore {
     /// Returns whether the next message of a source or of the spool does not fit into memory.
     pub(super) fn is_full(&self) -> bool {
         let next_in_backlog = self.sources.peek();
-        if let Some((message, _)) = next_in_backlog
-            && (self.exceeds_share(&message.envelope, false)
-                || self.exceeds_share(&message.envelope, true))
-        {
-            return true;
-        }
         let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
         let next = next_in_backlog
             .map(|(message, _)| message.size)
@@ -228,14 +223,15 @@ impl RouteCore {
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
         let is_stuck = self.cannot_skip() || self.is_full() || self.spool.is_failing();
         let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
-        if !is_stuck || stops || !self.dead_letters.is_empty() {
+        if !(is_stuck || self.entries.has_sites()) || stops || !self.dead_letters.is_empty() {
             return;
         }
         let mut oldest = Vec::new();
-        for key in self.keys.table.values() {
+        for (key_id, key) in &self.keys.table {
             if let Some(wait) = key.wait()
                 && wait.cause == WaitCause::NoSubscriber
                 && wait.others_had_consumers
+                && (is_stuck || self.exceeds_share(lane_of(*key_id)))
                 && self.may_block_others(key, now)
             {
                 let first_skipped = key.skipped.first().copied().unwrap_or(u64::MAX);

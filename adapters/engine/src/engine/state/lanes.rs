@@ -106,15 +106,35 @@ impl RouteCore {
         }
     }
 
-    /// Returns whether a message has to wait at its site, so that the others keep room. A message
-    /// for the spool needs no room in memory.
-    pub(super) fn exceeds_share(&self, envelope: &Envelope, is_for_spool: bool) -> bool {
-        if !self.entries.has_sites() || self.settings.requests.is_some() {
+    #[inline]
+    pub(super) fn lane_of_message(&self, envelope: &Envelope) -> Lane {
+        match envelope.peer_name() {
+            Some(_) => lane_of(self.key_of(envelope)),
+            None => SHARED_LANE,
+        }
+    }
+
+    /// Returns whether the route holds messages of sites, and its sink has work.
+    pub(super) fn is_busy_with_sites(&self) -> bool {
+        self.entries.has_sites() && (!self.window.is_empty() || self.next_queued().is_some())
+    }
+
+    /// Returns whether a site has more than its share of the skipped rows.
+    pub(super) fn is_crowding(&self, lane: Lane) -> bool {
+        self.keys.skipped > MAX_SKIPPED / 2 && self.ready.crowding.contains(&lane)
+    }
+
+    /// Returns whether a site has to leave the rest of the buffer to the others.
+    pub(super) fn exceeds_share(&self, lane: Lane) -> bool {
+        // A request has an entry only during an attempt, and dropping always makes room.
+        if lane == SHARED_LANE
+            || self.settings.requests.is_some()
+            || self.settings.overflow == Overflow::DropOldest
+        {
             return false;
         }
-        let lane = || lane_of(self.key_of(envelope));
-        if is_for_spool {
-            return self.keys.skipped > MAX_SKIPPED / 2 && self.ready.crowding.contains(&lane());
+        if self.is_crowding(lane) {
+            return true;
         }
         let free_bytes = self
             .settings
@@ -124,10 +144,10 @@ impl RouteCore {
         let max_messages = self.free_slots().saturating_mul(SHARE_OF_FREE);
         let has_many_bytes = self.buffered_bytes() > max_bytes;
         let has_many_messages = self.used_slots() > max_messages;
-        if self.settings.overflow != Overflow::Block || !(has_many_bytes || has_many_messages) {
+        if !(has_many_bytes || has_many_messages) {
             return false;
         }
-        let (messages, bytes) = self.entries.of_site(lane());
+        let (messages, bytes) = self.entries.of_site(lane);
         (has_many_bytes && bytes > max_bytes) || (has_many_messages && messages > max_messages)
     }
 

@@ -256,6 +256,7 @@ impl RouteCore {
 fn backoff_delay((first, longest): (Duration, Duration), failures: u32, key: u64) -> Duration {
     let delay = first.saturating_mul(1 << failures.min(20)).min(longest);
     // Spread the keys over the upper half of the delay, so that they do not all retry at once.
-    let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
+    // The upper bytes of a key are the same for a whole site.
+    let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[4]));
     (delay - jitter).max(Duration::from_millis(1))
 }

@@ -20,7 +20,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::bypass::Bypass;
 use super::keys::{Key, Queue};
+use super::lanes::{SHARED_LANE, lane_of};
 use super::{Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
@@ -39,6 +41,8 @@ const MAX_SPILLING: usize = 1024;
 /// The most rows in one read, and in one write.
 pub(super) const READ_ROWS: usize = 128;
 const APPEND_ROWS: usize = 1024;
+/// While the sink has work, the reader leaves a quarter of the buffer to the new messages of sites.
+const SITE_RESERVE_DIVISOR: usize = 4;
 /// The most rows that the reader skips.
 pub(super) const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
 
@@ -63,6 +67,7 @@ pub(super) struct Spool {
     pub(super) has_unspooled_entries: bool,
     /// Set if the route has fallen behind its sources.
     pub(super) behind: Option<Behind>,
+    pub(super) bypass: Bypass,
 
     /// Entries that need a row.
     unwritten: BTreeSet<(u64, usize)>,
@@ -122,6 +127,7 @@ impl Spool {
             spilling_bytes: 0,
             has_unspooled_entries: false,
             behind: None,
+            bypass: Bypass::new(contents.range.end),
             unwritten: BTreeSet::new(),
             appending: None,
             append_failed: false,
@@ -351,7 +357,10 @@ impl RouteCore {
     /// Returns how many rows may be read. Together they exceed the buffer by one message at most.
     fn fitting_rows(&self) -> usize {
         let settings = &self.settings;
-        let free = settings.buffer_bytes.saturating_sub(self.buffered_bytes());
+        let mut free = settings.buffer_bytes.saturating_sub(self.buffered_bytes());
+        if self.is_busy_with_sites() {
+            free = free.saturating_sub(settings.buffer_bytes / SITE_RESERVE_DIVISOR);
+        }
         // The next rows may be far larger than the mean.
         let largest = self.spool.largest.unwrap_or(settings.max_message_bytes);
         (free / self.row_bytes()).min(free / largest.max(1) + 1)
@@ -373,7 +382,11 @@ impl RouteCore {
             return None;
         }
         let used = self.buffered_bytes();
-        let mut limit = self.free_slots().min(self.fitting_rows()).min(READ_ROWS);
+        let mut slots = self.free_slots();
+        if self.is_busy_with_sites() {
+            slots = slots.saturating_sub(self.settings.buffer_messages / SITE_RESERVE_DIVISOR);
+        }
+        let mut limit = slots.min(self.fitting_rows()).min(READ_ROWS);
         // An empty route reads a row even if it is larger than the buffer.
         if used == self.parked.bytes {
             limit = limit.max(1);
@@ -407,6 +420,9 @@ impl RouteCore {
             StoreEvent::Read(result) => self.rows_read(result, now),
             StoreEvent::Removed(result) => {
                 let rows = self.spool.removing.take().unwrap_or_default();
+                if result.is_ok() && matches!(self.spool.reading, Reading::Idle) {
+                    self.spool.bypass.remove(&rows);
+                }
                 self.spool.io_failed = result.is_err();
                 if result.is_err() {
                     self.spool.finished.extend(rows);
@@ -450,13 +466,24 @@ impl RouteCore {
             let is_expendable = self.is_expendable(&entry.envelope);
             let key = entry.key;
             let size = entry.size;
-            let is_next = self.spool.cursor == seq && !is_expendable && self.can_promote(size);
+            let lane = lane_of(key);
+            let cursor = self.spool.cursor;
+            // `report` has to see the messages in order.
+            let may_pass = lane != SHARED_LANE && self.settings.report.is_none();
+            let may_stay = (cursor == seq || may_pass)
+                && !is_expendable
+                && self.can_promote(size)
+                && !self.exceeds_share(lane)
+                && !self.is_skipped(key);
             self.leave_spilling(index);
-            if is_next && !self.is_skipped(key) {
+            if may_stay && cursor == seq {
                 self.spool.cursor = seq + 1;
                 self.enqueue_new(index, now);
                 self.unpark(now);
+            } else if may_stay && self.spool.bypass.try_pass(lane, seq, cursor) {
+                self.enqueue_new(index, now);
             } else {
+                self.spool.bypass.leave(lane, seq);
                 self.unload(index);
             }
         }
@@ -578,6 +605,9 @@ impl RouteCore {
         }
         for SpoolRow { seq, envelope } in rows {
             self.unpark_before(seq, now);
+            if matches!(requested, Rows::Range(..)) && self.spool.bypass.has_passed(seq) {
+                continue;
+            }
             let Some(envelope) = envelope else {
                 lost += 1;
                 continue;
@@ -604,6 +634,7 @@ impl RouteCore {
         if let Some(key_id) = owner {
             self.refresh_key(key_id, now);
         }
+        self.spool.bypass.advance(self.spool.cursor);
         self.count_lost_rows(lost);
     }
 

@@ -35,6 +35,7 @@ impl RouteCore {
     pub(crate) fn add_rows(&mut self, added: &SpoolContents, oldest: Option<Instant>) {
         self.spool.cursor = self.spool.cursor.min(added.range.start);
         self.next_seq = self.next_seq.max(added.range.end);
+        self.spool.bypass.forget_lanes(self.next_seq);
         self.spool.oldest = oldest.unwrap_or(self.spool.oldest);
         self.spool.messages += added.messages;
         self.spool.bytes += added.bytes;

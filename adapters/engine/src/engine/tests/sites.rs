@@ -55,3 +55,24 @@ async fn refused_site_leaves_room_for_the_same_topics_of_another() {
         assert_eq!(route.dead_letters(), []);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_site_leaves_room_and_turns_with_any_overflow() {
+    for overflow in [Overflow::Spill, Overflow::Reject, Overflow::DropNewest] {
+        let mut route = Route::new(|settings| {
+            settings.buffer_messages = 39;
+            settings.max_in_flight = 1;
+            settings.overflow = overflow;
+        });
+        let _busy = send_from(&route, "busy", 1, 0..200);
+        sleep(SECOND * 5).await;
+        let _quiet = send_from(&route, "quiet", 1, 200..203);
+        sleep(SECOND).await;
+        let mut arrived = route.accept_all().await;
+        assert!(arrived[..6].contains(&202), "{overflow:?}: {arrived:?}");
+        if overflow == Overflow::Spill {
+            arrived.sort_by_key(|number| *number >= 200);
+            assert_eq!(arrived, Vec::from_iter(0..203));
+        }
+    }
+}

@@ -118,6 +118,8 @@ pub(super) struct World {
     acks: Vec<Ack>,
     is_asked_to_stop: bool,
     prefetch: usize,
+    /// The site that sends each key.
+    sites: [Option<&'static str>; KEYS],
     options: SourceOptions,
     source: SourceId,
     /// When the source recalled its messages, if it is suspended.
@@ -181,6 +183,11 @@ impl World {
                 replay: false,
             },
             source: 0,
+            sites: match seed % 6 {
+                4 => [Some("x"), Some("x"), Some("y")],
+                5 => [Some("x"), Some("y"), None],
+                _ => [None; KEYS],
+            },
             recalled_at: None,
             connected: true,
             is_silent: false,

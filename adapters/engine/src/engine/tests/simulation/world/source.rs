@@ -8,6 +8,7 @@ use rand::Rng;
 use super::{BrokerState, Consumer, Kind, Message, World};
 use crate::engine::state::PendingMessage;
 use crate::engine::tests::simulation::history::{Event, KEYS, MessageNo, Settlement, SourceEvent};
+use crate::message::reserved::PEER_NAME_HEADER;
 use crate::{AckAction, DropCause, Envelope, Outcome, Topic, WEIDA};
 
 impl World {
@@ -105,6 +106,10 @@ impl World {
         let topic = Topic::new(&WEIDA, ["a", "b", "c"][key]);
         let mut envelope = Envelope::new(topic, copy.to_be_bytes().to_vec().into(), self.now);
         envelope.redeliverable = true;
+        if let Some(site) = self.sites[key] {
+            envelope.stored_peer_id = Some(site.into());
+            envelope.headers.push(PEER_NAME_HEADER, site).unwrap();
+        }
         envelope.expires_at = may_expire.then(|| self.now + Duration::from_secs(1));
         let expires_at = envelope.expires_at.map(|at| at - self.started_at);
         self.record(Event::Source(SourceEvent::Offered {
