@@ -17,7 +17,7 @@ use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
     EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
-use weida_engine::message::reserved::{QUERY_HEADER, remove_verified_names};
+use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
@@ -277,7 +277,8 @@ impl RouteRules {
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
         let topic = envelope.topic.as_str();
         let name = name.unwrap_or_default();
-        let key = envelope.ordering_key.as_deref().unwrap_or_default();
+        let site = envelope.peer_name().unwrap_or_default();
+        let key = envelope.ordering_key.as_deref().unwrap_or(site.as_bytes());
         let render = |template| {
             self.route
                 .render_text(template, envelope)
@@ -397,6 +398,14 @@ impl RouteRules {
             content_type,
             ..
         } = &self.headers;
+        if self
+            .replaced_headers
+            .contains_any_spelling(PEER_NAME_HEADER, false)
+            && let Some(name) = envelope.headers.get(PEER_NAME_HEADER)
+        {
+            // At the size limit, the message is ordered like one without a site.
+            let _: Result<(), _> = envelope.name_values.push(PEER_NAME_HEADER, name);
+        }
         self.remove_fields(envelope);
         if let Some(content_type) = content_type {
             envelope.replace_content_type(Some(content_type.as_str()));

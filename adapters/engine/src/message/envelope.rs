@@ -143,7 +143,9 @@ impl Envelope {
         if self.peer.is_none() && self.stored_peer_id.is_none() {
             return None;
         }
-        self.headers.get(PEER_NAME_HEADER)
+        let header = self.headers.get(PEER_NAME_HEADER);
+        // A route that removes the header keeps the name there.
+        header.or_else(|| self.name_values.get(PEER_NAME_HEADER))
     }
 
     /// Returns the earlier of [`expires_at`](Self::expires_at) and [`deliver_by`](Self::deliver_by).

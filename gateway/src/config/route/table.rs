@@ -69,7 +69,8 @@ pub struct RouteOptions {
     /// order.
     pub ordering: Ordering,
     /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
-    /// key stay in order. The default is the message group if the source has one, or the topic.
+    /// key stay in order. The default is the message group if the source has one, or the topic
+    /// together with the sending `[[peer]]`.
     pub ordering_key: Option<String>,
     /// Limits the rate at which the route delivers messages.
     pub rate_limit: Option<RateLimit>,
