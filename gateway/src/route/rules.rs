@@ -66,6 +66,11 @@ impl RouteRules {
         gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
+        // A message must not time out while `report` holds it.
+        let held = config
+            .settings
+            .report
+            .map_or(Duration::ZERO, |report| report.interval);
         let headers = &config.headers;
         let replaced = headers.set.keys().chain(headers.compute.keys());
         let pipeline = config.pipeline.as_deref();
@@ -86,7 +91,7 @@ impl RouteRules {
                 .removes_reply_address
                 .then(|| HeaderNames::from_iter([REPLY_TO])),
             ordering_key: config.ordering_key.clone(),
-            carried_timeout: config.carried_timeout,
+            carried_timeout: config.carried_timeout.map(|timeout| timeout + held),
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),

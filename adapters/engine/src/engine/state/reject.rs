@@ -92,6 +92,10 @@ impl RouteCore {
         // The count and the timeout start over, or the message would halt the route again at once.
         entry.connection_losses = 0;
         entry.clock = self.clock.elapsed;
+        if cause == DropCause::Expired && entry.envelope.deliver_by.is_some() {
+            Arc::make_mut(&mut entry.envelope).deliver_by = None;
+            entry.deadline = entry.envelope.deadline();
+        }
         let key = entry.key;
         self.retry(index, None, now);
         self.refresh_key(key, now);
