@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_engine::engine::{DeadLetter, StoreUnavailable};
-use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
+use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::store::{Batch, StoreClock};
 use weida_engine::{DropCause, StoreError};
 use weida_expr::EvalError;
@@ -27,6 +27,10 @@ const DELETE_BATCH_ROWS: usize = 1024;
 /// The most parts that do not count toward `max_messages`. It bounds the index, and is more than
 /// one message can be split into.
 const MAX_UNCOUNTED_PARTS: usize = 100_000;
+/// In a nearly full store, the overflow of queues shrinks to this part of it.
+const SCARCE_OVERFLOW_DIVISOR: u64 = 256;
+/// The assumed size of a dead letter without its payload.
+const ROW_OVERHEAD_BYTES: u64 = 256;
 
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
@@ -45,7 +49,7 @@ pub(crate) struct DeadLetterIndex {
     pub(crate) next_number: u64,
     pub(crate) rows: BTreeMap<u64, DeadLetterUsage>,
     bytes: u64,
-    /// The overflow of each full durable subscription, by the hash of its path.
+    /// The overflow of each full queue or subscription, by the hash of its path.
     overflow: Groups,
     /// The other dead letters, by the hash of their topic.
     topics: Groups,
@@ -68,7 +72,7 @@ pub(crate) struct DeadLetterUsage {
     topic: u64,
     /// See [`DeadLetterGroup::id`].
     group: u64,
-    /// The hash of the durable subscription that gave the message up because it was full.
+    /// The hash of the queue or subscription that gave the message up because it was full.
     overflow_of: Option<u64>,
     /// See [`MessageRow::part_of`]. `None` for the overflow of a subscription.
     part_of: Option<u64>,
@@ -118,7 +122,8 @@ impl DeadLetterIndex {
         let message = &row.message;
         let causes = [DropCause::TooLarge, DropCause::BadPayload];
         let is_overflow = row.cause == DropCause::StoreFull.as_str();
-        let overflow_of = match message.headers.get(SUBSCRIPTION_HEADER) {
+        let subscription = message.headers.get(SUBSCRIPTION_HEADER);
+        let overflow_of = match subscription.or_else(|| message.headers.get(QUEUE_HEADER)) {
             Some(path) if is_overflow => Some(self.hasher.hash_one(path)),
             _ => None,
         };
@@ -211,6 +216,17 @@ impl DeadLetterIndex {
                 self.bytes - bytes,
             )
         }
+    }
+
+    /// Lowers `bounds`, so that a `new` overflow evicts twice its size from a nearly full store.
+    fn shrink_overflow(&self, new: DeadLetterUsage, capacity: u64, bounds: &mut DeadLetterBounds) {
+        let (count, bytes) = self.size_of(true);
+        let min_bytes = capacity / SCARCE_OVERFLOW_DIVISOR;
+        let min_count = usize::try_from(min_bytes / ROW_OVERHEAD_BYTES).unwrap_or(usize::MAX);
+        let max_bytes = bytes.saturating_sub(new.bytes).max(min_bytes);
+        let max_count = count.saturating_sub(1).max(min_count);
+        bounds.max_bytes = bounds.max_bytes.min(max_bytes);
+        bounds.max_messages = bounds.max_messages.min(max_count);
     }
 
     /// Evicts dead letters from the index until the `new` one fits, and returns the
@@ -395,7 +411,14 @@ impl DeadLetterQueue {
             let mut index = self.index.lock();
             let number = index.next_number;
             let usage = index.usage(row);
-            let evicted = index.evict_for(usage, bounds);
+            let mut bounds = *bounds;
+            if usage.overflow_of.is_some()
+                && bounds.evicts_overflow
+                && let Some(capacity) = self.store.scarce_capacity()
+            {
+                index.shrink_overflow(usage, capacity, &mut bounds);
+            }
+            let evicted = index.evict_for(usage, &bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
             (number, evicted)
@@ -562,6 +585,33 @@ impl StoredDeadLetter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overflow_of_a_queue_shrinks_in_a_nearly_full_store() {
+        let mut row = DeadLetterRow {
+            message: MessageRow::default(),
+            cause: DropCause::StoreFull.as_str().to_owned(),
+            attempts: 0,
+            error: String::new(),
+            at: 0,
+        };
+        row.message.payload = vec![0; 1000].into();
+        row.message.headers.push(QUEUE_HEADER, "/down/s7").unwrap();
+        let mut index = DeadLetterIndex::default();
+        let usage = index.usage(&row);
+        for number in 0..10 {
+            index.insert(number, usage);
+        }
+        let mut bounds = DeadLetterBounds {
+            max_messages: 100,
+            max_bytes: 100_000,
+            on_full: DeadLetterOverflow::Block,
+            on_full_if_spooled: None,
+            evicts_overflow: true,
+        };
+        index.shrink_overflow(usage, 100_000, &mut bounds);
+        assert_eq!(index.evict_for(usage, &bounds).unwrap().len(), 2);
+    }
 
     #[test]
     fn overflow_and_other_dead_letters_do_not_displace_each_other() {

@@ -14,7 +14,7 @@ use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
 use super::quota::TenantQuota;
-use super::shares::open_room;
+use super::shares::{capacity, open_room};
 
 /// Initial and maximum delay between retries of a store operation.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -108,6 +108,13 @@ impl ScopedStore {
             *slot = None;
         }
         slot.map(|refused| refused.limit)
+    }
+
+    /// Returns the store's capacity, if more than three quarters of it are used.
+    pub(crate) fn scarce_capacity(&self) -> Option<u64> {
+        let space = self.store.space()?;
+        let capacity = capacity(space);
+        (space.bytes > capacity / 4 * 3).then_some(capacity)
     }
 
     fn record_refusal(&self, limit: StoreLimit, bytes: u64) {

@@ -70,6 +70,9 @@ pub struct QueueLimits {
     /// Whether a full subscription drops its oldest messages at once if another one has room. By
     /// default its senders wait, and after 60 s without progress those messages are dead-lettered.
     pub drop_oldest: bool,
+    /// The size of the latest messages that are also kept in memory. Defaults to 8 MiB.
+    #[default(8 << 20)]
+    pub cache_bytes: u64,
 }
 
 /// The reason why a queue did not accept a message.
@@ -105,6 +108,8 @@ pub struct QueueStats {
     pub oldest_age: Option<Duration>,
     /// Messages lost to `drop_oldest`, to the expiry of a subscription, or to damage.
     pub dropped: u64,
+    /// Messages that were dead-lettered or dropped to make room.
+    pub overflowed: u64,
 }
 
 pub(crate) struct QueueState<C: Codec> {
@@ -255,7 +260,7 @@ impl<C: Codec> QueueState<C> {
                 }
             }
             row.holders = matching.len() as u32;
-            self.log.push(row, message);
+            self.log.push(row, message, self.limits.cache_bytes);
             if let Some(sequence) = sequence {
                 self.producers.offer(sequence, seq);
             }
@@ -380,6 +385,7 @@ impl<C: Codec> QueueState<C> {
             consumers: consumers.filter(|consumer| consumer.is_subscribed).count() as u64,
             oldest_age: self.log.age(self.log.first(), now),
             dropped: self.dropped,
+            overflowed: self.groups.values().map(|group| group.overflowed).sum(),
         }
     }
 }

@@ -13,6 +13,7 @@ mod store;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -57,6 +58,8 @@ pub(super) struct QueueLease {
     refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
     /// When a site last received a part of a large message, or else when the queue started.
     pub(super) progress_at: Mutex<Instant>,
+    /// When the queue was last seen with a consumer.
+    connected_at: Mutex<Option<Instant>>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
@@ -129,13 +132,17 @@ impl ServedQueue {
 
     /// Has the sources add their state to the queue, unless they have done so for this token.
     pub(super) fn request_resync(&self, token: u64) {
+        // A value that the queue has given up must be sent again, so that changes the token.
         let is_new = if let Some(info) = &self.subscription {
+            let token = token.wrapping_add(info.stats.overflowed);
             let request = (token, info.filter.clone().unwrap_or_default());
             let mut tokens = self.lease.subscription_tokens.lock();
             tokens.insert(info.path.clone(), request.clone()) != Some(request)
         } else {
+            let stats = self.lease.queue.stats();
+            let token = token.wrapping_add(stats.overflowed);
             // Competing consumers would get what only this one has asked for.
-            let has_competitors = !self.is_for_one_peer && self.lease.queue.stats().consumers > 1;
+            let has_competitors = !self.is_for_one_peer && stats.consumers > 1;
             !has_competitors && self.lease.resync_token.lock().replace(token) != Some(token)
         };
         if is_new {
@@ -158,6 +165,7 @@ pub(crate) struct QueueChanges {
     routes: HashSet<RouteId>,
     metrics: MetricsScope,
     listed: Arc<Queues>,
+    memory_high: Option<u64>,
 }
 
 struct QueueConfig {
@@ -167,6 +175,8 @@ struct QueueConfig {
     routes: Vec<(Arc<WeidaRoute>, SinkConfig)>,
     inlet: Option<Arc<WeidaRoute>>,
     site: Option<Fingerprint>,
+    /// The number of queues that its path stands for. They share the memory of one cache.
+    siblings: u64,
 }
 
 impl QueueChanges {
@@ -187,7 +197,9 @@ impl QueueChanges {
                 (QueueKind::Shared, "queue")
             };
             let is_inlet = is_inlet(spec, route.id());
-            for (path, site) in peer_path::expand(&sink.config.weida, &spec.settings.peers) {
+            let paths = peer_path::expand(&sink.config.weida, &spec.settings.peers);
+            let siblings = paths.len() as u64;
+            for (path, site) in paths {
                 let config = queues.entry(RouteId::new(&format!("{prefix}:{path}")));
                 let config = config.or_insert_with(|| QueueConfig {
                     path: path.as_str().into(),
@@ -195,6 +207,7 @@ impl QueueChanges {
                     routes: Vec::new(),
                     inlet: None,
                     site,
+                    siblings,
                 });
                 config.routes.push((Arc::clone(route), sink.config.clone()));
                 if is_inlet {
@@ -223,6 +236,7 @@ impl QueueChanges {
             routes,
             metrics: cx.metrics.clone(),
             listed: cx.shared(),
+            memory_high: spec.settings.memory_high,
         })
     }
 }
@@ -244,6 +258,7 @@ impl QueueConfig {
             expiry: expiry.map_or(default.expiry, |time| time.get()),
             max_attempts: settings.max_attempts,
             backoff: settings.backoff,
+            cache_bytes: default.cache_bytes / self.siblings,
             drop_oldest: (self.routes.iter())
                 .all(|(route, _)| route.settings().overflow == Overflow::DropOldest),
         }
@@ -258,6 +273,7 @@ pub(crate) struct ActiveQueues {
     /// They outlast a route's sinks, as the streams of consumers do.
     resyncs: HashMap<RouteId, Arc<Notify>>,
     pub(super) served: Vec<ServedQueue>,
+    memory_high: Option<u64>,
 }
 
 struct ActiveQueue {
@@ -355,6 +371,7 @@ impl ActiveQueues {
         }
         changes.listed.set(listed);
         self.served = served;
+        self.memory_high = changes.memory_high;
         self.by_route.retain(|id, _| changes.routes.contains(id));
         self.resyncs.retain(|id, _| changes.routes.contains(id));
         for sink in changes.sinks {
@@ -400,16 +417,31 @@ impl ActiveQueues {
         let (used, capacity) = first.store.storage.store_usage().unwrap_or((0, u64::MAX));
         let queues = Vec::from_iter(leases.clone().map(|lease| {
             let stats = lease.queue.stats();
+            // No site can consume a queue that is loading.
+            if !lease.queue.is_loaded() {
+                *lease.progress_at.lock() = Instant::now();
+            }
             let since_progress = lease.progress_at.lock().elapsed();
+            let mut connected_at = lease.connected_at.lock();
+            if stats.consumers > 0 {
+                *connected_at = Some(Instant::now());
+            }
+            let absent_for = match *connected_at {
+                Some(at) => at.elapsed(),
+                // The backlog is from before a restart, which the site may not have noticed yet.
+                None if stats.oldest_age > Some(since_progress) => Duration::ZERO,
+                None => since_progress,
+            };
             SiteQueue {
                 messages: stats.messages,
                 bytes: stats.bytes,
                 stalled_for: lease.queue.stalled_for().min(since_progress),
-                has_consumer: stats.consumers > 0,
+                absent_for,
                 is_refusing: !lease.refused.lock().is_empty(),
             }
         }));
-        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity)) {
+        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity, self.memory_high))
+        {
             lease.queue.give_way(limit);
         }
     }
@@ -437,6 +469,7 @@ impl ActiveQueues {
             resync_token: Mutex::default(),
             subscription_tokens: Mutex::default(),
             refused: Mutex::default(),
+            connected_at: Mutex::default(),
             progress_at: Mutex::new(Instant::now()),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),
@@ -473,22 +506,25 @@ impl ActiveQueues {
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
         });
         let incidents = leases.map(|lease| {
-            let (code, cause) = if lease.queue.kind() == QueueKind::Subscriptions {
+            let (code, cause, count) = if lease.queue.kind() == QueueKind::Subscriptions {
                 (
                     "subscription_full",
                     "a durable subscription is full and has no active consumer",
+                    lease.queue.counters().overflowed.load(Relaxed),
                 )
             } else {
                 (
                     "site_queue_full",
                     "the site takes no messages and its queue is full",
+                    // The route may discard its dead letters.
+                    lease.queue.stats().overflowed,
                 )
             };
             Incident {
                 code,
                 subject: Arc::clone(&lease.store.path),
                 message: format!("{cause}, so its oldest messages become dead letters").into(),
-                count: lease.queue.counters().overflowed.load(Relaxed),
+                count,
             }
         });
         incidents.chain(refusals).collect()

@@ -44,6 +44,7 @@ pub(super) struct Group {
     /// Otherwise attaching does not count as activity.
     pub(super) has_progressed: bool,
     pub(super) dropped: u64,
+    pub(super) overflowed: u64,
     /// The number of missed messages that the consumer has not confirmed knowing of.
     pub(super) missed: u64,
     /// The message whose delivery reports a part of `missed`, and that part.
@@ -100,6 +101,7 @@ impl Group {
             active_at: now,
             has_progressed: true,
             dropped: 0,
+            overflowed: 0,
             missed: 0,
             missed_notice: None,
         }

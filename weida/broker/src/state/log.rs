@@ -12,9 +12,8 @@ use tokio::time::Instant;
 use crate::codec::Codec;
 use crate::store::IndexEntry;
 
-/// Limits of the cache, which saves reading the store while consumers keep up.
+/// Limit of the cache, which saves reading the store while consumers keep up.
 const CACHE_MESSAGES: usize = 4096;
-const CACHE_BYTES: u64 = 8 << 20;
 
 /// The index entry of one message.
 pub(super) struct Row {
@@ -145,7 +144,7 @@ impl<C: Codec> Log<C> {
     }
 
     /// Adds a new message.
-    pub(super) fn push(&mut self, row: Row, message: Arc<C::Message>) {
+    pub(super) fn push(&mut self, row: Row, message: Arc<C::Message>, max_cache_bytes: u64) {
         let seq = self.next_seq;
         let size = row.size;
         self.next_seq += 1;
@@ -153,7 +152,7 @@ impl<C: Codec> Log<C> {
         self.cache.insert(seq, Arc::clone(&message));
         self.cache_bytes += u64::from(size);
         self.pending.push((seq, message));
-        while (self.cache.len() > CACHE_MESSAGES || self.cache_bytes > CACHE_BYTES)
+        while (self.cache.len() > CACHE_MESSAGES || self.cache_bytes > max_cache_bytes)
             && let Some((_, evicted)) = self.cache.pop_first()
         {
             self.cache_bytes -= u64::from(C::size(&evicted));

@@ -184,6 +184,7 @@ impl<C: Codec> QueueState<C> {
             }
         }
         group.missed += count;
+        group.overflowed += count;
         seqs.into_iter().for_each(|seq| self.remove(id, seq));
     }
 

@@ -355,6 +355,7 @@ impl<C: Codec> QueueState<C> {
                 consumers: group.consumers.len() as u64,
                 oldest_age: self.log.age(unsettled.chain(waiting).min(), now),
                 dropped: group.dropped,
+                overflowed: group.overflowed,
             },
         })
     }

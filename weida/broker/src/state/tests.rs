@@ -21,6 +21,7 @@ const LIMITS: QueueLimits = QueueLimits {
     max_attempts: 3,
     backoff: (Duration::ZERO, Duration::ZERO),
     drop_oldest: false,
+    cache_bytes: 8 << 20,
 };
 
 struct Fixture {

@@ -11,7 +11,10 @@ const ABSENT_AFTER: Duration = Duration::from_secs(10);
 const FULL_PERCENT: u64 = 85;
 /// The part of the store that the queues of stalled sites share.
 const STALLED_PERCENT: u64 = 75;
-/// The size that a stored message has besides its payload, topic and headers.
+/// The part of `limits.memory_high` that the indexes of those queues share.
+const INDEX_PERCENT: u64 = 25;
+/// The size that a stored message has besides its payload, topic and headers. Its entry in the
+/// index is about as large.
 const ROW_OVERHEAD: u64 = 192;
 
 /// The state of a site's queue.
@@ -20,7 +23,8 @@ pub(super) struct SiteQueue {
     pub(super) messages: u64,
     pub(super) bytes: u64,
     pub(super) stalled_for: Duration,
-    pub(super) has_consumer: bool,
+    /// How long the site is known to have had no connection.
+    pub(super) absent_for: Duration,
     /// Whether a route has messages that the queue has refused.
     pub(super) is_refusing: bool,
 }
@@ -33,10 +37,15 @@ impl SiteQueue {
 
 /// Returns the argument of [`give_way`](weida_broker::Queue::give_way) for each queue, in a store
 /// that has `used` of `capacity` bytes.
-pub(super) fn limits(queues: &[SiteQueue], used: u64, capacity: u64) -> Vec<Option<u64>> {
+pub(super) fn limits(
+    queues: &[SiteQueue],
+    used: u64,
+    capacity: u64,
+    memory_high: Option<u64>,
+) -> Vec<Option<u64>> {
     let is_store_full = used > capacity / 100 * FULL_PERCENT;
     let is_stalled = |queue: &SiteQueue| {
-        let is_in_the_way = is_store_full && !queue.has_consumer;
+        let is_in_the_way = is_store_full && queue.absent_for >= ABSENT_AFTER;
         queue.stalled_for
             >= if is_in_the_way {
                 ABSENT_AFTER
@@ -45,11 +54,15 @@ pub(super) fn limits(queues: &[SiteQueue], used: u64, capacity: u64) -> Vec<Opti
             }
     };
     let stalled = queues.iter().filter(|queue| is_stalled(queue));
+    let counts = stalled.clone().map(|queue| queue.messages).collect();
+    let index_bytes = memory_high.unwrap_or(u64::MAX) / 100 * INDEX_PERCENT;
+    let max_messages = fair_share(counts, index_bytes / ROW_OVERHEAD);
     let sizes = stalled.map(SiteQueue::stored_bytes).collect();
     let share = fair_share(sizes, capacity / 100 * STALLED_PERCENT);
     let limit = |queue: &SiteQueue| {
         let counted = queue.bytes as f64 / queue.stored_bytes().max(1) as f64;
-        let limit = (share as f64 * counted) as u64;
+        let mean_size = queue.bytes.div_ceil(queue.messages.max(1));
+        let limit = ((share as f64 * counted) as u64).min(max_messages.saturating_mul(mean_size));
         // The store may refuse a queue that is below its share, which then has to shrink first.
         if is_store_full && queue.is_refusing {
             limit.min(queue.bytes - queue.bytes / 16)
@@ -86,7 +99,7 @@ mod tests {
             messages: 0,
             bytes,
             stalled_for: Duration::from_secs(seconds),
-            has_consumer,
+            absent_for: Duration::from_secs(if has_consumer { 0 } else { seconds }),
             is_refusing: false,
         }
     }
@@ -100,9 +113,28 @@ mod tests {
             queue(10, 59, false),
         ];
         assert_eq!(
-            limits(&queues, 820, 1000),
+            limits(&queues, 820, 1000, None),
             [Some(350), Some(350), Some(350), None]
         );
+    }
+
+    #[test]
+    fn indexes_of_stalled_sites_share_a_quarter_of_the_memory() {
+        let queues = [1000, 2000].map(|messages| SiteQueue {
+            messages,
+            ..queue(10 * messages, 60, false)
+        });
+        let memory = Some(4 * 1000 * ROW_OVERHEAD);
+        assert_eq!(limits(&queues, 0, 1 << 30, memory), [Some(5000); 2]);
+    }
+
+    #[test]
+    fn slow_site_may_reconnect_while_the_store_is_full() {
+        let reconnecting = SiteQueue {
+            absent_for: Duration::from_secs(2),
+            ..queue(160, 30, false)
+        };
+        assert_eq!(limits(&[reconnecting], 920, 1000, None), [None]);
     }
 
     #[test]
@@ -116,6 +148,6 @@ mod tests {
             is_refusing: true,
             ..queue
         });
-        assert_eq!(limits(&queues, 920, 1000), [Some(150), None, None]);
+        assert_eq!(limits(&queues, 920, 1000, None), [Some(150), None, None]);
     }
 }
