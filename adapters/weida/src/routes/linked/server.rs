@@ -382,7 +382,8 @@ impl Grant<'_> {
                 },
             ) => {
                 let consumer = LocalConsumer {
-                    peer: stream.connection().peer().and_then(|peer| peer.key()),
+                    // Both keys of a site are the same consumer.
+                    peer: self.server.sites.site_of(stream.connection()),
                     peer_name: self.key.and_then(|key| self.server.sites.peer_name(key)),
                     subscription: (!name.is_empty()).then_some(name),
                     filter,
