@@ -1,12 +1,14 @@
 //! A hub with many simulated sites. Each sends a reading a second, and has a queue of commands.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep};
 use weida::Identity;
 use weida_native::simulate_site;
 use weida_testkit::raw_mqtt::{Client, publish};
@@ -18,14 +20,16 @@ use crate::harness::BenchResult;
 /// The sites that have received a command.
 type Reached = Arc<Mutex<HashSet<u64>>>;
 
-pub(crate) async fn print(count: u64) -> BenchResult {
+/// Starts a hub for the sites `0..count`, each with a queue of this size, and returns their keys.
+pub(crate) async fn start_hub(
+    broker: SocketAddr,
+    count: u64,
+    max_messages: u64,
+) -> BenchResult<(Gateway, Vec<Identity>)> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    let dir = tempfile::tempdir()?;
-    let [broker, address] = [(); 2].map(|()| free_address());
-    let settings = [mosquitto::ANONYMOUS, "max_queued_messages 0\n"].concat();
-    let _broker = mosquitto::start(dir.path(), broker.port(), &settings).await;
+    let address = free_address();
     let mut config = format!(
         "broker = [{{ name = 'centre', url = 'mqtt://{broker}' }}]
          listener = [{{ name = 'sites', protocol = 'weida', bind = '{address}' }}]
@@ -40,7 +44,7 @@ pub(crate) async fn print(count: u64) -> BenchResult {
          [[route]]
          name = 'down'
          from = {{ broker = 'centre', topic = 'commands/+' }}
-         to = {{ weida = '/down/{{1}}', pattern = 'queue' }}\n"
+         to = {{ weida = '/down/{{1}}', pattern = 'queue', max_messages = {max_messages} }}\n"
     );
     let mut identities = Vec::new();
     for site in 0..count {
@@ -49,18 +53,33 @@ pub(crate) async fn print(count: u64) -> BenchResult {
         config += &format!("[[peer]]\nname = '{site}'\nkey = '{key}'\ngroups = ['sites']\n");
         identities.push(identity);
     }
-    let mut hub = gateway(&config).await;
+    Ok((gateway(&config).await, identities))
+}
+
+pub(crate) async fn print(count: u64) -> BenchResult {
+    let dir = tempfile::tempdir()?;
+    let broker = free_address();
+    let settings = [mosquitto::ANONYMOUS, "max_queued_messages 0\n"].concat();
+    let _broker = mosquitto::start(dir.path(), broker.port(), &settings).await;
+    let (mut hub, identities) = start_hub(broker, count, 100_000).await?;
     let reached = Reached::default();
     let mut sites = JoinSet::new();
     for (site, identity) in (0..).zip(identities) {
         let up = format!("{}/up", hub.weida);
         let down = format!("{}/down/{site}", hub.weida);
         let reached = Arc::clone(&reached);
-        let on_command = move || {
+        let on_command = move |_: &[u8]| {
             reached.lock().unwrap().insert(site);
         };
+        let readings = stream::unfold(interval(Duration::from_secs(1)), |mut seconds| async move {
+            seconds.tick().await;
+            // This is large enough to be compressed by every stream, so the hub needs all its
+            // inflaters.
+            Some((("temp", vec![b'7'; 512]), seconds))
+        });
+        let readings = readings.boxed();
         sites.spawn(async move {
-            simulate_site(identity, &up, &down, on_command)
+            simulate_site(identity, &up, &down, readings, on_command)
                 .await
                 .unwrap()
         });

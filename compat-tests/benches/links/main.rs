@@ -7,6 +7,7 @@
 //!
 //! `--case fleet` runs only the hub, and `--operations N` sets its number of sites. The lines need
 //! `unshare`, `ip` and `/dev/net/tun`. A smoke run uses loopback instead.
+//! `--case crowd` measures the healthy sites of a hub whose other sites flood, are refused or absent.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -18,6 +19,7 @@ mod client;
 mod harness;
 
 mod contenders;
+mod crowd;
 mod fleet;
 mod line;
 mod plan;
@@ -29,7 +31,7 @@ async fn main() -> BenchResult {
     let defaults = ["--pairs", "3"].map(String::from);
     let options = Options::parse(defaults.into_iter().chain(std::env::args().skip(1)))?;
     let case = options.case.as_deref();
-    if case != Some("fleet") {
+    if !matches!(case, Some("fleet" | "crowd")) {
         let cases = if options.is_smoke {
             &plan::CASES[..1]
         } else {
@@ -46,6 +48,9 @@ async fn main() -> BenchResult {
     if matches!(case, None | Some("fleet")) {
         let default = if options.is_smoke { 10 } else { 1000 };
         fleet::print(options.operations.unwrap_or(default)).await?;
+    }
+    if matches!(case, None | Some("crowd")) {
+        crowd::print(options.is_smoke).await?;
     }
     Ok(())
 }

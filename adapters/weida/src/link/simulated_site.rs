@@ -1,10 +1,11 @@
 //! A site without routes or a store, so that one benchmark process can run a fleet.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::time::{Instant, interval};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use tokio::time::Instant;
 use weida::{EndpointAddr, Identity, Trust};
 use weida_engine::adapter::{ComponentError, RouteStats};
 use weida_engine::config::LinkSettings;
@@ -17,8 +18,10 @@ use super::remote::Opener;
 use super::sender::{LinkSender, MIN_WINDOW_BYTES, SendOptions};
 use crate::runtime::RuntimeContext;
 
-/// Pushes a reading to the URL `up` every second, and calls `on_command` for each message of the
-/// queue at `down`. Dials as a gateway does, and runs until it is dropped.
+/// Pushes the topics and payloads of `readings` to the URL `up`, and calls `on_command` with each
+/// encoded message of the queue at `down`, which ends with its payload.
+///
+/// Dials as a gateway does, and runs until it is dropped.
 ///
 /// # Errors
 ///
@@ -27,7 +30,8 @@ pub async fn simulate_site(
     identity: Identity,
     up: &str,
     down: &str,
-    on_command: impl FnMut(),
+    readings: BoxStream<'static, (&'static str, Vec<u8>)>,
+    on_command: impl FnMut(&[u8]),
 ) -> Result<(), ComponentError> {
     let context = RuntimeContext::with_identity(
         identity,
@@ -39,13 +43,13 @@ pub async fn simulate_site(
     let remote = Arc::new(remote);
     tokio::join!(
         dialing,
-        push(Opener::new(Arc::clone(&remote), up)),
+        push(Opener::new(Arc::clone(&remote), up), readings),
         consume(Opener::new(remote, down), on_command)
     );
     Ok(())
 }
 
-async fn push(mut opener: Opener) {
+async fn push(mut opener: Opener, mut readings: BoxStream<'static, (&'static str, Vec<u8>)>) {
     let purpose = Purpose::Push { on_receipt: false };
     let options = SendOptions {
         compress: true,
@@ -57,14 +61,12 @@ async fn push(mut opener: Opener) {
         .await
     {
         let mut sender = LinkSender::<()>::new(stream, options);
-        let mut seconds = interval(Duration::from_secs(1));
         loop {
-            // This is large enough to be compressed by every stream, so the hub needs all its
-            // inflaters.
-            let reading = Envelope::new(Topic::default(), [b'7'; 512][..].into(), Instant::now());
             tokio::select! {
-                _ = seconds.tick() => {
-                    sender.push(message::encode(&reading, "temp", 0, &mut buffer), None);
+                biased;
+                Some((topic, payload)) = readings.next(), if sender.has_room() => {
+                    let reading = Envelope::new(Topic::default(), payload.into(), Instant::now());
+                    sender.push(message::encode(&reading, topic, 0, &mut buffer), None);
                 }
                 event = sender.next() => if event.is_err() {
                     break;
@@ -74,7 +76,7 @@ async fn push(mut opener: Opener) {
     }
 }
 
-async fn consume(mut opener: Opener, mut on_command: impl FnMut()) {
+async fn consume(mut opener: Opener, mut on_command: impl FnMut(&[u8])) {
     let purpose = Purpose::Consume {
         name: String::new(),
         filter: String::new(),
@@ -87,7 +89,7 @@ async fn consume(mut opener: Opener, mut on_command: impl FnMut()) {
     {
         let mut first = 0;
         while let Ok(frame) = stream.next_frame().await {
-            if let Frame::Message { .. } = frame {
+            if let Frame::Message { bytes, .. } = frame {
                 stream.send(&Frame::Outcome {
                     first,
                     count: 1,
@@ -98,7 +100,7 @@ async fn consume(mut opener: Opener, mut on_command: impl FnMut()) {
                     size: MIN_WINDOW_BYTES,
                 });
                 first += 1;
-                on_command();
+                on_command(&bytes);
             }
         }
     }
