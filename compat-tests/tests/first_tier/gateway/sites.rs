@@ -383,11 +383,7 @@ async fn command_times_out_in_the_queue_and_at_the_site() {
     // The site has no subscriber. On a busy machine, a command may time out before it gets there.
     let is_dead_lettered = async || {
         send(&hub, "commands/s7", "open").await;
-        let letters = site
-            .command("dead-letters")
-            .args(["list", "down"])
-            .output()
-            .unwrap();
+        let letters = site.command("routes dead list down").output().unwrap();
         String::from_utf8_lossy(&letters.stdout)
             .contains("expired")
             .then_some(())
