@@ -6,6 +6,8 @@ import { request, streamEvents } from "./api.js";
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
 const MAX_POINTS = 900;
 const POLL_INTERVAL_MS = 2000;
+/** How long a poll without a response holds back the next one. */
+const POLL_TIMEOUT_MS = 30_000;
 /** A longer list is loaded in parts of this size. */
 const PART_SIZE = 500;
 
@@ -107,13 +109,13 @@ let isThrottled = false;
 let isRefreshPending = false;
 
 /** Refreshes at most once a second, because each rejected operation can cause an event. */
-function refreshThrottled() {
+async function refreshThrottled() {
   if (isThrottled) {
     isRefreshPending = true;
     return;
   }
   isThrottled = true;
-  refresh().catch(() => {});
+  await refresh().catch(() => {});
   setTimeout(() => {
     isThrottled = false;
     if (isRefreshPending) {
@@ -150,8 +152,11 @@ export function loadPart(name, isNext) {
 
 export async function start(onChange) {
   notify = onChange;
+  let busyUntil = 0;
   const poll = async () => {
-    if (document.hidden) return;
+    // Polls that pile up at a slow gateway would delay every other request.
+    if (document.hidden || performance.now() < busyUntil) return;
+    busyUntil = performance.now() + POLL_TIMEOUT_MS;
     try {
       await refresh();
       store.online = true;
@@ -159,6 +164,7 @@ export async function start(onChange) {
       store.online = false;
       notify();
     }
+    busyUntil = 0;
   };
   await poll();
   streamEvents(
