@@ -406,8 +406,8 @@ mod tests {
 
     #[test]
     fn default_key_has_the_sending_site() {
-        let topic = weida_engine::Topic::new(&weida_engine::WEIDA, "plant.temp");
-        let mut envelope = Envelope::new(topic, Bytes::new(), tokio::time::Instant::now());
+        let topic = Topic::new(&WEIDA, "plant.temp");
+        let mut envelope = Envelope::new(topic, Bytes::new(), Instant::now());
         envelope.stored_peer_id = Some("key".into());
         envelope
             .headers
