@@ -12,7 +12,7 @@ group() { groups+=("$1"); group_summary[$1]="$2"; group_needs[$1]="python $3"; }
 # Tests run the current broker. The system's package has the clients, and a broker with WebSocket.
 mosquitto="system-mosquitto current-mosquitto"
 # Every group needs `python`: that environment also holds the test runner, cargo-nextest.
-group alone "real timers, floods and memory readings, one test at a time" ""
+group alone "real timers, floods and memory readings, on a quiet machine" ""
 group seeds "the simulations of the first tier, with more seeds" ""
 group mqtt "Mosquitto, Aedes, Paho, aiomqtt, MQTT.js, Node-RED and nginx" "$mosquitto nginx node"
 group nats "four versions of nats-server" "nats nats-versions"
