@@ -60,7 +60,7 @@ async fn tables_lose_nothing() {
             deployment.spawn_producer(flow, Producer::Mqtt(mosquitto, format!("{name}/{device}")));
         }
         let reader = Consumer::Table(db.psql.clone(), name, Arc::default());
-        deployment.spawn_broker_consumer(name, reader);
+        deployment.spawn_broker_consumer("postgres", reader);
     }
     let server = Broker::Postgres(Box::new(db));
     deployment.brokers.insert("postgres".to_owned(), server);

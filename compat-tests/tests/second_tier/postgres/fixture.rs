@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use weida_compat_tests::peers::postgres::{PASSWORD, Postgres, broker_table};
 use weida_testkit::gateway::base_config;
-use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback};
 use weida_testkit::{Gateway, GatewayBuilder, TIMEOUT, eventually_some};
 
 pub(crate) fn builder(tables: &str) -> GatewayBuilder {
@@ -33,10 +33,15 @@ pub(super) fn routes(server: SocketAddr, routes: &[(&str, &str)]) -> GatewayBuil
 /// Publishes the payloads in one write, so that they share a batch, and awaits their `PUBACK`s.
 pub(crate) async fn send(port: u16, topic: &str, payloads: &[impl AsRef<[u8]>]) {
     let mut client = Client::connect(port, "device").await;
-    let numbered = payloads.iter().zip(1..);
-    let packets = numbered
-        .clone()
-        .flat_map(|(payload, id)| publish(topic, id, payload.as_ref()));
+    let numbered = payloads.iter().zip(1_u16..);
+    let packets = numbered.clone().flat_map(|(payload, id)| {
+        let body = [
+            &encode_string(topic)[..],
+            &id.to_be_bytes(),
+            payload.as_ref(),
+        ];
+        packet(0x32, &body.concat())
+    });
     client.send(&Vec::from_iter(packets)).await;
     for (_, id) in numbered {
         client.expect_bytes(&puback(id)).await;
