@@ -22,6 +22,8 @@ fn every_script_of_the_book_is_well_formed() {
                 ["-c", "import json, sys; json.loads(sys.argv[1])"],
             ),
             "conf" | "ini" | "text" | "toml" => continue,
+            // The tests of PostgreSQL routes run these.
+            "sql" => continue,
             // Rust blocks are documentation tests.
             "rust" | "rust,ignore" | "rust,no_run" => continue,
             _ => panic!("{location}: no test reads a block of {language:?}"),
