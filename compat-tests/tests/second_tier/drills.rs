@@ -27,6 +27,7 @@ const INCIDENTS: &[(&str, Incident)] = incidents![
     local::full_disk,
     local::taken_port,
     local::slow_subscriber,
+    local::stalled_subscriber,
     local::shared_id_at_the_listener,
     local::zmq_clients,
     local::weida_limit,

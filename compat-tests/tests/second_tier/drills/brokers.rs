@@ -17,6 +17,7 @@ fn destination(protocol: &str, url: &str, keys: &str) -> String {
         "amqp091" => "to.exchange = 'amq.topic'",
         "amqp10" => "to.address = '/exchanges/amq.topic/a'",
         "kafka" => "to.topic = 'a'",
+        "postgres" => "to.table = 'a'",
         _ => "",
     };
     broker(protocol, url, &format!("protocol = '{protocol}'\n{keys}")) + &route_to(protocol, place)
@@ -74,10 +75,11 @@ pub(super) async fn dns_failure(drill: Drill<'_>) {
     let host = format!("{}.invalid:1", "a".repeat(64));
     let brokers = [
         ("mqtt", "mqtt", ""),
-        ("amqp091", "amqp", ""),
+        ("amqp091", "amqps", ""),
         ("amqp10", "amqp", ""),
         ("nats", "nats", ""),
         ("kafka", "kafka", ""),
+        ("postgres", "postgres", "username = 'a'"),
         ("http", "http", ""),
         ("zmq", "tcp", "pattern = 'push'"),
     ];

@@ -19,6 +19,7 @@ const SCREEN_LINES: usize = 24;
 
 const DEVICES: &str = "
 gateway.data_dir = 'data'
+gateway.allow_inline_secrets = true
 [[acl]]
 principals = ['anonymous']
 listener = 'devices'

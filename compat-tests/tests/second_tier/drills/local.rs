@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
-use weida_testkit::raw_mqtt::{Client, encode_string, packet};
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, publish};
 use weida_testkit::{Gateway, free_address};
 
 use super::drill::{ALARM_TIMER, Drill, broker, gateway_at, route_from, route_to};
@@ -55,7 +55,7 @@ pub(super) async fn lost_site(drill: Drill<'_>) {
 }
 
 pub(super) async fn full_disk(drill: Drill<'_>) {
-    let mount = "mkdir disk && mount -t tmpfs -o size=32m none disk && exec \"$@\"";
+    let mount = "mkdir -m 700 data disk && mount -t tmpfs -o size=32m none disk && exec \"$@\"";
     let builder = drill
         .gateway("[store]\npath = '../disk/store'")
         .wrapper(["unshare", "-rm", "sh", "-c", mount, "sh"]);
@@ -110,6 +110,31 @@ pub(super) async fn slow_subscriber(drill: Drill<'_>) {
     drill.expect_healthy(&gateway).await;
 }
 
+/// A subscriber that loses nothing, but holds up a route.
+pub(super) async fn stalled_subscriber(drill: Drill<'_>) {
+    let tables =
+        broker("cloud", &drill.mosquitto_url(), "") + &route_from("cloud", "topic = 'jobs'");
+    let gateway = drill
+        .gateway(&format!("mqtt.queue_messages = 5\n{tables}"))
+        .start()
+        .await;
+    let mut subscriber = Client::connect(gateway.mqtt_port, "archiver").await;
+    subscriber.subscribe("jobs").await;
+    let mut publisher = Client::connect(drill.servers.mosquitto, "").await;
+    for id in 1..=50 {
+        publisher.send(&publish("jobs", id, b"1")).await;
+    }
+    drill
+        .expect(
+            &gateway,
+            ["route_stuck", "from-cloud"],
+            ["archiver", "read faster"],
+        )
+        .await;
+    drop(subscriber);
+    drill.expect_healthy(&gateway).await;
+}
+
 /// Publishes more at QoS 0 than a subscriber's queue and socket hold.
 async fn flood(gateway: &Gateway, topic: &str) {
     let mut client = Client::connect(gateway.mqtt_port, "").await;
@@ -155,7 +180,7 @@ pub(super) async fn zmq_clients(drill: Drill<'_>) {
     let listeners = ["pub", "router"].map(|pattern| {
         format!(
             "[[listener]]\nname = '{pattern}'\nprotocol = 'zmq'\npattern = '{pattern}'
-            bind = 'tcp://127.0.0.1:0'\nauth = ['anonymous']
+            bind = 'tcp://127.0.0.1:0'\nauth = ['anonymous']\nzmq.queue_bytes = '1MiB'
             [[acl]]\nprincipals = ['anonymous']\nlistener = '{pattern}'
             subscribe = ['']\npublish = ['']\n"
         )
@@ -177,6 +202,9 @@ pub(super) async fn zmq_clients(drill: Drill<'_>) {
         )
         .await;
 
+    // The listener has disconnected that subscriber.
+    let mut subscriber = zmq_peer(&gateway, "pub", b"\x0bSocket-Type\0\0\0\x03SUB").await;
+    subscriber.write_all(b"\0\x02\x01a").await.unwrap();
     let dealer = b"\x0bSocket-Type\0\0\0\x06DEALER\x08Identity\0\0\0\x06pump-7";
     let mut twins = Vec::new();
     for _ in 0..6 {
@@ -206,6 +234,7 @@ pub(super) async fn zmq_clients(drill: Drill<'_>) {
             ["queue_full", "overflow"],
         )
         .await;
+    drill.expect_healthy(&gateway).await;
 }
 
 pub(super) async fn weida_limit(drill: Drill<'_>) {
@@ -233,4 +262,5 @@ pub(super) async fn weida_limit(drill: Drill<'_>) {
             ["too many subscriptions", "stop the clients"],
         )
         .await;
+    drill.expect_healthy(&gateway).await;
 }
