@@ -292,8 +292,13 @@ impl SharedSocket {
 
     /// Emits an event for an I/O error. Its value is the OS error number, as in libzmq.
     pub(crate) fn emit_io_error(&self, kind: EventKind, endpoint: &str, error: &io::Error) {
+        // A resolver's error has neither a code nor a kind of its own.
+        let detail = match error.raw_os_error() {
+            Some(_) => error.kind().to_string(),
+            None => error.to_string(),
+        };
         let errno = error.raw_os_error().map_or(0, i32::unsigned_abs);
-        self.emit(kind, endpoint, errno, error.kind());
+        self.emit(kind, endpoint, errno, detail);
     }
 
     pub(crate) fn emit_peer(
