@@ -9,6 +9,16 @@ const SLOW_SUBSCRIBER: &[&str] = &[
     "subscriber does not acknowledge",
     "high-water mark",
 ];
+const SLOW_DESTINATION: &[&str] = &[
+    "has not acknowledged",
+    "has not caught up",
+    "not accepting messages",
+    "buffer is full",
+    "429 too many",
+];
+
+pub(super) const READ_FASTER: &str = "Make the subscriber read faster or subscribe to less. If it \
+                                      is gone for good, delete its session.";
 
 /// The lower-case phrases of each cause, and its remedy. The first match applies.
 const CAUSES: &[(&[&str], &str)] = &[
@@ -72,6 +82,8 @@ const CAUSES: &[(&[&str], &str)] = &[
             "access_refused",
             "unauthorized-access",
             "is denied",
+            "permission denied for",
+            "lacks the permission",
             "denied access",
             "403 forbidden",
         ],
@@ -116,18 +128,9 @@ const CAUSES: &[(&[&str], &str)] = &[
         &["no subscriber", "no matching subscriber"],
         "Start the subscriber. If these messages need none, set `on_unroutable` on the route.",
     ),
+    (SLOW_SUBSCRIBER, READ_FASTER),
     (
-        SLOW_SUBSCRIBER,
-        "Make the subscriber read faster or subscribe to less. If it is gone for good, delete its \
-         session.",
-    ),
-    (
-        &[
-            "has not acknowledged",
-            "not accepting messages",
-            "buffer is full",
-            "429 too many",
-        ],
+        SLOW_DESTINATION,
         "Speed up the destination or the line to it, or send less.",
     ),
 ];
@@ -142,8 +145,8 @@ pub(super) fn remedy(reason: &str) -> Option<&'static str> {
     cause.map(|(_, remedy)| *remedy)
 }
 
-pub(super) fn is_slow_subscriber(reason: &str) -> bool {
-    mentions(reason, SLOW_SUBSCRIBER)
+pub(super) fn is_slow_reader(reason: &str) -> bool {
+    mentions(reason, SLOW_SUBSCRIBER) || mentions(reason, SLOW_DESTINATION)
 }
 
 #[cfg(test)]

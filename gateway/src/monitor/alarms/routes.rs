@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_engine::adapter::Incident;
+use weida_engine::adapter::{Incident, RoleKind};
 use weida_engine::engine::CauseCounts;
 use weida_engine::metrics::RouteState;
 use weida_engine::{DropCause, Untrusted};
 
-use super::causes::is_slow_subscriber;
+use super::causes::{READ_FASTER, is_slow_reader};
 use super::timers::{EventCounts, has_elapsed};
 use super::{ALARM_DELAY, Alarm, alarm};
 use crate::monitor::GatewayState;
@@ -114,9 +114,17 @@ pub(super) struct SlowestClients {
 impl SlowestClients {
     /// Adds the client's name to the alarm of a route that waits for a subscriber.
     pub(super) fn name_in(&mut self, alarm: &mut Alarm, state: &GatewayState, now: Instant) {
-        if !is_slow_subscriber(&alarm.message) {
+        if !is_slow_reader(&alarm.message) {
             return;
         }
+        let routes = state.routes();
+        let route = routes
+            .iter()
+            .find(|route| route.name().as_str() == alarm.subject);
+        let to = route.map(|route| &route.config().to);
+        let Some(to) = to.filter(|to| to.adapter.role == RoleKind::Listener) else {
+            return;
+        };
         if self
             .looked_up_at
             .is_none_or(|at| now >= at + LOOKUP_INTERVAL)
@@ -124,12 +132,8 @@ impl SlowestClients {
             self.looked_up_at = Some(now);
             self.look_up(state);
         }
-        let routes = state.routes();
-        if let Some(route) = routes
-            .iter()
-            .find(|route| route.name().as_str() == alarm.subject)
-            && let Some(client) = self.by_protocol.get(route.config().to.adapter.protocol)
-        {
+        if let Some(client) = self.by_protocol.get(to.adapter.protocol) {
+            READ_FASTER.clone_into(&mut alarm.remedy);
             alarm.message += &format!("; {client} has the longest queue");
         }
     }
