@@ -11,9 +11,11 @@ use crate::message::headers::Headers;
 use crate::message::reserved::PEER_NAME_HEADER;
 
 /// A placeholder is an expression if it contains one of these variables.
-const EXPRESSION_VARIABLES: [&str; 10] = [
+const EXPRESSION_VARIABLES: [&str; 12] = [
     "json",
     "cbor",
+    "form",
+    "query",
     "protobuf",
     "payload",
     "segments",
