@@ -452,7 +452,7 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
 fn check_delays(spec: &Spec, out: &mut Diagnostics) {
     for sink in &spec.sinks {
         let settings = &sink.spec.settings;
-        let spools = settings.overflow == Overflow::Spill || settings.spools_when_late;
+        let spools = settings.overflow == Overflow::Spill || settings.spools_by_default;
         if !sink.config.max_delay().is_zero() && !spools {
             let can_spill = sink.spec.route.ack_on != AckOn::Processed
                 && settings.dead_letter != DeadLetterTarget::Source;

@@ -56,7 +56,7 @@ pub struct RouteSettings {
     /// Whether a message that is not delivered promptly is spooled, also while the route is paused.
     /// Unlike with [`Overflow::Spill`], at-most-once messages stay in memory, and the spool makes no
     /// message wait for a subscriber. Requires [`Overflow::Block`] and `can_spool`.
-    pub spools_when_late: bool,
+    pub spools_by_default: bool,
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
@@ -115,7 +115,7 @@ impl Default for RouteSettings {
             overflow: Overflow::Block,
             store_first: false,
             can_spool: false,
-            spools_when_late: false,
+            spools_by_default: false,
             fixed_destination: false,
             acks_in_order: false,
             ordering: Ordering::None,

@@ -36,8 +36,8 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block if settings.spools_when_late && settings.keeps_received => return spool(),
-        Overflow::Block if settings.spools_when_late => {
+        Overflow::Block if settings.spools_by_default && settings.keeps_received => return spool(),
+        Overflow::Block if settings.spools_by_default => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
         Overflow::Block if settings.source_is_queue => {
@@ -97,7 +97,7 @@ fn guarantee(config: &RouteConfig) -> String {
 
 fn is_spooled_when_late(spec: &RouteSpec) -> bool {
     let settings = &spec.settings;
-    settings.spools_when_late || (settings.overflow == Overflow::Spill && !settings.store_first)
+    settings.spools_by_default || (settings.overflow == Overflow::Spill && !settings.store_first)
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {

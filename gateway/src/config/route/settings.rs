@@ -69,7 +69,7 @@ impl RouteDraft {
                 options.max_in_flight.get()
             },
             overflow: self.overflow(),
-            spools_when_late: store_is_durable && self.spools_by_default(),
+            spools_by_default: store_is_durable && self.spools_by_default(),
             store_first: self.is_acked_by_store(route.ack_on),
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
             acks_in_order: self.source.acks_in_order,

@@ -66,7 +66,7 @@ fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
 
 #[test]
 fn only_routes_from_mqtt_spool_by_default() {
-    let spools = |from, to, keys| route(from, to, keys).settings.spools_when_late;
+    let spools = |from, to, keys| route(from, to, keys).settings.spools_by_default;
     for from in [MQTT, CLIENTS] {
         for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
             assert!(spools(from, to, ""), "{from} to {to}");

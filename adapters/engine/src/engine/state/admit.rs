@@ -254,7 +254,7 @@ impl RouteCore {
             return Admission::Wait;
         }
         let is_held = self.holds_back(options);
-        if is_held && !self.source_asks_to_spool(message, options) {
+        if is_held && !self.must_not_wait(message, options) {
             return Admission::Wait;
         }
         let size = message.size + ENTRY_OVERHEAD;
@@ -293,7 +293,7 @@ impl RouteCore {
         if can_queue {
             return Admission::Queue;
         }
-        if self.spools_when_late() && message.envelope.at_most_once {
+        if self.has_default_spool() && message.envelope.at_most_once {
             return self.make_way(message, now);
         }
         if is_held || options.replay {

@@ -61,15 +61,13 @@ impl RouteCore {
         let spooled_key = self.spooled_key(message);
         // Any other policy is applied instead of waiting.
         let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
+        let has_no_way_out = !can_queue || !self.is_connected();
+        let follows_spooled = self.spool.is_behind(now) || spooled_key.is_some();
         self.spool_reason(Situation {
             must_not_wait: would_wait
-                && self.source_asks_to_spool(message, options)
+                && self.must_not_wait(message, options)
                 && !self.is_expendable(&message.envelope),
-            is_late: !can_queue
-                || !self.is_connected()
-                || self.spool.is_behind(now)
-                || spooled_key.is_some()
-                || self.settings.store_first,
+            is_late: has_no_way_out || follows_spooled || self.settings.store_first,
             blocks_others: spooled_key.is_some_and(|key| self.may_spool_key(key)),
         })
     }
@@ -84,41 +82,37 @@ impl RouteCore {
         let settings = &self.settings;
         let asks = |(id, _)| self.sources[id].options.spool_when_slow;
         let source_asks = settings.overflow == Overflow::Block && entry.source.is_some_and(asks);
-        let would_be_lost = self.phase == Phase::Draining && !entry.envelope.redeliverable;
+        let is_lost_at_exit = self.phase == Phase::Draining && !entry.envelope.redeliverable;
         let key = self.keys.table.get(&entry.key);
         let blocks_others = key.is_some_and(Key::blocks_others)
             || unanswered.contains(&entry.key)
             || entry.is_exempt_from_limits;
         self.spool_reason(Situation {
             must_not_wait: settings.can_spool
-                && (settings.spools_when_late || source_asks || would_be_lost),
+                && (settings.spools_by_default || source_asks || is_lost_at_exit),
             is_late: !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now,
             blocks_others: settings.can_spool && blocks_others,
         })
     }
 
-    /// Returns whether the setting `spools_when_late` is in effect.
-    pub(super) const fn spools_when_late(&self) -> bool {
-        self.settings.spools_when_late && self.settings.can_spool && self.spool.exists
+    /// Returns whether the setting `spools_by_default` is in effect.
+    pub(super) const fn has_default_spool(&self) -> bool {
+        self.settings.spools_by_default && self.settings.can_spool && self.spool.exists
     }
 
     /// Returns whether the spool takes the late messages of every source.
     pub(super) fn relieves_sources(&self) -> bool {
-        self.settings.overflow == Overflow::Spill || self.spools_when_late()
+        self.settings.overflow == Overflow::Spill || self.has_default_spool()
     }
 
     /// Returns whether the message may enter the spool whatever `overflow` is, and even while the
     /// route is stopped.
-    pub(super) fn source_asks_to_spool(
-        &self,
-        message: &PendingMessage,
-        options: SourceOptions,
-    ) -> bool {
+    pub(super) fn must_not_wait(&self, message: &PendingMessage, options: SourceOptions) -> bool {
         // The route is about to close without admitting a message that only the gateway has.
         let would_be_lost = self.phase == Phase::Draining
             && (self.controls.paused || self.halted || !self.is_connected())
             && self.is_only_copy(message);
-        let is_asked = self.settings.spools_when_late || options.spool_when_slow || would_be_lost;
+        let is_asked = self.settings.spools_by_default || options.spool_when_slow || would_be_lost;
         is_asked && self.settings.can_spool && self.spool.exists
     }
 

@@ -225,7 +225,7 @@ impl RouteCore {
     pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
         // The default spool changes where a message waits, but not whether it waits for a subscriber.
-        if self.settings.spools_when_late
+        if self.settings.spools_by_default
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {
             entry.has_incidental_row = true;

@@ -8,7 +8,7 @@ fn default_route(store: Arc<MemoryRouteStore>) -> Route {
 
 fn route_with(store: Arc<MemoryRouteStore>, on_unroutable: Unroutable) -> Route {
     Route::with_store(store, |settings| {
-        settings.spools_when_late = true;
+        settings.spools_by_default = true;
         settings.acks_in_order = true;
         settings.on_unroutable = on_unroutable;
         settings.keeps_unroutable = true;

@@ -14,7 +14,7 @@ const WINDOW: usize = 20;
 async fn offer(per_step: usize, latency: Duration) -> (usize, usize) {
     let spills = Route::new(|settings| settings.overflow = Overflow::Spill);
     let result = offer_to(spills, per_step, latency).await;
-    let by_default = Route::new(|settings| settings.spools_when_late = true);
+    let by_default = Route::new(|settings| settings.spools_by_default = true);
     assert_eq!(offer_to(by_default, per_step, latency).await, result);
     result
 }

@@ -489,7 +489,7 @@ impl BrokerSources {
         let has_several_subscribers = subscribers > 1;
         for source in &mut sources {
             let at_least_once = source.config.route.delivery == DeliveryClass::AtLeastOnce;
-            let keeps_messages = at_least_once || source.handle.settings().spools_when_late;
+            let keeps_messages = at_least_once || source.handle.settings().spools_by_default;
             source.defers_acks =
                 source.config.qos > 0 && (keeps_messages || !has_several_subscribers);
         }

@@ -235,7 +235,7 @@ impl World {
             },
             store_first: spills && random.random_bool(0.3),
             can_spool: self.can_spool,
-            spools_when_late: overflow == Overflow::Block
+            spools_by_default: overflow == Overflow::Block
                 && self.options.spool_when_slow
                 && self.ends.acks_in_order,
             ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
