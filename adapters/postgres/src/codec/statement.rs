@@ -148,24 +148,33 @@ fn upsert(table: &Table, columns: &[&Column], key: &[String]) -> String {
         if is_key {
             matches.push(format!("t.{name}=v.c{number}"));
         }
-        // An update needs at least one column.
-        if !is_key || columns.len() == key.len() {
+        // A message with only the key still runs the table's update triggers, if the server
+        // allows assigning to the key.
+        let is_assignable = !column.is_serial && column.allows("UPDATE");
+        if !is_key || (columns.len() == key.len() && is_assignable) {
             updates.push(format!("{name}=v.c{number}"));
             late_updates.push(format!("{name}=excluded.{name}"));
         }
     }
+    let target = table.sql_name();
+    let matches = matches.join(" AND ");
+    let (existing, action) = if updates.is_empty() {
+        let select = format!("SELECT v.n FROM {target} t,v WHERE {matches}");
+        (select, "NOTHING".to_owned())
+    } else {
+        let updates = updates.join(",");
+        let update =
+            format!("UPDATE {target} t SET {updates} FROM v WHERE {matches} RETURNING v.n");
+        (update, format!("UPDATE SET {}", late_updates.join(",")))
+    };
     format!(
         "WITH v(n,{aliases}) AS (SELECT generate_subscripts($1,1),{values}),\
-         u AS (UPDATE {table} t SET {updates} FROM v WHERE {matches} RETURNING v.n) \
+         u AS ({existing}) \
          {insert} SELECT {aliases} FROM v WHERE n NOT IN (TABLE u) \
-         ON CONFLICT({key}) DO UPDATE SET {late_updates}",
+         ON CONFLICT({key}) DO {action}",
         aliases = aliases.join(","),
         values = values(columns),
-        table = table.sql_name(),
-        updates = updates.join(","),
-        matches = matches.join(" AND "),
         insert = insert_into(table, columns),
         key = quote_all(key, ","),
-        late_updates = late_updates.join(","),
     )
 }

@@ -156,6 +156,14 @@ fn conflicts_are_skipped_only_in_indexes_that_the_row_fills() {
 }
 
 #[test]
+fn key_is_not_assigned_without_the_permission() {
+    let key = ["a".to_owned()];
+    let row = row(r#"{"a": 1}"#, &key).unwrap();
+    let sql = statements(&[&row], &table(&["a"]), &key).remove(0).sql;
+    assert!(!sql.contains("UPDATE"), "{sql}");
+}
+
+#[test]
 fn table_must_have_what_the_route_names() {
     let check = |keys| table(&["id", "a"]).check(&sink(keys));
     assert_eq!(check("key = 'a'"), Ok(()));
