@@ -11,8 +11,9 @@ use weida::{Fingerprint, Limits};
 
 /// One key may use this part of `limits.memory_high`.
 const BUDGET_DIVISOR: u64 = 4;
-/// The window of a connection whose key has used up its budget.
-const MIN_WINDOW_BYTES: u64 = 256 << 10;
+/// The window of a connection whose key has used up its budget. It must exceed the 256 KiB that a
+/// sender on a slow line lets pass a held body, or that body could never follow.
+const MIN_WINDOW_BYTES: u64 = 512 << 10;
 
 /// The windows of all keys. It is a [shared value](weida_engine::ComponentContext::shared).
 #[derive(Default)]
@@ -75,7 +76,7 @@ mod tests {
         windows.set_memory_high(Some(64 << 20));
         let [stolen, honest] = [1, 2].map(|byte| Fingerprint::from_bytes([byte; 32]));
         let all = Vec::from_iter((0..64).map(|_| windows.grant(stolen)));
-        assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 32 << 20);
+        assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 48 << 20);
         assert_eq!(windows.grant(honest).bytes, 8 << 20);
         drop(all);
         assert!(windows.0.lock().granted.is_empty());
