@@ -17,6 +17,8 @@ use crate::route::RouteHandle;
 
 /// How often the slowest subscribers are looked up, which visits every session.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+/// Fewer failed requests raise no alarm, because their senders notice and can repeat them.
+const MIN_FAILED_REQUESTS: u64 = 5;
 
 /// Returns the alarm of a route that is failing or broken.
 pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
@@ -67,11 +69,16 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
         increases.collect()
     };
     let mut alarms = Vec::new();
-    let mut dropped = recent("messages_dropped", counters.dropped);
-    dropped.retain(|(cause, _)| *cause != DropCause::NoSubscriber);
-    if !dropped.is_empty() {
-        let message = format!("dropped messages: {}", list(&dropped));
-        alarms.push(alarm("messages_dropped", name, message));
+    if route.config().route.is_request {
+        let failed = recent("requests_failed", counters.dropped);
+        alarms.extend(failed_requests(name, &failed));
+    } else {
+        let mut dropped = recent("messages_dropped", counters.dropped);
+        dropped.retain(|(cause, _)| *cause != DropCause::NoSubscriber);
+        if !dropped.is_empty() {
+            let message = format!("dropped messages: {}", list(&dropped));
+            alarms.push(alarm("messages_dropped", name, message));
+        }
     }
     let dead = recent("dead_letters_new", counters.dead_lettered);
     if !dead.is_empty() {
@@ -83,6 +90,15 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
         alarms.push(alarm("accounts_differ", name, message));
     }
     alarms
+}
+
+fn failed_requests(route: &str, failed: &[(DropCause, u64)]) -> Option<Alarm> {
+    let total: u64 = failed.iter().map(|(_, count)| *count).sum();
+    if total < MIN_FAILED_REQUESTS {
+        return None;
+    }
+    let message = format!("failed requests: {}", list(failed));
+    Some(alarm("requests_failed", route, message))
 }
 
 /// Returns the incident for the copies that the route's weida subscribers have missed.
@@ -148,5 +164,18 @@ impl SlowestClients {
             let client = format!("client {:?} ({place})", Untrusted(&session.unproved_id));
             self.by_protocol.insert(session.protocol, client);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_failures_of_requests_raise_an_alarm() {
+        let failed = [(DropCause::Expired, 4), (DropCause::Unroutable, 1)];
+        assert_eq!(failed_requests("ask", &failed[..1]), None);
+        let raised = failed_requests("ask", &failed).unwrap();
+        assert!(raised.remedy.contains("responder"));
     }
 }

@@ -284,6 +284,13 @@ const TABLE: &[AlarmKind] = &[
     )
     .lasting(5 * 60),
     warning(
+        "requests_failed",
+        "A request route has failed five requests or more.",
+        "Check that the responder runs and replies within the route's `timeout`. `weida-gateway \
+         tap NAME` shows the error.",
+    )
+    .lasting(5 * 60),
+    warning(
         "dead_letters_new",
         "A route has dead-lettered messages.",
         "Fix the cause that `weida-gateway routes dead list NAME` shows, then run `weida-gateway \
