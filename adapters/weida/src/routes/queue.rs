@@ -75,6 +75,14 @@ impl QueueLease {
         }
     }
 
+    /// Returns whether a route that fills the queue has an explicit `timeout`.
+    fn has_timeout(&self) -> bool {
+        let routes = self.store.routes.lock();
+        routes
+            .iter()
+            .any(|route| route.spec().carried_timeout.is_some())
+    }
+
     fn record_refusal(&self, route: &WeidaRoute, sink: &Completer, key: u64) {
         let mut refused = self.refused.lock();
         let entry = refused.entry(route.id().clone());
@@ -505,6 +513,14 @@ impl ActiveQueues {
             message: "durable subscriptions are refused: `to.max_subscriptions` is reached".into(),
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
         });
+        // In other queues, only a sender's own expiry removes messages, which is not a loss.
+        let with_timeout = leases.clone().filter(|lease| lease.has_timeout());
+        let timeouts = with_timeout.map(|lease| Incident {
+            code: "queue_timeout",
+            subject: Arc::clone(&lease.store.path),
+            message: "messages expired in the queue and were discarded".into(),
+            count: lease.queue.counters().expired.load(Relaxed),
+        });
         let incidents = leases.map(|lease| {
             let (code, cause, count) = if lease.queue.kind() == QueueKind::Subscriptions {
                 (
@@ -527,7 +543,7 @@ impl ActiveQueues {
                 count,
             }
         });
-        incidents.chain(refusals).collect()
+        incidents.chain(refusals).chain(timeouts).collect()
     }
 
     pub(crate) fn refresh_metrics(&self) {

@@ -393,6 +393,8 @@ async fn command_times_out_in_the_queue_and_at_the_site() {
         .unwrap();
     let expired = r#"queue_expired_total{queue="/down/absent"} 1"#;
     hub.wait_for_page("/metrics", expired, TIMEOUT).await;
+    let alarm = r#"code="queue_timeout",severity="warning",subject="/down/absent""#;
+    hub.wait_for_page("/metrics", alarm, TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -243,6 +243,13 @@ const TABLE: &[AlarmKind] = &[
     )
     .lasting(10 * 60),
     warning(
+        "queue_timeout",
+        "Messages have expired in a queue, such as a site's, whose route has a `timeout`.",
+        "Bring the site or consumer back, and repeat the messages that still apply. To let them \
+         wait longer, raise the route's `timeout`.",
+    )
+    .lasting(10 * 60),
+    warning(
         "topic_denied",
         "The destination denies a topic, whose messages [wait in the \
          spool](../guides/delivery.md#6-isolation).",
