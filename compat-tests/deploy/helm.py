@@ -260,7 +260,8 @@ class Single(Release):
 
 
 class Cluster(Release):
-    values = "cluster.enabled=true"
+    # The pods compete with the control plane, which has machines of its own elsewhere.
+    values = "cluster.enabled=true,resources.requests.cpu=400m,cluster.nats.resources.requests.cpu=200m"
 
     def test_service_follows_the_active_gateway_and_nothing_is_lost(self):
         load(images.nats())

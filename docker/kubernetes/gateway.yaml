@@ -117,20 +117,21 @@ spec:
           volumeMounts:
             - { name: config, mountPath: /etc/weida-gateway, readOnly: true }
             - { name: data, mountPath: /var/lib/weida-gateway }
-          # Exec probes allow the admin address to stay on loopback.
+          # Exec probes allow the admin address to stay on loopback. On a busy node, starting one
+          # can take seconds.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 1
-            timeoutSeconds: 3
+            timeoutSeconds: 10
             failureThreshold: 120
           livenessProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 10
-            timeoutSeconds: 3
+            timeoutSeconds: 10
           readinessProbe:
             exec: { command: [/weida-gateway, status, --available] }
             periodSeconds: 5
-            timeoutSeconds: 3
+            timeoutSeconds: 10
           ports:
             - { name: weida, containerPort: 7443, protocol: UDP }
             - { name: weida-tcp, containerPort: 7443, protocol: TCP }

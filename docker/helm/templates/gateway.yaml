@@ -59,23 +59,24 @@ spec:
             - { name: maintenance, mountPath: /run/maintenance }
           args: [idle]
           {{- else }}
-          # Exec probes allow the admin address to stay on loopback.
+          # Exec probes allow the admin address to stay on loopback. On a busy node, starting one
+          # can take seconds.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 1
-            timeoutSeconds: 3
+            timeoutSeconds: 10
             failureThreshold: 120
           livenessProbe:
             exec: { command: [/weida-gateway, status, --live] }
             periodSeconds: 10
-            timeoutSeconds: 3
+            timeoutSeconds: 10
           readinessProbe:
             exec: { command: [/weida-gateway, status, --available] }
-            periodSeconds: {{ ternary 1 5 $cluster }}
-            timeoutSeconds: 3
+            periodSeconds: {{ ternary 2 5 $cluster }}
+            timeoutSeconds: 10
             {{- if $cluster }}
             # A standby stays ready while it takes over, so that clients wait only for its label.
-            failureThreshold: 10
+            failureThreshold: 5
             {{- end }}
           {{- end }}
           ports:
