@@ -116,7 +116,7 @@ fleet:
   haproxy:
     image: docker.io/library/haproxy:lts
     replicas: 2
-    maxConnections: 30000  # of each replica
+    maxConnections: 30000  # of each replica, roughly, within the node's limit of open files
     # A Secret of type kubernetes.io/tls. With it, devices use TLS on port 8883 instead of 1883.
     tlsSecret: ""
     resources:

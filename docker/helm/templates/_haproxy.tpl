@@ -12,7 +12,9 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- $_ := required "a fleet needs an entry named `mqtt` in `ports`" $port -}}
 global
-    maxconn {{ int .Values.fleet.haproxy.maxConnections }}
+    # Each device takes two file descriptors. With `maxconn`, HAProxy would not start on a node that
+    # allows fewer.
+    fd-hard-limit {{ mul 2 .Values.fleet.haproxy.maxConnections | add 1000 }}
 
 listen mqtt
     bind :{{ include "haproxy.port" . }}
