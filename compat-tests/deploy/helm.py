@@ -308,8 +308,7 @@ class Cluster(Release):
 
 
 class Fleet(Release):
-    config = 'identity.key_file = "/run/secrets/gateway/${HOSTNAME}.key"' + CONFIG
-    values = "fleet.enabled=true,secret=fleet"
+    values = "fleet.enabled=true,fleet.keysInSecret=true,secret=fleet"
 
     def test_spools_survive_faults_and_scaling_down(self):
         load(images.haproxy())

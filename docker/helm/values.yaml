@@ -113,6 +113,8 @@ cluster:
 fleet:
   enabled: false
   replicas: 3              # the number of gateways; changing it moves devices
+  # Reads each gateway's key from POD.key in `secret`, instead of creating it on the volume.
+  keysInSecret: false
   haproxy:
     image: docker.io/library/haproxy:lts
     replicas: 2

@@ -35,17 +35,28 @@ cluster.toml: | {{- include "cluster.toml" . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{- /* Ends with the list of mounts, so that the caller can add more. */ -}}
+{{- /*
+Takes the root context and the pod whose key a fleet uses. Ends with the list of mounts, so that the
+caller can add more.
+*/ -}}
 {{- define "gateway.container" -}}
+{{- $pod := last . }}
+{{- with first . }}
+{{- $keys := and .Values.fleet.enabled .Values.fleet.keysInSecret -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 resources: {{- toYaml .Values.resources | nindent 2 }}
 terminationMessagePolicy: FallbackToLogsOnError
-{{- if or .Values.env .Values.cluster.enabled .Values.maintenance }}
+{{- if or .Values.env .Values.cluster.enabled .Values.maintenance $keys }}
 env:
-  {{- if .Values.cluster.enabled }}
+  {{- if or .Values.cluster.enabled $keys }}
   - { name: WEIDA_GATEWAY_POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+  {{- end }}
+  {{- if $keys }}
+  - { name: WEIDA_GATEWAY__IDENTITY__KEY_FILE, value: "/run/secrets/gateway/{{ $pod }}.key" }
+  {{- end }}
+  {{- if .Values.cluster.enabled }}
   - { name: WEIDA_GATEWAY_PODS, value: {{ include "cluster.pods" . | quote }} }
   {{- end }}
   {{- if .Values.maintenance }}
@@ -62,6 +73,7 @@ volumeMounts:
   - { name: secret, mountPath: /run/secrets/gateway, readOnly: true }
   {{- end }}
   {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 2 }}{{ end }}
+{{- end }}
 {{- end -}}
 
 {{- /* Takes the root context and the name of the ConfigMap. */ -}}

@@ -39,8 +39,6 @@ spec:
       {{- end }}
     spec:
       restartPolicy: Never
-      # A path in the configuration may contain ${HOSTNAME}.
-      hostname: {{ include "name" . | replace "." "-" }}-0
       {{- /* An account that this upgrade creates does not exist yet. */}}
       {{- $account := include "account.name" . }}
       {{- if or (not .Values.serviceAccount.create) (lookup "v1" "ServiceAccount" .Release.Namespace $account) }}
@@ -56,7 +54,8 @@ spec:
       containers:
         - name: check
           args: [check]
-          {{- include "gateway.container" . | nindent 10 }}
+          {{- $newest := printf "%s-%d" (include "name" .) (sub .Values.fleet.replicas 1 | max 0) }}
+          {{- include "gateway.container" (list . $newest) | nindent 10 }}
       volumes: {{- include "gateway.volumes" (list . $name) | nindent 8 }}
         {{- range .Values.extraVolumes }}
         {{- if and .persistentVolumeClaim (not .persistentVolumeClaim.readOnly) }}

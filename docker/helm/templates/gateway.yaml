@@ -53,7 +53,7 @@ spec:
       {{- end }}
       containers:
         - name: gateway
-          {{- include "gateway.container" . | nindent 10 }}
+          {{- include "gateway.container" (list . "$(WEIDA_GATEWAY_POD)") | nindent 10 }}
             - { name: data, mountPath: /var/lib/weida-gateway }
           {{- if .Values.maintenance }}
             - { name: maintenance, mountPath: /run/maintenance }
