@@ -15,9 +15,14 @@ use super::value::{self, ValueError};
 /// The bytes that a value takes in memory, besides its text.
 const VALUE_OVERHEAD: usize = size_of::<(usize, Option<String>)>();
 
-/// The values that a message names, ordered by the positions of their columns. `None` is NULL.
+/// The values that a message names.
 #[derive(Debug, Default)]
-pub(crate) struct Row(Vec<(usize, Option<String>)>);
+pub(crate) struct Row {
+    /// Ordered by the positions of their columns. `None` is NULL.
+    values: Vec<(usize, Option<String>)>,
+    /// Whether the message has a field for which the table has no column.
+    pub(crate) has_unknown_field: bool,
+}
 
 /// The reason why a message is not a row.
 #[derive(Debug, thiserror::Error)]
@@ -87,10 +92,12 @@ impl Row {
             }
         } else {
             for_each_field(&envelope.payload, |name, json| {
-                if let Some(position) = table.position(name)
-                    && let column = &table.columns[position]
-                    && column.takes_field()
-                {
+                let Some(position) = table.position(name) else {
+                    row.has_unknown_field = true;
+                    return Ok(());
+                };
+                let column = &table.columns[position];
+                if column.takes_field() {
                     let value = value::from_json(json, column);
                     row.set(
                         position,
@@ -100,7 +107,7 @@ impl Row {
                 Ok(())
             })?;
         }
-        if row.0.is_empty() {
+        if row.values.is_empty() {
             let columns = table.columns.iter().filter(|column| column.takes_field());
             let names = columns.map(|column| &column.name);
             return Err(RowError::Empty(quote_all(names, ", ")));
@@ -114,25 +121,25 @@ impl Row {
     }
 
     fn find(&self, position: usize) -> Result<usize, usize> {
-        self.0
+        self.values
             .binary_search_by_key(&position, |(column, _)| *column)
     }
 
     fn set(&mut self, position: usize, value: Option<String>) {
         match self.find(position) {
-            Ok(index) => self.0[index].1 = value,
-            Err(index) => self.0.insert(index, (position, value)),
+            Ok(index) => self.values[index].1 = value,
+            Err(index) => self.values.insert(index, (position, value)),
         }
     }
 
     /// Returns the positions of the columns that the row names.
     pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
-        self.0.iter().map(|(position, _)| *position)
+        self.values.iter().map(|(position, _)| *position)
     }
 
     /// Returns the value of a column, unless it is NULL or the row does not name it.
     pub(crate) fn value(&self, position: usize) -> Option<&str> {
-        self.0[self.find(position).ok()?].1.as_deref()
+        self.values[self.find(position).ok()?].1.as_deref()
     }
 
     /// Returns whether the row fills all columns of a unique index, so that a violation of it is a
@@ -144,8 +151,8 @@ impl Row {
 
     /// Returns the row's size in memory.
     pub(crate) fn bytes(&self) -> usize {
-        let texts = self.0.iter().flat_map(|(_, value)| value);
-        texts.map(String::len).sum::<usize>() + self.0.len() * VALUE_OVERHEAD
+        let texts = self.values.iter().flat_map(|(_, value)| value);
+        texts.map(String::len).sum::<usize>() + self.values.len() * VALUE_OVERHEAD
     }
 }
 

@@ -115,6 +115,8 @@ fn fields_fill_only_ordinary_columns() {
     .unwrap();
     assert_eq!(Vec::from_iter(filled.positions()), [1, 2]);
     assert_eq!((filled.value(1), filled.value(2)), (Some("4"), None));
+    assert!(filled.has_unknown_field);
+    assert!(!row(r#"{"id": 1, "a": 2}"#, &[]).unwrap().has_unknown_field);
     assert!(matches!(row(r#"{"id": 1}"#, &[]), Err(RowError::Empty(_))));
     assert!(matches!(row("[1]", &[]), Err(RowError::NotObject)));
     let without_key = row(r#"{"a": null}"#, &["a".to_owned()]);

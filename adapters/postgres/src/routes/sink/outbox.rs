@@ -32,6 +32,13 @@ impl Outbox {
         self.rows.len() + self.unfit.len() < MAX_ROWS && self.row_bytes < max_bytes
     }
 
+    /// Returns whether a row that was received after `id` has a field without a column.
+    pub(super) fn has_unknown_field_after(&self, id: Option<DeliveryId>) -> bool {
+        self.rows
+            .iter()
+            .any(|(delivery, row)| row.has_unknown_field && Some(delivery.id) > id)
+    }
+
     /// Converts messages while there is room.
     pub(super) fn convert(
         &mut self,

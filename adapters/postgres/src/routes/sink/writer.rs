@@ -32,6 +32,10 @@ use crate::state::duplicates::DuplicateShare;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Replaces [`REFRESH_INTERVAL`] while the route waits for its table.
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
+/// Replaces [`REFRESH_INTERVAL`] while fields have no column, which is normal for many routes.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// On a slow line, that interval is this many times as long as reading the catalogue.
+const RECHECK_FACTOR: u32 = 10;
 /// The bounds of a batch. Between them, it has what the line and the server take in two seconds.
 const MIN_BATCH_BYTES: usize = 8 << 10;
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -56,6 +60,8 @@ pub(crate) struct Writer {
     /// `None` while the table is missing or does not suit the route.
     table: Option<Arc<Table>>,
     refresh_at: Instant,
+    /// The time from which a field without a column causes a refresh.
+    recheck_at: Instant,
     last_received: Option<DeliveryId>,
     /// The value of `last_received` when the catalogue was last read.
     refreshed_after: Option<DeliveryId>,
@@ -80,6 +86,7 @@ impl Writer {
             config: end.config.clone(),
             table: None,
             refresh_at: now,
+            recheck_at: now,
             last_received: None,
             refreshed_after: None,
             outbox: Outbox::default(),
@@ -139,6 +146,13 @@ impl Writer {
             while self.outbox.has_room(self.batch_bytes.window())
                 && self.convert_chunk().now_or_never() == Some(Ok(()))
             {}
+            // A migration may have added the column, and the row would be stored without its value.
+            if self.recheck_at <= Instant::now()
+                && self.outbox.has_unknown_field_after(self.refreshed_after)
+            {
+                self.refresh_at = Instant::now();
+                continue;
+            }
             self.reject_unfit(connection).await?;
             self.write_batch(connection, link).await?;
         }
@@ -147,7 +161,10 @@ impl Writer {
     /// Reads the catalogue, and returns whether the table has changed.
     async fn refresh(&mut self, connection: &Connection) -> Result<bool, Disconnect> {
         let name = quote_all(self.config.table_path(), ".");
+        let started_at = Instant::now();
         let result = connection.table(&name).await;
+        let interval = RECHECK_INTERVAL.max(started_at.elapsed() * RECHECK_FACTOR);
+        self.recheck_at = Instant::now() + interval;
         self.refreshed_after = self.last_received;
         let problem = match result {
             Ok(Some(table)) => match table.check(&self.config) {
