@@ -92,6 +92,22 @@ fn times_are_unix_seconds_up_to_the_year_9999() {
 }
 
 #[test]
+fn numbers_in_text_fit_unless_they_may_be_dates() {
+    for (kind, text, expected) in [
+        ("int4out", "-20.00", "-20"),
+        ("int4out", "200", "200"),
+        ("int4out", "21.50", "21.50"),
+        ("timestamptz_out", "1700000000", "2023-11-14 22:13:20 UTC"),
+        ("date_out", "1700000000.5", "2023-11-14 22:13:20.500 UTC"),
+        ("date_out", "2026-01-01", "2026-01-01"),
+        ("timestamptz_out", "20260101", "20260101"),
+        ("timestamptz_out", "202601011200", "202601011200"),
+    ] {
+        assert_eq!(convert(kind, &format!("{text:?}")).unwrap(), expected);
+    }
+}
+
+#[test]
 fn lists_become_array_literals() {
     let texts = convert("textout[]", r#"["a\",\\", null, "NULL"]"#);
     assert_eq!(texts.unwrap(), r#"{"a\",\\",NULL,"NULL"}"#);

@@ -141,12 +141,29 @@ fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<String, ValueError> {
         // at the cost of splitting the batch.
         TypeKind::Integer | TypeKind::Number if is_word(&text) => Err(ValueError::NotNumber),
         TypeKind::Timestamp | TypeKind::Date if is_too_late(&text) => Err(ValueError::TooLate),
+        TypeKind::Timestamp | TypeKind::Date if is_unix_time(&text) => unix_time(&text),
+        TypeKind::Integer => Ok(without_zero_fraction(&text).to_owned()),
         // These types skip a date only if a space follows it.
         TypeKind::TimeOfDay if text.get(10..11) == Some("T") && text.get(4..5) == Some("-") => {
             Ok(text.replacen('T', " ", 1))
         }
         _ => Ok(text.into_owned()),
     }
+}
+
+/// Returns whether `text` is a number with nine or ten digits before its point. Shorter and longer
+/// ones may be dates, such as `20260101` and `202601011200`.
+fn is_unix_time(text: &str) -> bool {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let mut digits = whole.bytes().chain(fraction.bytes());
+    matches!(whole.len(), 9 | 10)
+        && !whole.starts_with('0')
+        && digits.all(|byte| byte.is_ascii_digit())
+}
+
+/// Turns `21.0`, which the server does not parse as an integer, into `21`.
+fn without_zero_fraction(text: &str) -> &str {
+    text.trim_end_matches('0').strip_suffix('.').unwrap_or(text)
 }
 
 fn is_word(text: &str) -> bool {
