@@ -114,6 +114,9 @@ impl<'a> Scope<'a> {
                 Some(self.form.get_or_init(|| {
                     if is_deletion(self.envelope) {
                         Err(document::invalid("a form", payload, ""))
+                    } else if is_other_format(payload.trim_ascii()) {
+                        let reason = "it is not URL-encoded (`a=1&b=2`); for JSON, use `json`";
+                        Err(document::invalid("a form", payload, reason))
                     } else {
                         document::form(payload.trim_ascii(), projection)
                     }
@@ -190,6 +193,13 @@ impl<'a> Scope<'a> {
             None => client.map_or("", Principal::as_str).to_owned(),
         }
     }
+}
+
+/// Returns whether a payload starts like JSON, XML or a multipart body. Read as a form, it would
+/// have garbled names, so that `without` would not remove a secret.
+fn is_other_format(payload: &[u8]) -> bool {
+    let mut first_name = payload.iter().take_while(|&&byte| byte != b'=');
+    payload.starts_with(b"[") || first_name.any(|&byte| matches!(byte, b'{' | b'"' | b'<' | b'\n'))
 }
 
 /// Returns whether a message deletes a retained message or a key.

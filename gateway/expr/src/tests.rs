@@ -81,6 +81,19 @@ fn form_has_its_parameters_as_text() {
 }
 
 #[test]
+fn form_rejects_other_formats_without_quoting_them() {
+    for payload in [
+        r#"{"PASSKEY": "secret"}"#,
+        "--x\r\nContent-Disposition: form-data; name=\"PASSKEY\"\r\n\r\nsecret\r\n--x--",
+    ] {
+        let error = eval(r#"form.without("PASSKEY")"#, payload);
+        assert!(error.contains("not URL-encoded"), "{error}");
+        assert!(!error.contains("secret"), "{error}");
+    }
+    assert_eq!(eval("[size(form)]", r#"a[0]={"b":1}"#), "[1]");
+}
+
+#[test]
 fn integers_and_doubles_mix() {
     let payload = r#"{"n":21,"x":2.5,"neg":-3,"big":18446744073709551615,"l":[1,2.5]}"#;
     for (text, expected) in [
