@@ -32,6 +32,8 @@ pub(crate) struct ServerError {
     pub(crate) class: ErrorClass,
     /// The server's words and the SQLSTATE.
     pub(crate) text: String,
+    /// The advice for an operator, if the error occurs in a write.
+    pub(crate) remedy: Option<&'static str>,
     pub(crate) violation: Option<UniqueViolation>,
 }
 
@@ -87,6 +89,7 @@ impl From<tokio_postgres::Error> for Failure {
             return Self::Refused(Box::new(ServerError {
                 class,
                 text,
+                remedy: remedy(response.code()),
                 violation,
             }));
         }
@@ -109,6 +112,19 @@ impl From<Failure> for Disconnect {
             }
         }
     }
+}
+
+fn remedy(code: &SqlState) -> Option<&'static str> {
+    Some(match *code {
+        SqlState::INSUFFICIENT_PRIVILEGE => "run `check --connect`, which prints a missing GRANT",
+        SqlState::LOCK_NOT_AVAILABLE => {
+            "find the blocker with `SELECT pid, pg_blocking_pids(pid) FROM pg_stat_activity`"
+        }
+        _ if code.code().starts_with("23") => {
+            "change the table or `to.columns`, or exclude such messages with `when`"
+        }
+        _ => return None,
+    })
 }
 
 fn ends_session(response: &DbError) -> bool {

@@ -29,9 +29,15 @@ pub(crate) struct Row {
 pub(crate) enum RowError {
     #[error(transparent)]
     Expression(#[from] NameRejected),
-    #[error("the payload is not a JSON object, so it fills no column; set `to.columns`")]
+    #[error(
+        "the payload is not a JSON object, so it fills no column; set `to.columns`, or \
+         `transform = 'form'` for a body such as `a=1&b=2`"
+    )]
     NotObject,
-    #[error("the message fills none of the columns {0}; see `to.columns`")]
+    #[error(
+        "the message fills none of the columns {0}; see `to.columns`, or `transform = 'form'` if \
+         the body is a form"
+    )]
     Empty(String),
     #[error("the message has no value for the key column {}", quote(.0))]
     NoKey(String),
@@ -142,6 +148,17 @@ impl Row {
         self.values[self.find(position).ok()?].1.as_deref()
     }
 
+    /// Returns the position of the only value that a server's message quotes. The server does not
+    /// name the column of a value that it cannot parse.
+    pub(crate) fn position_quoted_in(&self, message: &str) -> Option<usize> {
+        let is_quoted = |value: &str| message.contains(&format!("\"{value}\""));
+        let mut quoted = self
+            .positions()
+            .filter(|at| self.value(*at).is_some_and(is_quoted));
+        let first = quoted.next()?;
+        quoted.next().is_none().then_some(first)
+    }
+
     /// Returns whether the row fills all columns of a unique index, so that a violation of it is a
     /// duplicate.
     pub(crate) fn fills(&self, index: &Index, table: &Table) -> bool {
@@ -245,6 +262,7 @@ impl SinkPreview for RowPreview {
         if route.column_evaluator.is_none() {
             request += " (the fields that have a column)";
         }
+        request += "; this preview does not check types";
         preview.request = Some(request);
         preview.content_type = None;
         preview.headers.clear();

@@ -140,6 +140,13 @@ fn fields_fill_only_ordinary_columns() {
 }
 
 #[test]
+fn quoted_value_identifies_its_column_if_it_is_unique() {
+    let row = row(r#"{"a": 1, "b": "1x", "unit": 1}"#, &[]).unwrap();
+    assert_eq!(row.position_quoted_in(r#"invalid: "1x""#), Some(2));
+    assert_eq!(row.position_quoted_in(r#"invalid: "1""#), None);
+}
+
+#[test]
 fn rows_share_a_statement_unless_that_changes_the_result() {
     let payloads = [
         r#"{"a": 1}"#,

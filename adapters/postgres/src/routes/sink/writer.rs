@@ -23,7 +23,7 @@ use crate::client::connection::{ANSWER_TIMEOUT, Connection};
 use crate::client::error::{ErrorClass, Failure, READ_ONLY, ServerError, UniqueViolation};
 use crate::codec::row::{Row, RowError};
 use crate::codec::statement::statements;
-use crate::codec::table::{Index, Mismatch, Table, quote_all};
+use crate::codec::table::{Index, Mismatch, Table, quote, quote_all};
 use crate::config::SinkConfig;
 use crate::state::batch_size::BatchSize;
 use crate::state::duplicates::DuplicateShare;
@@ -347,7 +347,10 @@ impl Writer {
         if may_fit_now && self.refresh(connection).await? {
             return Ok(());
         }
-        let reason = format!("cannot write to {}: {}", table.sql_name(), error.text);
+        let mut reason = format!("cannot write to {}: {}", table.sql_name(), error.text);
+        if let Some(remedy) = error.remedy {
+            reason += &format!("; {remedy}");
+        }
         if error.class == ErrorClass::Outage {
             self.return_unsent(|_| true, &reason);
             return Ok(());
@@ -367,6 +370,10 @@ impl Writer {
         if index.is_some_and(|index| row.fills(&index, table)) {
             self.acknowledge(&batch, 1);
         } else if error.class == ErrorClass::BadValue {
+            if let Some(position) = row.position_quoted_in(&error.text) {
+                let column = quote(&table.columns[position].name);
+                reason += &format!("; the value is for the column {column}");
+            }
             self.handle
                 .fail(delivery.id, Outcome::Refused(Refusal::Rejected), reason);
         } else {
