@@ -50,6 +50,12 @@ pub(crate) enum AddressError {
     TwoUsers,
     #[error("the URL has an unknown `sslmode`")]
     Mode,
+    #[error("`sslmode=no-verify` is not supported, because certificates are always verified")]
+    NoVerify,
+    #[error("the URL must not name a schema")]
+    Schema,
+    #[error("the URL has an `@` after its host")]
+    AtSign,
     #[error("the URL must not name a certificate or key")]
     File,
     #[error("the URL has the unknown parameter {0:?}")]
@@ -63,6 +69,9 @@ impl AddressError {
             Self::Password => "remove it from the URL, and set `password_env` or `password_file`",
             Self::TwoUsers => "remove one of them",
             Self::Mode => "write `sslmode=require` or `sslmode=disable`",
+            Self::NoVerify => "write `sslmode=require`, and set `tls.ca_file` to the server's CA",
+            Self::Schema => "remove `schema`, and write `to.table = \"SCHEMA.TABLE\"`",
+            Self::AtSign => "write it as `%40`",
             Self::File => "set `tls.ca_file`, `tls.cert_file` or `tls.key_file` instead",
             Self::Parameter(_) => "use only `sslmode`, `options` and `application_name`",
         }
@@ -75,6 +84,10 @@ impl Address {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         // A password may contain `?` or `/`, so the login is split off first.
         let (user, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        // In `db:5432/plant?user=me@corp`, the colon starts no password.
+        if user.contains("?user=") || user.contains("&user=") {
+            return Err(AddressError::AtSign);
+        }
         if user.contains(':') || user.contains("password=") {
             return Err(AddressError::Password);
         }
@@ -97,6 +110,8 @@ impl Address {
                 ("sslmode", "allow" | "prefer" | "require" | "verify-ca" | "verify-full")
                 | ("sslrootcert", "system")
                 | ("ssl", "true") => address.url.tls = true,
+                ("sslmode", "no-verify") => return Err(AddressError::NoVerify),
+                ("schema", _) => return Err(AddressError::Schema),
                 ("sslmode", _) => return Err(AddressError::Mode),
                 ("sslrootcert" | "sslcert" | "sslkey", _) => return Err(AddressError::File),
                 ("password", _) => return Err(AddressError::Password),
@@ -130,6 +145,14 @@ mod tests {
         assert_eq!(address.user.unwrap(), "me@corp");
         assert_eq!(address.options.unwrap(), "endpoint=ep-1");
         assert_eq!(address.ignored, ["channel_binding"]);
+    }
+
+    #[test]
+    fn habits_of_other_clients_get_their_own_errors() {
+        let error = |query: &str| parse(&format!("postgres://db:5432/a?{query}")).unwrap_err();
+        assert_eq!(error("sslmode=no-verify"), AddressError::NoVerify);
+        assert_eq!(error("schema=public"), AddressError::Schema);
+        assert_eq!(error("user=me@corp"), AddressError::AtSign);
     }
 
     #[test]
