@@ -93,7 +93,7 @@ type Reading = (&'static str, Vec<u8>);
 /// The senders of readings and commands.
 struct Load {
     /// The readings of each site.
-    sites: Vec<mpsc::UnboundedSender<Reading>>,
+    sites: Vec<mpsc::Sender<Reading>>,
     operator: TcpStream,
     packet_id: u16,
     readings: SharedTracker,
@@ -113,10 +113,10 @@ impl Load {
         let readings = self.sites[usize::try_from(site)?].clone();
         if site == REFUSED {
             for _ in 0..REFUSED_RATE {
-                readings.send(("temp", vec![0; 8]))?;
+                readings.try_send(("temp", vec![0; 8]))?;
             }
         } else if site >= FIRST_ABSENT + plan.absent {
-            readings.send(("temp", self.readings.lock().unwrap().send()))?;
+            readings.try_send(("temp", self.readings.lock().unwrap().send()))?;
             let payload = self.commands.lock().unwrap().send();
             self.command(site, &payload).await?;
         } else if site != FLOODING {
@@ -172,7 +172,8 @@ pub(crate) async fn print(is_smoke: bool) -> BenchResult {
     tasks.spawn(read_readings(subscriber, Arc::clone(&load.readings)));
     let flooded = Arc::new(AtomicU64::new(0));
     for (site, identity) in (0..).zip(identities) {
-        let (sender, mut receiver) = mpsc::unbounded_channel();
+        // This stands for the site's spool, and holds a whole run.
+        let (sender, mut receiver) = mpsc::channel(1 << 20);
         load.sites.push(sender);
         if (FIRST_ABSENT..FIRST_ABSENT + plan.absent).contains(&site) {
             for _ in 0..plan.queue {
