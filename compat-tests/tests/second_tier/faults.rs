@@ -17,7 +17,7 @@
 //!
 //! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one
-//! recipe of the cookbook by number.
+//! recipe of the cookbook by its title.
 
 mod branch;
 mod broker;

@@ -431,7 +431,7 @@ fn cookbook_recipes_are_valid() {
         for rest in recipe.split("```toml\n").skip(1) {
             let (text, _) = rest.split_once("```").unwrap();
             let found = diagnostics_for(folder.path(), text);
-            // W013 is expected, because the worker of recipe 12 really does report `processed`.
+            // W013 is expected, because the worker of the RabbitMQ recipe reports `processed`.
             let codes = codes_of(&found);
             let fine = codes.iter().all(|code| *code == "W013");
             assert!(fine, "{title}: {}", found.to_text(false));

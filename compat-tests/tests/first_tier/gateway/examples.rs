@@ -141,7 +141,7 @@ async fn command_example_ends_when_its_device_has_the_command() {
 async fn recipe_answers_mqtt_requests_from_rust() {
     let cookbook = include_str!("../../../../docs/cookbook.md");
     let (_, recipe) = cookbook
-        .split_once(". Answer MQTT 5 requests from Rust\n")
+        .split_once("## Answer MQTT 5 requests from Rust\n")
         .unwrap();
     let example = include_str!("../../../../weida/runtime/examples/answer.rs");
     assert!(recipe.contains(&example[example.find("use std").unwrap()..]));

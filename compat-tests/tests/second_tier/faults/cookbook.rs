@@ -21,6 +21,11 @@ use crate::faults::flow::MessageSeries;
 use crate::faults::producer::{LOGIN, Producer};
 use crate::faults::site::Site;
 
+/// The title under which the example of the sites guide runs from the site to the hub.
+const SITE_READINGS: &str = "Send readings to a hub";
+/// The title under which it runs from the hub to the site.
+const SITE_COMMANDS: &str = "Send commands to a site";
+
 /// The brokers that all recipes share.
 #[derive(Clone, Copy)]
 struct Servers {
@@ -144,7 +149,7 @@ impl Recipe {
     }
 
     /// Starts the producers and consumers that the recipe's text describes.
-    async fn add_clients(self, number: u32) -> Deployment {
+    async fn add_clients(self, title: &str) -> Deployment {
         let Self {
             mut deployment,
             addresses,
@@ -162,23 +167,23 @@ impl Recipe {
         };
         let reading = |broker: &str| Producer::Mqtt(address_of(broker), "plant/7/temp".to_owned());
         let flow = |guarantee| MessageSeries::new("flow", guarantee);
-        let (flow, producer, consumer) = match number {
-            1 => (
+        let (flow, producer, consumer) = match title {
+            "Publish MQTT topics to weida subscribers" => (
                 flow(AtMostOnce).unordered(),
                 reading("mosquitto"),
                 Consumer::Subscribe(url("/readings")),
             ),
-            2 => (
+            "Bridge Mosquitto to RabbitMQ through outages" => (
                 flow(AtLeastOnce),
                 reading("mosquitto"),
                 Consumer::Queue(address_of("rabbitmq"), "plant"),
             ),
-            3 => (
+            "Send confirmed commands from weida to MQTT devices" => (
                 flow(AtLeastOnce),
                 Producer::Push(url("/commands")),
                 Consumer::Mqtt(address_of("devices"), "cmd/#"),
             ),
-            4 => {
+            "Publish a weida feed to ZeroMQ with access control" => {
                 let (server_secret, server) = curve_keypair();
                 let (secret, key) = curve_keypair();
                 gateway.write_file("curve.key", &z85::encode(server_secret.as_bytes()).unwrap());
@@ -191,35 +196,27 @@ impl Recipe {
                     Consumer::Zmq(address_of("feed"), security, "prices.public."),
                 )
             }
-            5 => (
+            SITE_READINGS => (
                 flow(AtLeastOnce),
                 reading("site"),
                 Consumer::MqttSession(address_of("centre"), "sites/site-7/#"),
             ),
-            6 => (
+            "Send a weida request to a device" => (
                 flow(AtMostOnce),
                 Producer::Request(url("/devices")),
                 Consumer::Mqtt(address_of("devices"), "ask/#"),
             ),
-            8 => (
+            "Inspect and replay dead letters" => (
                 flow(AtLeastOnce),
                 Producer::Mqtt(address_of("shop"), "orders/1".to_owned()),
                 Consumer::MqttSession(address_of("warehouse"), "orders/#"),
             ),
-            9 => {
-                let (address, tls) = peer.unwrap();
-                (
-                    flow(AtLeastOnce).unordered(),
-                    reading("plant"),
-                    Consumer::Pull(address, tls, "/in"),
-                )
-            }
-            11 => (
+            "Send commands from NATS to MQTT devices" => (
                 flow(AtLeastOnce),
                 Producer::Stream(address_of("nats"), "cmd.7.open".to_owned()),
                 Consumer::Mqtt(address_of("devices"), "cmd/#"),
             ),
-            12 => {
+            "Process a RabbitMQ queue with a weida worker" => {
                 let (address, tls) = peer.unwrap();
                 let producer = Producer::Queue(address_of("rabbitmq"), "orders".to_owned());
                 (
@@ -228,7 +225,7 @@ impl Recipe {
                     Consumer::Pull(address, tls, "/orders"),
                 )
             }
-            13 => {
+            "Store messages from AMQP 1.0 clients in a NATS stream" => {
                 add_user(gateway).await;
                 let producer = Producer::Link(address_of("amqp"), "/uploads".to_owned(), true);
                 (
@@ -237,7 +234,7 @@ impl Recipe {
                     Consumer::Stream(address_of("nats"), "UPLOADS", Arc::default()),
                 )
             }
-            14 => {
+            "Connect ZeroMQ scripts to an MQTT broker" => {
                 deployment.spawn_producer(
                     MessageSeries::new("script", AtMostOnce),
                     Producer::Zmq(address_of("script"), "script.temp"),
@@ -252,12 +249,12 @@ impl Recipe {
                     Consumer::Zmq(address_of("feed"), Security::Null, ""),
                 )
             }
-            18 => (
+            "Call a webhook" | "Protect a slow destination" => (
                 flow(AtLeastOnce),
                 reading("mosquitto"),
                 Consumer::Http(address_of("hook")),
             ),
-            19 => {
+            "Publish to MQTT over HTTP" => {
                 add_user(gateway).await;
                 (
                     flow(AtLeastOnce),
@@ -265,7 +262,7 @@ impl Recipe {
                     Consumer::MqttSession(address_of("mosquitto"), "plant/#"),
                 )
             }
-            20 => {
+            SITE_COMMANDS => {
                 deployment.kills_all_in_outage = true;
                 (
                     flow(AtLeastOnce),
@@ -273,11 +270,16 @@ impl Recipe {
                     Consumer::MqttSession(address_of("site"), "cmd/#"),
                 )
             }
-            _ => panic!("recipe {number} needs a producer and a consumer in this test"),
+            _ => panic!("recipe '{title}' needs a producer and a consumer in this test"),
         };
         deployment.spawn_producer(flow, producer);
-        match number {
-            2 | 5 | 8 | 13 | 19 | 20 => deployment.spawn_broker_consumer("broker", consumer),
+        match title {
+            "Bridge Mosquitto to RabbitMQ through outages"
+            | SITE_READINGS
+            | "Inspect and replay dead letters"
+            | "Store messages from AMQP 1.0 clients in a NATS stream"
+            | "Publish to MQTT over HTTP"
+            | SITE_COMMANDS => deployment.spawn_broker_consumer("broker", consumer),
             _ => deployment.spawn_gateway_consumer("consumer", consumer),
         }
         deployment
@@ -316,10 +318,7 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
     let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/sites.md");
     let guide = std::fs::read_to_string(guide).unwrap();
     let example = guide.split("\n## ").nth(1).unwrap();
-    let page = page.replace(
-        "See the guide [Link sites to a hub](guides/sites.md).",
-        example,
-    );
+    let page = format!("{page}\n## {SITE_READINGS}\n{example}\n## {SITE_COMMANDS}\n{example}");
     let seed = driver::seed();
     let only = std::env::var("WEIDA_RECIPE").ok();
     let mut runs = Vec::new();
@@ -344,8 +343,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
             !hosts.iter().any(|host| text.contains(host))
         })
     {
-        let (number, _) = section.split_once('.').unwrap();
-        if only.as_ref().is_some_and(|only| only != number) {
+        let (title, _) = section.split_once('\n').unwrap();
+        if only.as_ref().is_some_and(|only| only != title) {
             continue;
         }
         let blocks = section.split("```toml\n").skip(1);
@@ -353,15 +352,15 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
             .map(|rest| rest.split_once("```").unwrap().0)
             .collect();
         let recipe = Recipe::new(&configs, servers).await;
-        let deployment = recipe.add_clients(number.parse().unwrap()).await;
-        runs.push(async move { (number, driver::run(deployment, None, seed, 1).await) });
+        let deployment = recipe.add_clients(title).await;
+        runs.push(async move { (title, driver::run(deployment, None, seed, 1).await) });
     }
     assert!(!runs.is_empty(), "no recipe was found");
     let mut failures = Vec::new();
-    for (number, result) in join_all(runs).await {
+    for (title, result) in join_all(runs).await {
         match result {
-            Ok(summary) => report(&format!("faults over recipe {number}"), &summary),
-            Err(failure) => failures.push(format!("{failure} WEIDA_RECIPE={number}")),
+            Ok(summary) => report(&format!("faults over recipe '{title}'"), &summary),
+            Err(failure) => failures.push(format!("{failure} WEIDA_RECIPE='{title}'")),
         }
     }
     // The brokers would print their logs if they were dropped by the panic.

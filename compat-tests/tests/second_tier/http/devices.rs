@@ -47,7 +47,7 @@ async fn zigbee2mqtt_reports_each_opening_once() {
     let folder = Folder::new();
     let mosquitto = folder.mosquitto("").await;
     let changes = [
-        ("mqtts://mosquitto.example", &*mosquitto.url()),
+        ("mqtt://localhost", &*mosquitto.url()),
         ("https://ntfy.example", &format!("http://{ntfy}")),
     ];
     let config = recipe("zigbee2mqtt: notify when a door opens", &changes);

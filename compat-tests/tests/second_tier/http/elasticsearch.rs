@@ -97,7 +97,7 @@ async fn index_through_failures(changes: &[(&str, &str)], failures: &[&str]) -> 
     .await;
     let mosquitto = folder.mosquitto("").await;
     let addresses = [
-        ("mqtts://mosquitto.example", &*mosquitto.url()),
+        ("mqtt://localhost", &*mosquitto.url()),
         (
             "https://elasticsearch.example:9200",
             &format!("http://{address}"),

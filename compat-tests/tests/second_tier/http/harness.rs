@@ -32,7 +32,7 @@ pub(crate) const PASSWORD: &str = "Secret-1";
 pub(crate) fn recipe(title: &str, changes: &[(&str, &str)]) -> String {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let (_, rest) = page.split_once(&format!(". {title}\n")).unwrap();
+    let (_, rest) = page.split_once(&format!("## {title}\n")).unwrap();
     let (_, rest) = rest.split_once("```toml\n").unwrap();
     let change = |config: String, (old, new): &(&str, &str)| {
         assert!(config.contains(old), "{old}");

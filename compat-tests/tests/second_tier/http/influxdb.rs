@@ -61,6 +61,7 @@ impl Plant {
         query(address, "CREATE DATABASE plant").await;
         let url = format!("http://{address}");
         let config = edit(&recipe(title, &[("https://influxdb.example:8086", &url)]));
+        let config = config.replace("mqtt://localhost", &mosquitto.url());
         let config = config.replace("mqtts://mosquitto.example", &mosquitto.url());
         // A proxy for the outside must not get in the way of a local database.
         let proxy = format!("http://{}", free_address());

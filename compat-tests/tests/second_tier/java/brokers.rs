@@ -18,7 +18,7 @@ fn recipe(title: &str, mosquitto: SocketAddr, artemis: SocketAddr) -> String {
     let lines = block.filter(|line| !line.starts_with("username") && !line.starts_with("password"));
     Vec::from_iter(lines)
         .join("\n")
-        .replace("mqtts://mosquitto.example", &format!("mqtt://{mosquitto}"))
+        .replace("mqtt://localhost", &format!("mqtt://{mosquitto}"))
         .replace("amqps://artemis.example", &format!("amqp://{artemis}"))
 }
 

@@ -368,10 +368,7 @@ async fn recipes_work(kafka: &Kafka) {
         let lines = lines.filter(|line| !skipped.iter().any(|key| line.starts_with(key)));
         let cluster = format!("kafka://{}", kafka.direct[0]);
         let config = (Vec::from_iter(lines).join("\n"))
-            .replace(
-                "mqtts://mosquitto.example",
-                &format!("mqtt://127.0.0.1:{port}"),
-            )
+            .replace("mqtt://localhost", &format!("mqtt://127.0.0.1:{port}"))
             .replace("kafkas://kafka.example:9093", &cluster);
         Gateway::run(&base_config(&format!(
             "[store]\nmin_free_disk = '0B'\n{config}"

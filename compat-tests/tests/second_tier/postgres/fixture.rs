@@ -79,5 +79,5 @@ pub(crate) async fn follow(text: &str, db: &Postgres) -> String {
 
 pub(crate) fn recipe(title: &str) -> &'static str {
     let page = include_str!("../../../../docs/cookbook.md");
-    page.split_once(&format!(". {title}\n")).unwrap().1
+    page.split_once(&format!("## {title}\n")).unwrap().1
 }

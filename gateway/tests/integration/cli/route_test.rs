@@ -101,7 +101,7 @@ fn test_that_checks_nothing_does_not_pass() {
 fn test_recipe(title: &str, route: &str, topic: &str, payload: &[u8]) -> Value {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cookbook.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let (_, rest) = page.split_once(&format!(". {title}\n")).unwrap();
+    let (_, rest) = page.split_once(&format!("## {title}\n")).unwrap();
     let (_, rest) = rest.split_once("```toml\n").unwrap();
     let folder = tempfile::tempdir().unwrap();
     let write =
