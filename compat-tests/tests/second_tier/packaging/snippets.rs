@@ -15,7 +15,7 @@ fn every_script_of_the_book_is_well_formed() {
     } in book::snippets().unwrap()
     {
         let (program, arguments) = match &*language {
-            "sh" => ("bash", ["-n", "-c"]),
+            "sh" | "bash" => ("bash", ["-n", "-c"]),
             "python" => ("python3", ["-c", "import ast, sys; ast.parse(sys.argv[1])"]),
             "json" => (
                 "python3",
