@@ -1,7 +1,6 @@
 //! Reads `application/x-www-form-urlencoded`, the format of a URL's query and of an HTML form
 //! (WHATWG URL Standard §5).
 
-use percent_encoding::percent_decode;
 use serde_json::{Map, Value};
 
 use super::envelope::Envelope;
@@ -35,11 +34,8 @@ pub fn attach_query(envelope: &mut Envelope, query: &str) -> Result<(), HeadersE
 #[must_use]
 pub fn to_json(encoded: &[u8]) -> Value {
     let mut parameters = Map::new();
-    let pairs = encoded.split(|&byte| byte == b'&');
-    for pair in pairs.filter(|pair| !pair.is_empty()) {
-        let mut parts = pair.splitn(2, |&byte| byte == b'=').map(decode);
-        let name = parts.next().unwrap_or_default();
-        let value = Value::String(parts.next().unwrap_or_default());
+    for (name, value) in form_urlencoded::parse(encoded) {
+        let value = Value::from(value);
         match parameters.entry(name).or_insert(Value::Null) {
             vacant @ Value::Null => *vacant = value,
             Value::Array(values) => values.push(value),
@@ -47,13 +43,4 @@ pub fn to_json(encoded: &[u8]) -> Value {
         }
     }
     Value::Object(parameters)
-}
-
-fn decode(encoded: &[u8]) -> String {
-    let spaced = Vec::from_iter(
-        encoded
-            .iter()
-            .map(|&byte| if byte == b'+' { b' ' } else { byte }),
-    );
-    percent_decode(&spaced).decode_utf8_lossy().into_owned()
 }
