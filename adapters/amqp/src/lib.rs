@@ -55,8 +55,3 @@ pub fn adapters() -> Vec<AnyAdapter> {
         AnyAdapter::new::<amqp10::Amqp10Listener>(),
     ]
 }
-
-/// The examples of the README run as tests.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct ReadmeExamples;

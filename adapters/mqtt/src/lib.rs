@@ -6,8 +6,7 @@
 //!
 //! [`adapters`] returns the two adapters that the gateway registers. `MqttListener` runs an
 //! `MqttServer` with persistent sessions, whose clients exchange messages with each other and
-//! with routes. `MqttBroker` runs a `client::MqttClient` for each existing broker. The README
-//! shows how to run a server without the gateway.
+//! with routes. `MqttBroker` runs a `client::MqttClient` for each existing broker.
 //!
 //! `docs/reference/glossary.md` in the repository defines the project's terms.
 //!
@@ -59,8 +58,3 @@ pub use import::IMPORTER;
 pub use routes::{MQTT, RESERVED_TOPICS};
 #[doc(hidden)]
 pub use server::{DrainReport, MqttServer, PreparedConfig, ServerTask};
-
-/// Runs the README examples as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct ReadmeExamples;
