@@ -65,6 +65,8 @@ pub(super) struct State {
     /// The number of handshakes and the newest queued connection of each address that has one. The
     /// first entry is next. The oldest connection would be the one that is about to give up.
     pub(super) turns: BTreeSet<(usize, Reverse<Rank>)>,
+    /// Wakes each queued connection.
+    pub(super) wakers: FxHashMap<u64, oneshot::Sender<()>>,
     /// The connections whose login has got no answer yet.
     pub(super) unanswered: FxHashSet<u64>,
     /// The rate at which connections get a permission.
@@ -79,8 +81,6 @@ pub(super) struct Connection {
     stage: Stage,
     arrived_at: Instant,
     pub(super) evicted: CancellationToken,
-    /// Wakes a queued connection.
-    turn: Option<oneshot::Sender<()>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +141,6 @@ impl State {
             stage: Stage::New,
             arrived_at: Instant::now(),
             evicted,
-            turn: None,
         };
         self.connections.insert(number, connection);
         self.process_connections.fetch_add(1, Ordering::Relaxed);
@@ -217,8 +216,11 @@ impl State {
             self.start_handshake(number);
             return None;
         }
+        if !self.connections.contains_key(&number) {
+            return None;
+        }
         let (sender, receiver) = oneshot::channel();
-        self.connections.get_mut(&number)?.turn = Some(sender);
+        self.wakers.insert(number, sender);
         self.set_stage(number, Stage::Queued);
         self.grant_turns();
         Some(receiver)
@@ -259,8 +261,7 @@ impl State {
         }
         let protected_until = Instant::now() + INITIAL_PROTECTION;
         self.set_stage(number, Stage::Handshaking { protected_until });
-        let connection = self.connections.get_mut(&number);
-        if let Some(turn) = connection.and_then(|connection| connection.turn.take()) {
+        if let Some(turn) = self.wakers.remove(&number) {
             // If the client has just left, dropping its permit frees the place.
             let _: Result<(), ()> = turn.send(());
         }
@@ -359,6 +360,7 @@ impl State {
 
     pub(super) fn remove(&mut self, number: u64) -> Option<Connection> {
         self.set_listed(number, false);
+        self.wakers.remove(&number);
         let is_unanswered = self.unanswered.remove(&number);
         let connection = self.connections.remove(&number)?;
         self.process_connections.fetch_sub(1, Ordering::Relaxed);
