@@ -53,9 +53,7 @@ pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
         return Ok(vec![(Role::Admin, digest)]);
     }
     let text = secret.expose();
-    // A single line of the form `WORD:DIGEST` is never a plain token, so that a misspelled role is
-    // reported as an error.
-    if text.lines().count() < 2 && split_line(text).is_none() {
+    if text.lines().count() < 2 && is_plain_token(text) {
         return Ok(vec![(Role::Admin, Sha256::digest(text).into())]);
     }
     let parse = |line| {
@@ -88,6 +86,14 @@ pub(crate) fn current_tokens(secret: &Secret) -> Vec<TokenLine> {
 #[must_use]
 pub fn token_digest(secret: &Secret) -> Option<[u8; 32]> {
     parse_digest(secret.expose().strip_prefix("sha256:")?)
+}
+
+/// Returns whether the only line of a file is a token. A comment or a faulty line with a digest is
+/// not secret, and must not become the admin token.
+fn is_plain_token(line: &str) -> bool {
+    let line = line.trim_start().to_ascii_lowercase();
+    let prefixes = ["#", "view:", "operate:", "admin:", "sha256:"];
+    split_line(&line).is_none() && !prefixes.into_iter().any(|prefix| line.starts_with(prefix))
 }
 
 /// Splits `WORD:DIGEST`.

@@ -105,6 +105,11 @@ fn token_file_assigns_a_role_per_line() {
     assert_eq!(token_role(&spaced, "secret"), Some((1, Role::View)));
     for (text, line) in [
         (format!("operator:{HEX}"), 1),
+        ("# tokens of the ops team".to_owned(), 1),
+        (format!("#view:{HEX}"), 1),
+        (format!(" view:{HEX}"), 1),
+        (format!("view:{HEX}  -"), 1),
+        (format!("sha256:{HEX}  -"), 1),
         ("# empty\n".to_owned() + "\n#", 1),
         ("one\ntwo".to_owned(), 1),
     ] {
