@@ -177,9 +177,13 @@ impl RouteCore {
         if self.entries[index].envelope.is_expired(now) {
             self.finish(index, Outcome::Expired, now);
         } else {
-            let reason = "the message was not delivered within the route's timeout".into();
+            let reason = if self.entries[index].was_unconfirmed {
+                "the message was not confirmed within the route's timeout, but may have arrived"
+            } else {
+                "the message was not delivered within the route's timeout"
+            };
             let cause = DropCause::Expired;
-            self.reject(index, Outcome::Dropped(cause), cause, reason, now);
+            self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
         }
         true
     }
