@@ -23,7 +23,10 @@ pub fn is_secret(key: &str) -> bool {
         key.as_str(),
         "pass" | "pwd" | "authorization" | "proxy_authorization" | "cookie"
     ) || SECRET_SUFFIXES.iter().any(|suffix| {
-        key.ends_with(suffix) || strsim::damerau_levenshtein(&key, suffix) <= suffix.len() / 4
+        let max_typos = suffix.len() / 4;
+        let is_close_in_length = key.chars().count().abs_diff(suffix.len()) <= max_typos;
+        key.ends_with(suffix)
+            || (is_close_in_length && strsim::damerau_levenshtein(&key, suffix) <= max_typos)
     })
 }
 
