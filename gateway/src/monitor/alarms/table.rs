@@ -205,7 +205,8 @@ const TABLE: &[AlarmKind] = &[
     warning(
         "site_key_shared",
         "Two running gateways have the key of one site.",
-        "Give each gateway a key and a `[[peer]]` entry of its own.",
+        "Give each gateway a key and a `[[peer]]` entry of its own. If one is replaced hardware, \
+         run `weida-gateway sites remove NAME OLD-KEY`.",
     )
     .lasting(60),
     warning(
