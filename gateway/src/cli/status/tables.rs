@@ -32,7 +32,7 @@ pub(super) fn all(screen: Screen, status: &Value) -> Vec<String> {
     let connections = items("brokers")
         .map(broker_row)
         .chain(items("hubs").map(hub_row))
-        .chain(items("listeners").map(listener_row));
+        .chain(items("listeners").map(|listener| listener_row(listener, status)));
     let tables = [
         table(screen, ROUTE_HEADER, items("routes").map(route_row)),
         table(screen, CONNECTION_HEADER, connections),
@@ -101,12 +101,16 @@ fn broker_row(broker: &Value) -> [String; 4] {
     [name, state, format!("{protocol} broker"), address]
 }
 
-fn listener_row(listener: &Value) -> [String; 4] {
+fn listener_row(listener: &Value, status: &Value) -> [String; 4] {
+    let is_down = as_array(&status["alarms"])
+        .iter()
+        .any(|alarm| alarm["code"] == "component_down" && alarm["subject"] == listener["name"]);
+    let state = if is_down { "down" } else { "listening" };
     let [name, protocol, address] =
         ["name", "protocol", "address"].map(|key| sanitize(&listener[key]));
     [
         name,
-        "listening".to_owned(),
+        state.to_owned(),
         format!("{protocol} listener"),
         address,
     ]
