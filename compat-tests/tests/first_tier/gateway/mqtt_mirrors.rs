@@ -132,8 +132,10 @@ async fn restart_of_the_gateway_forwards_only_the_values_that_have_changed() {
         + "overflow = 'block'\n";
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
     retain(source, "command", "toggle").await;
-    let mut reader = converge(mirror, &[("command", "toggle")]).await;
+    converge(mirror, &[("command", "toggle")]).await;
     gateway.process.stop(TIMEOUT).await.unwrap();
+    // A client that subscribes while the value arrives may get it both live and as retained.
+    let mut reader = converge(mirror, &[("command", "toggle")]).await;
 
     // The broker does not queue QoS 0, so this can only come from its retained messages.
     let mut missed = message("missed", "1", true);
