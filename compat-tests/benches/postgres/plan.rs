@@ -106,7 +106,8 @@ pub(crate) async fn drain(db: &Postgres, workload: &Workload, rows: u64) -> Benc
     ));
     builder.write("postgres.password", PASSWORD);
     let gateway = builder.start().await;
-    gateway.request("POST", "routes/r:pause").await;
+    let paused = gateway.command("routes").args(["pause", "r"]).output()?;
+    assert!(paused.status.success(), "{paused:?}");
 
     let (mut publisher, acks) = client::publisher(gateway.mqtt_address(), "plant/7").await?;
     let spooled = Arc::<ArrivalCounter>::default();
@@ -129,7 +130,8 @@ pub(crate) async fn drain(db: &Postgres, workload: &Workload, rows: u64) -> Benc
     assert_eq!(gateway.get("routes/r").await["delivered"], 0);
 
     let start = Instant::now();
-    gateway.request("POST", "routes/r:resume").await;
+    let resumed = gateway.command("routes").args(["resume", "r"]).output()?;
+    assert!(resumed.status.success(), "{resumed:?}");
     let drained = async {
         while gateway.get("routes/r").await["delivered"] != rows {
             sleep(Duration::from_millis(20)).await;
