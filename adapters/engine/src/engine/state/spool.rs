@@ -525,6 +525,11 @@ impl RouteCore {
     /// Drops an entry from memory, leaving only its row in the spool.
     pub(super) fn unload(&mut self, index: usize) {
         let entry = self.entries.remove(index);
+        // A row does not record that its message was sent, so the next delivery cannot count this.
+        let is_in_flight = matches!(entry.state, State::InFlight { .. });
+        if is_in_flight || entry.may_have_arrived || entry.accepted.is_some() {
+            self.counters.duplicates_possible += 1;
+        }
         if self.spool.messages == 0 {
             self.spool.oldest = entry.envelope.received_at;
             self.spool.largest = Some(0);

@@ -287,3 +287,15 @@ async fn message_that_is_at_fault_does_not_wait_for_room() {
         .await;
     assert_eq!(route.dead_numbers(), Vec::from_iter(0..10));
 }
+
+#[tokio::test(start_paused = true)]
+async fn possible_duplicates_are_counted_after_waiting_on_disk() {
+    let mut route = default_route(Arc::default());
+    route.send("a", 1..=3);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1, 2, 3]);
+    route.sink.set_state(disconnected());
+    sleep(SECOND * 5).await;
+    route.sink.set_state(ConnectionState::Connected);
+    assert_eq!(route.accept_all().await, [1, 2, 3]);
+    assert_eq!(route.engine.counters().duplicates_possible, 3);
+}
