@@ -118,17 +118,33 @@ async fn stalled_headers_use_bounded_memory(case: Case) {
     assert!(leaked < 8 * RECEIVED_BYTES, "{leaked}");
 }
 
+/// Asserts that memory does not grow with the number of streams. `send` opens one for each ID.
+///
+/// A table of open streams can double once at any time. Its cost per stream falls as more streams
+/// follow, and that of a leak does not.
+async fn assert_no_leak(mut send: impl AsyncFnMut(Range<u32>)) {
+    const STREAMS: u32 = 5_000;
+    send(0..STREAMS).await;
+    let before = settled_allocations().await;
+    let mut growth = Vec::new();
+    for round in 1..=10 {
+        let sent = round * STREAMS;
+        send(sent..sent + STREAMS).await;
+        let grown = settled_allocations().await.saturating_sub(before);
+        if grown < sent as usize * MAX_LEAK_BYTES {
+            return;
+        }
+        growth.push(grown);
+    }
+    panic!("bytes of growth after every {STREAMS} streams: {growth:?}");
+}
+
 async fn invalid_streams_leak_no_memory(case: Case) {
-    const STREAMS: usize = 10_000;
     if !weida_testkit::in_own_process() {
         return;
     }
     let mut fixture = Fixture::connect(case).await;
-    send_invalid_streams(&mut fixture, STREAMS / 2).await;
-    let before = settled_allocations().await;
-    send_invalid_streams(&mut fixture, STREAMS / 2).await;
-    let leaked = settled_allocations().await.saturating_sub(before);
-    assert!(leaked < STREAMS / 2 * MAX_LEAK_BYTES, "{leaked}");
+    assert_no_leak(async |ids| send_invalid_streams(&mut fixture, ids.len()).await).await;
     fixture.assert_nothing_delivered();
 }
 
@@ -166,16 +182,11 @@ async fn send_invalid_streams(fixture: &mut Fixture, streams: usize) {
 }
 
 async fn unrequested_cursor_streams_leak_no_memory(case: Case) {
-    const CURSORS: u32 = 5_000;
     if !weida_testkit::in_own_process() {
         return;
     }
     let mut fixture = Fixture::connect(case).await;
-    send_cursor_streams(&mut fixture, 0..CURSORS).await;
-    let before = settled_allocations().await;
-    send_cursor_streams(&mut fixture, CURSORS..2 * CURSORS).await;
-    let leaked = settled_allocations().await.saturating_sub(before);
-    assert!(leaked < CURSORS as usize * MAX_LEAK_BYTES, "{leaked}");
+    assert_no_leak(async |ids| send_cursor_streams(&mut fixture, ids).await).await;
 }
 
 async fn send_cursor_streams(fixture: &mut Fixture, ids: Range<u32>) {
