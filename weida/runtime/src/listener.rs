@@ -70,6 +70,15 @@ impl Listener {
     /// A plain [`Identity`](crate::Identity) accepts anonymous clients. Use a [`ServerTls`] to
     /// require client authentication.
     ///
+    /// ```no_run
+    /// # async fn f(listener: weida::Listener, identity: weida::Identity) -> weida::Result<()> {
+    /// let key = identity.fingerprint()?;
+    /// let puller = listener.puller("/jobs")?;
+    /// let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), identity).await?;
+    /// println!("push to weida://{key}@{}/jobs", binding.local_addr());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::Tls`](crate::Error::Tls) if the identity fails to load or the client trust is
@@ -152,6 +161,14 @@ impl Listener {
     /// The frames and HELLO are the same as on QUIC, but there is no TLS and all peers are
     /// anonymous.
     ///
+    /// ```no_run
+    /// # async fn f(listener: weida::Listener, pusher: weida::Pusher) -> weida::Result<()> {
+    /// let puller = listener.puller("/jobs")?;
+    /// let _binding = listener.bind_inproc("app")?;
+    /// pusher.connect("weida+inproc://app/jobs").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::InvalidAddress`](crate::Error::InvalidAddress) if the name is empty, exceeds 256
@@ -173,6 +190,14 @@ impl Listener {
     /// The socket is created with mode 0600 in a private directory next to `path` and then renamed.
     /// A stale socket file is replaced. Other users must not be able to replace files in the
     /// directory of `path`.
+    ///
+    /// ```no_run
+    /// # async fn f(listener: weida::Listener, pusher: weida::Pusher) -> weida::Result<()> {
+    /// let puller = listener.puller("/jobs")?;
+    /// let _binding = listener.bind_unix("/run/app.sock")?;
+    /// pusher.connect("weida+unix://%2Frun%2Fapp.sock/jobs").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -161,6 +161,16 @@ pub struct PeerEvents {
 impl PeerEvents {
     /// Receives the next event. Returns `None` once the endpoint has been dropped.
     ///
+    /// ```no_run
+    /// # async fn f(pusher: weida::Pusher, url: &str) -> weida::Result<()> {
+    /// let mut events = pusher.events();
+    /// pusher.connect_lazy(url)?;
+    /// while let Some(event) = events.recv().await {
+    ///     println!("{event:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Cancel safety
     ///
     /// This method is cancel safe.

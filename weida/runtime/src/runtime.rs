@@ -53,6 +53,14 @@ pub struct Runtime {
 impl Runtime {
     /// Creates a runtime on the current Tokio runtime.
     ///
+    /// ```no_run
+    /// # async fn f() -> weida::Result<()> {
+    /// let mut config = weida::RuntimeConfig::default();
+    /// config.linger = std::time::Duration::from_secs(10);
+    /// let runtime = weida::Runtime::new(config)?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Runtime`](crate::Error::Runtime) if called outside a Tokio runtime.
@@ -280,6 +288,13 @@ impl Runtime {
     ///
     /// Unlike [`Runtime::drain`], this also waits for a peer that is not connected yet.
     ///
+    /// ```no_run
+    /// # async fn f(runtime: weida::Runtime, pusher: weida::Pusher) -> weida::Result<()> {
+    /// pusher.send(b"last reading").await?;
+    /// runtime.shutdown().await;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Cancel safety
     ///
     /// Same as [`Runtime::close_now`]. Messages in flight may then be lost.
@@ -311,6 +326,15 @@ impl Runtime {
     /// The result counts transport receipts, not application acknowledgements. Unfinished transfers
     /// are not included. Outbox messages are written if their peer is connected, and count as
     /// outstanding otherwise.
+    ///
+    /// ```no_run
+    /// # async fn f(runtime: weida::Runtime) -> weida::Result<()> {
+    /// let drained = runtime.drain(std::time::Duration::from_secs(5)).await;
+    /// if drained.outstanding > 0 {
+    ///     eprintln!("{} messages may be lost", drained.outstanding);
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Cancel safety
     ///

@@ -89,6 +89,15 @@ impl ClientTls {
     }
 
     /// Sets the identity to present if the server requests a certificate.
+    ///
+    /// ```no_run
+    /// # async fn f(runtime: weida::Runtime) -> weida::Result<()> {
+    /// use weida::{ClientTls, Identity, Trust};
+    ///
+    /// let identity = Identity::from_pem_file("client.pem");
+    /// let pusher = runtime.pusher(ClientTls::new(Trust::by_address()).with_identity(identity));
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn with_identity(mut self, identity: impl Into<IdentitySource>) -> Self {
         self.identity = Some(identity.into());
@@ -140,6 +149,17 @@ impl ServerTls {
 
     /// Requires clients to authenticate with a key that a [`Trust`] or [`TrustSource`] accepts, or
     /// with any key for [`ClientTrust::AnyKey`].
+    ///
+    /// ```no_run
+    /// # async fn f(listener: weida::Listener, client_key: weida::Fingerprint)
+    /// # -> weida::Result<()> {
+    /// use weida::{Identity, ServerTls, Trust};
+    ///
+    /// let identity = Identity::from_pem_file("server.pem");
+    /// let tls = ServerTls::new(identity).require_client(Trust::pin(client_key));
+    /// let _binding = listener.bind_quic(([0, 0, 0, 0], 7443).into(), tls).await?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn require_client(mut self, trust: impl Into<ClientTrust>) -> Self {
         self.client_trust = Some(trust.into());

@@ -137,6 +137,15 @@ impl BusMember {
     /// dropped and counted; other members are unaffected. A queued copy is not guaranteed to
     /// arrive. Having no members is not an error.
     ///
+    /// ```no_run
+    /// # async fn f(member: weida::patterns::BusMember, others: Vec<String>) -> weida::Result<()> {
+    /// for url in others {
+    ///     member.connect(&url).await?;
+    /// }
+    /// let recipients = member.send(b"cache cleared").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::LimitExceeded`], without sending anything, if `body` exceeds the byte

@@ -106,6 +106,17 @@ impl Dish {
     /// Keeps waiting across reconnects. A streamed segment is returned as soon as it starts and may
     /// be reset while it is read; in that case it is incomplete and must be discarded.
     ///
+    /// ```no_run
+    /// # async fn f(dish: weida::patterns::Dish) -> weida::Result<()> {
+    /// use weida::patterns::{JoinTerms, Received};
+    ///
+    /// dish.join("camera.*", JoinTerms::default()).await?;
+    /// if let Received::Segment(frame) = dish.recv().await? {
+    ///     let picture = frame.collect(1024 * 1024).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::LimitExceeded`] if the last remaining radio closed the connection because of too

@@ -246,6 +246,13 @@ impl Paired {
     /// immediately if connected, and otherwise buffers it in the outbox. A bound end has no outbox
     /// and waits for its peer like [`Paired::open`].
     ///
+    /// ```no_run
+    /// # async fn f(pair: weida::patterns::Paired) -> weida::Result<()> {
+    /// pair.send(b"ping").await?;
+    /// let answer = pair.recv().await?.collect(64).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Peer::send`](crate::Peer::send) on a dialing end and [`Paired::open`] on a bound

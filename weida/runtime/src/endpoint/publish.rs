@@ -104,6 +104,13 @@ impl Publisher {
     /// Copies have no receipts and are not guaranteed to arrive. Having no subscribers is not an
     /// error.
     ///
+    /// ```no_run
+    /// # async fn f(publisher: weida::Publisher) -> weida::Result<()> {
+    /// let recipients = publisher.publish("plant.7.temp", "21.5")?;
+    /// println!("queued for {recipients} subscribers");
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::LimitExceeded`], without sending anything, if the payload exceeds the byte
@@ -172,6 +179,16 @@ impl Publisher {
     ///
     /// The set of subscribers is fixed at this call. If the topic exceeds 256 bytes, nothing is
     /// sent and every write fails.
+    ///
+    /// ```no_run
+    /// # async fn f(publisher: weida::Publisher, chunks: Vec<Vec<u8>>) -> weida::Result<()> {
+    /// let mut firmware = publisher.open("firmware.v2");
+    /// for chunk in chunks {
+    ///     firmware.write_within(chunk, std::time::Duration::from_secs(5)).await?;
+    /// }
+    /// firmware.finish();
+    /// # Ok(()) }
+    /// ```
     pub fn open(&self, topic: &str) -> FanOut {
         self.open_inner(topic, None)
     }

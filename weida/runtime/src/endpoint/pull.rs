@@ -45,6 +45,15 @@ impl Puller {
     /// Receives the next transfer as soon as its header has arrived. The transfers of one
     /// connection are returned in the order in which they were opened.
     ///
+    /// ```no_run
+    /// # async fn f(puller: weida::Puller) -> weida::Result<()> {
+    /// let mut upload = puller.recv().await?;
+    /// while let Some(chunk) = upload.read_chunk(64 * 1024).await? {
+    ///     println!("received {} bytes", chunk.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut
@@ -65,6 +74,16 @@ impl Puller {
     ///
     /// A payload of more than `max_bytes` is rejected and logged. One that is interrupted, or whose
     /// connection stalls for 30 s, is returned to its sender.
+    ///
+    /// ```no_run
+    /// # async fn f(puller: weida::Puller) -> weida::Result<()> {
+    /// loop {
+    ///     let message = puller.recv_message(64 * 1024).await?;
+    ///     println!("{}", String::from_utf8_lossy(message.payload()));
+    ///     message.ack_pipelined();
+    /// }
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

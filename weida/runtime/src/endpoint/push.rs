@@ -64,6 +64,16 @@ impl Pusher {
     /// Opens a one-way transfer to the next peer. Use this to stream a payload or to obtain a
     /// receipt.
     ///
+    /// ```no_run
+    /// # async fn f(pusher: weida::Pusher, chunks: Vec<Vec<u8>>) -> weida::Result<()> {
+    /// let mut upload = pusher.open(weida::TransferMeta::default()).await?;
+    /// for chunk in chunks {
+    ///     upload.write_all(&chunk).await?;
+    /// }
+    /// upload.finish()?.delivered().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Peer::open`](crate::Peer::open).
@@ -80,6 +90,14 @@ impl Pusher {
     /// Delivery is at most once. Only local failures are reported, so this may return `Ok` for a
     /// message that the peer rejects; see [`send_confirmed`](Self::send_confirmed).
     ///
+    /// ```no_run
+    /// # async fn f(runtime: weida::Runtime, url: &str) -> weida::Result<()> {
+    /// let pusher = runtime.pusher(weida::Trust::by_address());
+    /// pusher.connect(url).await?;
+    /// pusher.send(b"21.5").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Peer::send`](crate::Peer::send).
@@ -92,6 +110,13 @@ impl Pusher {
     }
 
     /// Like [`Pusher::send`], with metadata.
+    ///
+    /// ```no_run
+    /// # async fn f(pusher: weida::Pusher) -> weida::Result<()> {
+    /// let meta = weida::TransferMeta::default().with_topic("plant.7.temp");
+    /// pusher.send_with(meta, b"21.5").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -110,6 +135,16 @@ impl Pusher {
     ///
     /// There is no retry and no timeout, and a receiver that sends no reports never confirms. Use
     /// `tokio::time::timeout`. To have several messages in flight, call this concurrently.
+    ///
+    /// ```no_run
+    /// # async fn f(pusher: weida::Pusher) -> weida::Result<()> {
+    /// let send = pusher.send_confirmed(weida::TransferMeta::default(), b"open");
+    /// match tokio::time::timeout(std::time::Duration::from_secs(10), send).await {
+    ///     Ok(result) => result?,
+    ///     Err(_) => eprintln!("not confirmed; the command may still arrive"),
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -83,6 +83,16 @@ impl Radio {
     /// earlier copies on its connection. Local transports have no grace period. Every drop is
     /// counted by cause.
     ///
+    /// ```no_run
+    /// # async fn f(radio: weida::patterns::Radio, picture: Vec<u8>) -> weida::Result<()> {
+    /// let max_age = std::time::Duration::from_millis(200);
+    /// let terms = weida::patterns::SegmentTerms::default().with_max_age(max_age);
+    /// let mut frame = radio.segment("camera.front", terms)?;
+    /// frame.write(picture)?;
+    /// frame.finish();
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::LimitExceeded`] if the topic exceeds 256 bytes, or if

@@ -41,6 +41,19 @@ impl Replier {
 
     /// Receives the next request. Multiple tasks may call this concurrently.
     ///
+    /// ```no_run
+    /// # async fn f(replier: weida::Replier) -> weida::Result<()> {
+    /// loop {
+    ///     let mut request = replier.accept().await?;
+    ///     // With a task for each request, a slow client does not delay the others.
+    ///     tokio::spawn(async move {
+    ///         let text = request.body().read_capped(1024).await?;
+    ///         request.respond(&text.to_ascii_uppercase()).await
+    ///     });
+    /// }
+    /// # }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut

@@ -50,6 +50,18 @@ impl Requester {
     /// When sending a large request, read the reply concurrently. Otherwise both sides can block on
     /// flow control and deadlock.
     ///
+    /// ```no_run
+    /// # async fn f(requester: weida::Requester, image: &[u8]) -> weida::Result<()> {
+    /// let (mut request, reply) = requester.open(weida::TransferMeta::default()).await?;
+    /// let write = async move {
+    ///     request.write_all(image).await?;
+    ///     request.finish()
+    /// };
+    /// let read = async move { reply.recv().await?.collect(64 * 1024).await };
+    /// let (_, thumbnail) = tokio::try_join!(write, read)?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Peer::open`](crate::Peer::open).
@@ -65,6 +77,13 @@ impl Requester {
     ///
     /// There is no timeout and no retry. If the replier responds before it has read all of `body`,
     /// the rest is sent while the reply is being read.
+    ///
+    /// ```no_run
+    /// # async fn f(requester: weida::Requester) -> weida::Result<()> {
+    /// let reply = requester.request(b"status").await?;
+    /// let status = reply.collect(1024).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -34,6 +34,13 @@ impl Respondent {
     /// Receives the next survey request. The deadline is not transmitted; the surveyor discards
     /// late replies.
     ///
+    /// ```no_run
+    /// # async fn f(respondent: weida::patterns::Respondent) -> weida::Result<()> {
+    /// let question = respondent.accept().await?;
+    /// question.respond(b"ready").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the runtime has shut

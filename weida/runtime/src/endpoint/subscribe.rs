@@ -79,6 +79,13 @@ impl Subscriber {
     /// `Ok` means that the filter is stored and was written to every open connection. Publishers do
     /// not acknowledge subscriptions.
     ///
+    /// ```no_run
+    /// # async fn f(subscriber: weida::Subscriber) -> weida::Result<()> {
+    /// subscriber.subscribe("plant.*.temp").await?; // Matches `plant.7.temp`.
+    /// subscriber.subscribe("alarms.#").await?; // Matches `alarms.hall.fire`.
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::Protocol`] if the filter is invalid.
@@ -130,6 +137,15 @@ impl Subscriber {
     /// The messages of one connection are returned in the order in which they were sent. Keeps
     /// waiting across reconnects.
     ///
+    /// ```no_run
+    /// # async fn f(subscriber: weida::Subscriber) -> weida::Result<()> {
+    /// let mut firmware = subscriber.recv().await?;
+    /// while let Some(chunk) = firmware.read_chunk(64 * 1024).await? {
+    ///     println!("received {} bytes", chunk.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::LimitExceeded`] if the last remaining publisher closed the connection because of
@@ -152,6 +168,14 @@ impl Subscriber {
 
     /// Receives the next complete message, like
     /// [`Puller::recv_message`](crate::Puller::recv_message). It needs no acknowledgement.
+    ///
+    /// ```no_run
+    /// # async fn f(subscriber: weida::Subscriber) -> weida::Result<()> {
+    /// let message = subscriber.recv_message(1024).await?;
+    /// let topic = message.meta().topic.as_deref().unwrap_or_default();
+    /// println!("{topic}: {}", String::from_utf8_lossy(message.payload()));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -55,6 +55,14 @@ impl Peer {
         /// Returns once HELLO is negotiated. Endpoints with the same address and TLS configuration
         /// share a connection.
         ///
+        /// ```no_run
+        /// # async fn f(runtime: weida::Runtime, server_key: weida::Fingerprint)
+        /// # -> weida::Result<()> {
+        /// let peer = runtime.peer(weida::Trust::by_address());
+        /// peer.connect(&format!("weida://{server_key}@hub.example.com:7443/jobs")).await?;
+        /// # Ok(()) }
+        /// ```
+        ///
         /// # Errors
         ///
         /// If this call fails, the address is not stored and no reconnect is attempted.

@@ -110,6 +110,17 @@ impl IncomingRequest {
     /// An attached payload that was not fully read is stopped with REJECTED. The reply inherits the
     /// request's trace context unless `meta` has one.
     ///
+    /// ```no_run
+    /// # async fn f(request: weida::IncomingRequest, rows: Vec<String>) -> weida::Result<()> {
+    /// let meta = weida::TransferMeta::default().with_content_type("text/csv");
+    /// let mut reply = request.reply(meta).await?;
+    /// for row in rows {
+    ///     reply.write_all(row.as_bytes()).await?;
+    /// }
+    /// reply.finish()?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::Canceled`] if the requester cancelled the request.
@@ -141,6 +152,16 @@ impl IncomingRequest {
     }
 
     /// Replies with `body`. The example of [`Replier`](crate::Replier) shows both sides.
+    ///
+    /// ```no_run
+    /// # async fn f(mut request: weida::IncomingRequest) -> weida::Result<()> {
+    /// if request.body().read_capped(64).await? == b"ping" {
+    ///     request.respond(b"pong").await?;
+    /// } else {
+    ///     request.refuse(weida::streams::ErrorCode::Rejected).await;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -206,6 +206,14 @@ impl IncomingTransfer {
 
     /// Like [`IncomingTransfer::read_capped`], but consumes the transfer.
     ///
+    /// ```no_run
+    /// # async fn f(transfer: weida::IncomingTransfer) -> weida::Result<()> {
+    /// let topic = transfer.meta().topic.clone();
+    /// let payload = transfer.collect(1024 * 1024).await?;
+    /// println!("{topic:?}: {} bytes", payload.len());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`IncomingTransfer::read_capped`].

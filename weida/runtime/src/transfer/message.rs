@@ -40,6 +40,15 @@ impl Message {
     /// program may then exit. This takes a round trip; [`ack_pipelined`](Self::ack_pipelined) does
     /// not.
     ///
+    /// ```no_run
+    /// # async fn f(message: weida::Message) -> weida::Result<()> {
+    /// match std::fs::write("latest", message.payload()) {
+    ///     Ok(()) => message.ack().await?,
+    ///     Err(_) => message.requeue(),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Indeterminate`] if the connection was lost first. The message may then be
@@ -64,6 +73,14 @@ impl Message {
     }
 
     /// Reports that the message can never be processed. See [`Acker::reject`].
+    ///
+    /// ```no_run
+    /// # async fn f(message: weida::Message) -> weida::Result<()> {
+    /// if std::str::from_utf8(message.payload()).is_err() {
+    ///     message.reject().await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -88,6 +88,14 @@ impl QueueConsumer {
 
     /// Receives the next message. Keeps waiting across reconnects.
     ///
+    /// ```no_run
+    /// # async fn f(jobs: weida::QueueConsumer) -> weida::Result<()> {
+    /// let job = jobs.recv().await?;
+    /// println!("{}", String::from_utf8_lossy(job.payload()));
+    /// job.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::LimitExceeded`] if the message exceeds [`ConsumerOptions::max_message_bytes`]. It

@@ -59,6 +59,14 @@ impl QueueProducer {
     /// Returns [`Acknowledgement::Stored`] if the queue has synced the message to disk, or
     /// [`Acknowledgement::Accepted`] if it holds the message in memory.
     ///
+    /// ```no_run
+    /// # async fn f(jobs: weida::QueueProducer) -> weida::Result<()> {
+    /// if jobs.send(b"resize 7.png").await? == weida::streams::Acknowledgement::Stored {
+    ///     println!("the job is on the queue's disk");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// - [`Error::Rejected`] if the queue is full, the message is too large, this peer may not send
@@ -78,6 +86,14 @@ impl QueueProducer {
     }
 
     /// Like [`QueueProducer::send`], with metadata such as a topic.
+    ///
+    /// ```no_run
+    /// # async fn f(jobs: weida::QueueProducer) -> weida::Result<()> {
+    /// // The queue recognizes a numbered message that is sent again.
+    /// let meta = weida::TransferMeta::default().with_producer_sequence("uploads", 7)?;
+    /// jobs.send_with(meta, b"resize 7.png").await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
