@@ -178,6 +178,16 @@ impl ProxyControl {
 /// connected, but miss what is published while the proxy reconnects. Prefixes that can be the
 /// cause are withheld for a few seconds, until the proxy has found the right one.
 ///
+/// ```no_run
+/// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+/// let clients = weida_zmq::RouterSocket::new(&context)?;
+/// clients.bind("tcp://*:5559")?;
+/// let workers = weida_zmq::DealerSocket::new(&context)?;
+/// workers.bind("tcp://*:5560")?;
+/// weida_zmq::proxy(&clients, &workers, None).await?;
+/// # Ok(()) }
+/// ```
+///
 /// # Errors
 ///
 /// Returns the error that stopped the proxy: usually [`Error::Terminated`], or [`Error::Refused`]
@@ -203,6 +213,18 @@ pub async fn proxy(
 
 /// Like [`proxy`], but also returns a handle to control it. Dropping the handle does not stop the
 /// proxy.
+///
+/// ```no_run
+/// # async fn f(clients: weida_zmq::RouterSocket, workers: weida_zmq::DealerSocket)
+/// # -> Result<(), weida_zmq::Error> {
+/// let (control, proxy) = weida_zmq::proxy_steerable(&clients, &workers, None);
+/// let stop = async {
+///     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+///     control.send(weida_zmq::ProxyCommand::Terminate).await
+/// };
+/// tokio::try_join!(proxy, stop)?;
+/// # Ok(()) }
+/// ```
 pub fn proxy_steerable<'a>(
     frontend: &'a impl ProxySocket,
     backend: &'a impl ProxySocket,

@@ -80,6 +80,19 @@ impl Context {
 
     /// Sets the ZAP handler that authenticates peers. Call this before binding sockets that need
     /// it.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context, client_key: weida_zmq::CurveKey)
+    /// # -> Result<(), weida_zmq::Error> {
+    /// use weida_zmq::zmtp::Credentials;
+    /// use weida_zmq::{ZapReply, ZapRequest};
+    ///
+    /// context.set_zap_handler(move |request: ZapRequest| match &request.credentials {
+    ///     Credentials::Curve(key) if *key == client_key => ZapReply::accept("ann"),
+    ///     _ => ZapReply::Deny,
+    /// });
+    /// # Ok(()) }
+    /// ```
     pub fn set_zap_handler(&self, handler: impl ZapHandler) {
         *self.inner.zap.lock() = Some(Arc::new(handler));
     }
@@ -94,6 +107,14 @@ impl Context {
     /// until `timeout` elapses.
     ///
     /// Returns the number of connection tasks that had to be aborted.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context, push: weida_zmq::PushSocket)
+    /// # -> Result<(), weida_zmq::Error> {
+    /// push.send("last job").await?;
+    /// context.shutdown(std::time::Duration::from_secs(5)).await;
+    /// # Ok(()) }
+    /// ```
     pub async fn shutdown(&self, timeout: Duration) -> usize {
         let deadline = deadline_after(timeout);
         self.inner.closed.store(true, Ordering::Relaxed);

@@ -11,35 +11,107 @@ use crate::zmtp::is_valid_group;
 
 socket! {
     /// A CLIENT socket: sends round-robin to SERVER peers and receives fair-queued.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let client = weida_zmq::ClientSocket::new(&context)?;
+    /// client.connect("tcp://127.0.0.1:5555")?;
+    /// client.send("world").await?;
+    /// let reply = client.recv().await?;
+    /// # Ok(()) }
+    /// ```
     ClientSocket, Client
 }
 socket! {
     /// A SERVER socket: exchanges messages with CLIENT peers, addressed by numeric routing ID.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let server = weida_zmq::ServerSocket::new(&context)?;
+    /// server.bind("tcp://*:5555")?;
+    /// let (client, request) = server.recv().await?;
+    /// server.send_to(client, format!("hello, {}", request.text(0)?))?;
+    /// # Ok(()) }
+    /// ```
     ServerSocket, Server
 }
 socket! {
     /// A RADIO socket: sends to the DISH peers that joined a group, and drops messages for full
     /// peers.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let radio = weida_zmq::RadioSocket::new(&context)?;
+    /// radio.bind("tcp://*:5556")?;
+    /// radio.wait_for_members("weather", 1).await?;
+    /// radio.send("weather", "sunny").await?;
+    /// # Ok(()) }
+    /// ```
     RadioSocket, Radio
 }
 socket! {
     /// A DISH socket: receives the messages of the groups that it has joined.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let dish = weida_zmq::DishSocket::new(&context)?;
+    /// dish.join("weather")?;
+    /// dish.connect("tcp://127.0.0.1:5556")?;
+    /// let message = dish.recv().await?;
+    /// println!("{}: {}", message.text(0)?, message.text(1)?);
+    /// # Ok(()) }
+    /// ```
     DishSocket, Dish
 }
 socket! {
     /// A SCATTER socket: like PUSH, with single-frame messages.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let scatter = weida_zmq::ScatterSocket::new(&context)?;
+    /// scatter.bind("tcp://*:5557")?;
+    /// scatter.send("job").await?;
+    /// # Ok(()) }
+    /// ```
     ScatterSocket, Scatter
 }
 socket! {
     /// A GATHER socket: like PULL, with single-frame messages.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let gather = weida_zmq::GatherSocket::new(&context)?;
+    /// gather.connect("tcp://127.0.0.1:5557")?;
+    /// let job = gather.recv().await?;
+    /// # Ok(()) }
+    /// ```
     GatherSocket, Gather
 }
 socket! {
     /// A PEER socket: exchanges messages with other PEER sockets, addressed by numeric routing ID.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let peer = weida_zmq::PeerSocket::new(&context)?;
+    /// let other = peer.connect_peer("tcp://127.0.0.1:5558")?;
+    /// peer.wait_for_peers(1).await?;
+    /// peer.send_to(other, "hello")?;
+    /// let (sender, message) = peer.recv().await?;
+    /// # Ok(()) }
+    /// ```
     PeerSocket, Peer
 }
 socket! {
     /// A CHANNEL socket: like PAIR, with single-frame messages.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// let channel = weida_zmq::ChannelSocket::new(&context)?;
+    /// channel.connect("tcp://127.0.0.1:5559")?;
+    /// channel.send("ping").await?;
+    /// let answer = channel.recv().await?;
+    /// # Ok(()) }
+    /// ```
     ChannelSocket, Channel
 }
 

@@ -36,6 +36,16 @@ macro_rules! socket {
             /// Binds to an endpoint and accepts connections. Returns the endpoint with wildcards
             /// resolved.
             ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// // The system chooses the port.
+            /// let endpoint = socket.bind("tcp://127.0.0.1:*")?;
+            /// println!("listening on {}", endpoint.as_str());
+            /// # Ok(()) }
+            /// ```
+            ///
             /// # Errors
             ///
             /// Returns [`crate::Error::AddrInUse`], [`crate::Error::AddrNotAvailable`],
@@ -64,6 +74,15 @@ macro_rules! socket {
 
             /// Connects to an endpoint in the background, and reconnects when the connection is
             /// lost.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// socket.connect("tcp://127.0.0.1:5555")?;
+            /// socket.wait_for_peers(1).await?; // Optional.
+            /// # Ok(()) }
+            /// ```
             ///
             /// # Errors
             ///
@@ -175,6 +194,17 @@ macro_rules! socket {
             ///
             /// Dropping the socket does the same in the background.
             ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// let report = socket.close().await;
+            /// if report.discarded > 0 {
+            ///     eprintln!("{} messages were not sent", report.discarded);
+            /// }
+            /// # Ok(()) }
+            /// ```
+            ///
             /// # Cancel safety
             ///
             /// If the future is dropped, the socket keeps closing in the background.
@@ -202,6 +232,14 @@ macro_rules! impl_send {
             /// A string or byte string is sent as one frame, and an array, tuple or vector of them
             /// as several. See [`crate::Message`].
             ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// socket.send(["sensor-7", "21.5"]).await?; // One message of two frames.
+            /// # Ok(()) }
+            /// ```
+            ///
             /// # Errors
             ///
             /// Returns [`crate::Error::Again`] after `send_timeout`, [`crate::Error::Refused`] or
@@ -219,6 +257,16 @@ macro_rules! impl_send {
             }
 
             /// Queues a message without waiting.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// if let Err(error) = socket.try_send(["sensor-7", "21.5"]) {
+            ///     eprintln!("cannot send {:?}: {}", error.message, error.reason);
+            /// }
+            /// # Ok(()) }
+            /// ```
             ///
             /// # Errors
             ///
@@ -241,6 +289,17 @@ macro_rules! impl_recv {
         impl $name {
             /// Receives the next message, fair-queued across peers.
             ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// let message = socket.recv().await?;
+            /// for frame in &message {
+            ///     println!("{}", String::from_utf8_lossy(frame));
+            /// }
+            /// # Ok(()) }
+            /// ```
+            ///
             /// # Errors
             ///
             /// Returns [`crate::Error::Again`] after `recv_timeout`, [`crate::Error::Refused`] or
@@ -256,6 +315,18 @@ macro_rules! impl_recv {
             }
 
             /// Receives the next message without waiting.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// match socket.try_recv() {
+            ///     Ok(message) => println!("{message:?}"),
+            ///     Err(weida_zmq::Error::Again) => println!("no message yet"),
+            ///     Err(error) => return Err(error),
+            /// }
+            /// # Ok(()) }
+            /// ```
             ///
             /// # Errors
             ///
@@ -277,6 +348,16 @@ macro_rules! impl_split {
         impl $name {
             /// Splits the socket into a sending and a receiving half. The socket closes when both
             /// are dropped.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// let (sender, receiver) = socket.split();
+            /// tokio::spawn(async move { sender.send(["sensor-7", "21.5"]).await });
+            /// let message = receiver.recv().await?;
+            /// # Ok(()) }
+            /// ```
             #[must_use]
             pub fn split(self) -> ($crate::SendHalf, $crate::RecvHalf) {
                 let handle = self.handle.clone();

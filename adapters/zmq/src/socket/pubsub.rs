@@ -137,6 +137,13 @@ impl_split!(XSubSocket);
 impl SubSocket {
     /// Subscribes to messages that start with `prefix`. Subscriptions are reference-counted.
     ///
+    /// ```no_run
+    /// # async fn f(socket: weida_zmq::SubSocket) -> Result<(), weida_zmq::Error> {
+    /// socket.subscribe("ticks.")?; // Matches `ticks.EUR`.
+    /// socket.subscribe("")?; // Matches every message.
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
@@ -183,6 +190,15 @@ macro_rules! impl_publisher {
     ($name:ident) => {
         impl $name {
             /// Waits until at least `count` peers are subscribed to exactly `prefix`.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// socket.wait_for_subscribers("ticks.", 1).await?;
+            /// socket.send(["ticks.EUR", "1.07"]).await?;
+            /// # Ok(()) }
+            /// ```
             ///
             /// # Errors
             ///
@@ -301,6 +317,16 @@ impl XPubSocket {
     /// Returns `false` and does nothing if no such request is pending: the peer has unsubscribed,
     /// disconnected or been refused, or never requested this prefix. On a socket without
     /// [admission](Self::with_admission) or `xpub_manual`, no request is ever pending.
+    ///
+    /// ```no_run
+    /// # async fn f(mut publisher: weida_zmq::XPubSocket) -> Result<(), weida_zmq::Error> {
+    /// if let weida_zmq::XPubEvent::Subscribe { prefix, token, .. } = publisher.recv().await? {
+    ///     if prefix.starts_with(b"public.") {
+    ///         publisher.admit(token, &prefix);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn admit(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
         self.handle
             .core()
@@ -316,6 +342,18 @@ impl XPubSocket {
     }
 
     /// Receives the next event.
+    ///
+    /// ```no_run
+    /// # async fn f(mut publisher: weida_zmq::XPubSocket) -> Result<(), weida_zmq::Error> {
+    /// use weida_zmq::XPubEvent;
+    ///
+    /// match publisher.recv().await? {
+    ///     XPubEvent::Subscribe { prefix, .. } => println!("subscribed to {prefix:?}"),
+    ///     XPubEvent::Unsubscribe { prefix, .. } => println!("unsubscribed from {prefix:?}"),
+    ///     _ => {}
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
@@ -429,6 +467,24 @@ impl XPubSocket {
     /// libzmq and the `zeromq` crate reconnect automatically. From the third refusal of a peer
     /// within 10 s, the close is delayed by 1 s, doubling up to 30 s. With `refuse_hold_down` the
     /// peer's next handshake is rejected, after which libzmq stops reconnecting.
+    ///
+    /// ```no_run
+    /// # async fn f(context: weida_zmq::Context) -> Result<(), weida_zmq::Error> {
+    /// use weida_zmq::{SocketOptions, XPubEvent, XPubSocket};
+    ///
+    /// let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new())?;
+    /// publisher.bind("tcp://*:5556")?;
+    /// loop {
+    ///     if let XPubEvent::Subscribe { prefix, token, .. } = publisher.recv().await? {
+    ///         if prefix.starts_with(b"public.") {
+    ///             publisher.admit(token, &prefix);
+    ///         } else {
+    ///             publisher.refuse("not allowed").ok();
+    ///         }
+    ///     }
+    /// }
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///

@@ -61,6 +61,15 @@ macro_rules! impl_lock_step {
         impl $name {
             /// Queues a message.
             ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# mut socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// socket.send("hello").await?;
+            /// let message = socket.recv().await?; // Required before the next `send`.
+            /// # Ok(()) }
+            /// ```
+            ///
             /// # Errors
             ///
             /// Returns [`Error::State`] if the socket must receive next, [`Error::Again`] after
@@ -86,6 +95,15 @@ macro_rules! impl_lock_step {
             }
 
             /// Receives the next message.
+            ///
+            /// ```no_run
+            /// # async fn f(
+            #[doc = concat!("# mut socket: weida_zmq::", stringify!($name))]
+            /// # ) -> Result<(), weida_zmq::Error> {
+            /// let message = socket.recv().await?;
+            /// println!("{}", message.text(0)?);
+            /// # Ok(()) }
+            /// ```
             ///
             /// # Errors
             ///
