@@ -54,6 +54,20 @@ async fn example_bridges_both_ports_of_rumqttd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn example_admits_one_zeromq_subscriber_and_refuses_another() {
+    let (code, stdout, stderr) = run_command(bin("examples/zeromq").unwrap(), &[], b"").await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert_eq!(
+        Vec::from_iter(stdout.lines()),
+        [
+            "admitted public.",
+            "refused secret.",
+            "received public.weather"
+        ]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
     let identity = weida::Identity::generate().unwrap();
     let address = free_address().to_string();
