@@ -36,9 +36,8 @@ pub(crate) struct ListenerOptions {
     /// with a key.
     #[default(true)]
     pub(crate) require_client_identity: bool,
-    /// A path at which a peer can query whether it may subscribe, since subscriptions are never
-    /// acknowledged. The request `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or
-    /// `false`.
+    /// A path at which a peer can query whether it may subscribe. The request
+    /// `{"path": "/events", "filter": "#"}` gets `{"granted": true}` or `false`.
     pub(crate) acl_query_path: Option<String>,
 }
 
@@ -101,7 +100,7 @@ pub(crate) struct SinkConfig {
     /// Maximum number of durable subscriptions. The default is 10,000.
     pub(crate) max_subscriptions: Option<Count<1, 100_000>>,
     /// How long a durable subscription may have no consumer before it is deleted with its messages.
-    /// Time in which the gateway is stopped does not count. The default is 7 days.
+    /// The default is 7 days.
     pub(crate) subscription_expiry: Option<Time<SECOND, YEAR>>,
 }
 

@@ -39,7 +39,7 @@ pub struct CredentialConfig {
 #[serde(default)]
 pub struct JwtConfig {
     /// The URL of the issuer's JSON Web Key Set or discovery document. The keys are fetched every
-    /// minute, on reload, and when a token names an unknown key.
+    /// minute.
     pub jwks_url: Option<String>,
     /// A file with the issuer's public keys, as PEM or as a JSON Web Key Set. It is read again when
     /// it changes.
@@ -67,8 +67,7 @@ pub struct CalloutConfig {
     pub url: String,
     /// A bearer token with which the gateway authenticates to the server.
     pub token: Option<Secret>,
-    /// How long a login waits for the server before it is rejected. If the server is busy, the
-    /// login may first wait as long for its turn.
+    /// How long a login waits for the server before it is rejected.
     #[serde(default = "default_timeout")]
     pub timeout: Time<100, 60_000>,
     /// How long the gateway remembers an accepted login.

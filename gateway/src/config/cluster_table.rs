@@ -27,9 +27,8 @@ pub struct ClusterConfig {
     /// The number of servers that keep a copy of the store.
     #[serde(default = "default_replicas")]
     pub replicas: Count<1, 5>,
-    /// How long the active gateway must be silent before a standby takes over, unless its machine
-    /// reports that its process has ended. A gateway that cannot write for three quarters of this
-    /// time stops serving.
+    /// How long the active gateway must be silent before a standby takes over. A gateway that
+    /// cannot write for three quarters of this time stops serving.
     #[serde(default = "default_lease")]
     pub lease: Time<2000, 600_000>,
     /// The UDP address on which this gateway accepts the others. The default is all local

@@ -39,8 +39,8 @@ const MEMORY_PER_FILTER: u64 = 16 * KIB;
 pub(super) struct MemoryTable {
     /// The memory use above which new sessions are rejected and route buffers are halved. A size,
     /// or a percentage of the machine's or control group's memory. The routes share a budget of
-    /// just under half of it. Below 768 MiB, it also lowers the defaults of `max_held_bytes` (to a
-    /// third of it), `max_retained_bytes` (to an eighth) and `max_retained`.
+    /// just under half of it. Below 768 MiB, it also lowers the defaults of `max_held_bytes`,
+    /// `max_retained_bytes` and `max_retained`.
     #[default("75%")]
     memory_high: String,
     /// The memory use above which listeners stop reading and routes hold one message at a time,

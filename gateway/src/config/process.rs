@@ -214,12 +214,11 @@ pub(super) struct StoreTable {
     /// is a tenth of the disk.
     #[default(Size::new(512 * MIB))]
     min_free_disk: Size<0, { 1024 * GIB }>,
-    /// `log` is a folder of checksummed files. `memory` is lost when the process exits.
+    /// Where the data is kept.
     engine: StoreEngine,
     /// The folder, relative to `data_dir`. The default is `store`.
     path: Option<String>,
-    /// `group` syncs concurrent writes to disk together, and `each` one by one. `off` syncs every
-    /// 30 s, so a power failure loses the messages that were acknowledged since.
+    /// When writes are synced to disk. With `off`, a power failure can lose acknowledged messages.
     sync: SyncMode,
 }
 

@@ -37,7 +37,7 @@ struct LogTable {
     level: String,
     /// The format of each line.
     format: LogFormat,
-    /// Maximum rate of lines from one log statement. Bursts of ten seconds' worth are allowed.
+    /// Maximum rate of lines from one log statement.
     #[default(format!("{LINES_PER_SECOND}/s"))]
     rate_limit_per_site: String,
 }
@@ -65,8 +65,7 @@ struct OtlpTable {
     protocol: OtlpProtocol,
     /// The fraction of messages without trace context for which the gateway starts a trace.
     sample_ratio: Ratio,
-    /// A PEM file with the certificate authorities to trust. The default is the system's trust
-    /// store.
+    /// A PEM file with the certificate authorities to trust. The default is the system's.
     ca_file: Option<FilePath>,
 }
 

@@ -30,8 +30,7 @@ pub struct BrokerOptions {
 pub struct AmqpOptions {
     /// The SASL mechanism. Without `username`, the gateway logs in as `guest`.
     pub mechanism: Mechanism,
-    /// The heartbeat interval. The connection is closed after two intervals of silence. In a
-    /// cluster, it is at most a quarter of `cluster.lease`.
+    /// The heartbeat interval. The connection is closed after two intervals of silence.
     #[default(Time::new(10 * SECOND))]
     pub heartbeat: Time<SECOND, HOUR>,
     /// The name that the broker shows for the connections, which is `gateway.name`.
@@ -82,8 +81,7 @@ pub struct SourceConfig {
     pub bind_arguments: BTreeMap<String, Argument>,
     /// The arguments of the consumer, such as `x-priority` or `x-stream-filter`.
     pub arguments: BTreeMap<String, Argument>,
-    /// The maximum number of unacknowledged deliveries. It is lowered to fit the route's share of
-    /// the memory.
+    /// The maximum number of unacknowledged deliveries.
     #[default(Count::new(128))]
     pub prefetch: Count<1, 65_535>,
     /// The properties to declare the queue with.
@@ -91,8 +89,8 @@ pub struct SourceConfig {
     /// How the gateway prepares the queue when it connects. The default is `declare` with a
     /// `declare` table, `passive` with only `start`, and otherwise `if-missing`.
     pub topology: Option<TopologyMode>,
-    /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset. The route
-    /// then continues at its stored position, until this key changes to `"first"` or an offset.
+    /// Where to start in a stream queue. A number is an offset. The route then continues at its
+    /// stored position, until this key changes to `"first"` or an offset.
     pub start: Option<StreamOffset>,
 }
 
@@ -153,8 +151,7 @@ pub enum ReplyMode {
     Direct,
     /// Through an exclusive queue of the connection.
     Exclusive,
-    /// No reply is awaited. The requester gets an empty reply once the broker has confirmed the
-    /// request.
+    /// The requester gets an empty reply once the broker has confirmed the request.
     None,
     /// Through the queue in [`SinkConfig::reply_queue`].
     #[serde(skip)]

@@ -103,7 +103,7 @@ pub struct ListenerConfig {
     #[serde(default)]
     pub allow_plaintext_password: bool,
     /// The most sessions. The default is 10,000, or `limits.max_sessions` if that is lower. For
-    /// AMQP and ZeroMQ it is at most as many as fit into an eighth of the memory with full buffers.
+    /// AMQP and ZeroMQ, the memory may lower it.
     pub max_sessions: Option<Count<1, 1_000_000>>,
     /// The largest payload. The default is the largest of `limits.max_message_bytes` and the limits
     /// of the listener's routes. For MQTT it is at least 16 MiB unless `[limits]` sets the key.
@@ -201,8 +201,7 @@ pub struct Limits {
     /// The most subscriptions of one session.
     #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
-    /// The most subscriptions of all sessions. The default is at most one for each 16 KiB of
-    /// `memory_high`, but at least 100,000.
+    /// The most subscriptions of all sessions. A low `memory_high` lowers the default.
     #[default(Count::new(1_000_000))]
     pub max_filters_total: Count<1, 10_000_000>,
     /// MQTT: the most topics with a retained message.
@@ -217,12 +216,11 @@ pub struct Limits {
     /// MQTT: the total size of the user properties of one PUBLISH.
     #[default(Size::new(256 * KIB))]
     pub max_meta_bytes: Size<0, { 256 * KIB }>,
-    /// The most connections accepted per second from one address, except loopback. By default,
-    /// 200 may fail to log in or get no permission. If `new_connections_per_second` is set, an
-    /// address gets three quarters of it, after `max_connections_per_ip` at once.
+    /// The most connections accepted per second from one address, except loopback. By default, 200
+    /// may fail to log in or get no permission. If `new_connections_per_second` is set, an address
+    /// gets three quarters of it.
     pub new_connections_per_second_per_ip: Option<Count<1, 1_000_000>>,
-    /// The most connections of one listener that are logging in, and the most that stay silent.
-    /// Further clients wait for their turn while the listener has free sessions.
+    /// The most connections of one listener that are logging in. Further clients wait.
     #[default(Count::new(1024))]
     pub max_handshakes: Count<1, 65_536>,
     /// The most sessions of one principal, except `anonymous` and weida peers, at one listener or
@@ -258,8 +256,7 @@ pub struct IdentitySettings {
 #[serde(default)]
 pub struct LinkSettings {
     /// How often an idle link to a hub sends a packet. The hub counts the site as offline after
-    /// three of these. Many NAT routers forget a connection after 30 s, and messages for the site
-    /// then wait for its next packet.
+    /// three of these. Many NAT routers forget a connection after 30 s.
     #[default(Time::new(25 * SECOND))]
     pub keep_alive: Time<SECOND, MAX_KEEP_ALIVE>,
     /// Uses TCP where UDP does not work, and serves TCP at the port of each weida listener.

@@ -195,7 +195,7 @@ pub enum Overflow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ordering {
-    /// Nothing is configured. Messages of one key keep their order if the sink preserves it.
+    /// Messages of one key keep their order if the sink preserves it.
     #[default]
     None,
     /// Messages of one key keep their order, at the cost of a round trip each if necessary.

@@ -150,8 +150,8 @@ pub(crate) struct BatchConfig {
     pub(crate) max_delay: Time<0, MINUTE>,
     /// For `influx`, the template of the measurement. The default is the route's `id`.
     pub(crate) measurement: Option<String>,
-    /// For `influx`, the template of each tag, such as `{ device = "{1}" }`. A tag whose value is
-    /// empty is left out. The default is `{ topic = "{topic}" }`.
+    /// For `influx`, the template of each tag, such as `{ device = "{1}" }`. The default is
+    /// `{ topic = "{topic}" }`.
     pub(crate) tags: Option<BTreeMap<String, String>>,
     /// For `influx`, the template of the point's time in RFC 3339 or Unix seconds, such as
     /// `"{json.time}"`. The default is the message's own time, or else that of its arrival.

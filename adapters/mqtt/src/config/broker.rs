@@ -14,8 +14,7 @@ pub struct BrokerOptions {
     /// Further MQTT settings.
     pub mqtt: BrokerMqtt,
     /// How long the broker may leave messages unacknowledged before the routes report it as
-    /// stalled. The gateway then reconnects only if the broker has acknowledged messages out of
-    /// order, a subscription is unacknowledged, or pings are off.
+    /// stalled.
     #[default(Time::new(20 * SECOND))]
     pub stall_timeout: Time<100, HOUR>,
     /// Whether an earlier `[[broker]]` table has the same server and would get the same default
@@ -44,19 +43,17 @@ pub struct BrokerMqtt {
     pub keep_alive: Time<0, { 65_535 * SECOND }>,
     /// A topic for a retained `online` or `offline` message.
     pub availability: Option<String>,
-    /// Connects as a Mosquitto bridge does with MQTT 3.1.1 and 3.1, so that the broker keeps the
-    /// RETAIN flag of live messages and does not send the gateway's own messages back. A broker
-    /// that rejects this gets an ordinary connection. By default it is on, unless a route may have
-    /// to read what another route publishes at this broker.
+    /// Connects as a Mosquitto bridge does with MQTT 3.1.1 and 3.1, which keeps RETAIN flags and
+    /// prevents echoes. By default it is on, unless a route may have to read what another route
+    /// publishes at this broker.
     pub bridge: Option<bool>,
     /// Publishes a retained `1` on connecting, and leaves `0` as the will, as a Mosquitto bridge
-    /// does. A broker that rejects this gets a connection without it. By default it is on while
-    /// `bridge` is in effect, or if `notification_topic` is set.
+    /// does. By default it is on while `bridge` is in effect, or if `notification_topic` is set.
     pub notifications: Option<bool>,
     /// The topic of `notifications`. The default is `$SYS/broker/connection/CLIENT_ID/state`.
     pub notification_topic: Option<String>,
-    /// The largest packet that the broker accepts, if it does not announce that itself. A message
-    /// that does not fit is dead-lettered without being sent.
+    /// The largest packet that the broker accepts, if it does not announce that itself. Larger
+    /// messages are dead-lettered.
     pub max_packet_bytes: Option<Size<KIB, { 256 * MIB }>>,
     /// Maximum number of unacknowledged messages from the broker. MQTT 5 only.
     #[default(Count::new(256))]
@@ -66,9 +63,8 @@ pub struct BrokerMqtt {
     /// After an outage, forwards the deletion of retained messages that the broker no longer sends.
     /// Set it only if the broker sends all retained messages of a subscription.
     pub retain_sync: bool,
-    /// Asks the broker not to send the gateway's own messages back. This saves traffic, but a route
-    /// that subscribes at this broker then misses the messages that other routes publish to it.
-    /// MQTT 5 only.
+    /// Asks the broker not to send the gateway's own messages back. Routes from this broker then
+    /// miss what other routes publish to it. MQTT 5 only.
     pub no_local: bool,
     /// Connects to the server that the broker names in a redirect. MQTT 5 only.
     pub follow_redirect: bool,

@@ -13,8 +13,8 @@ use super::SessionExpiry;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct ListenerOptions {
-    /// The longest time that a session lasts without its client, or `"never"`. The default is 7
-    /// days, or 0 s if the store does not sync. Anonymous clients also need `anonymous_sessions`.
+    /// The longest time that a session lasts without its client. The default is 7 days, or 0 s if
+    /// the store does not sync. Anonymous clients also need `anonymous_sessions`.
     pub session_expiry_max: Option<SessionExpiry>,
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
     /// same client ID then gets the session's messages.
@@ -100,8 +100,7 @@ pub struct ListenerMqtt {
     pub max_client_id_bytes: Count<23, 65_535>,
     /// The handling of a keep-alive interval of 0.
     pub keep_alive_zero: KeepAliveZero,
-    /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing. TCP
-    /// keepalive detects a dead one sooner.
+    /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing.
     #[default(Time::new(YEAR))]
     pub idle_max: Time<SECOND, YEAR>,
     /// How long a client may read nothing while data waits for it.

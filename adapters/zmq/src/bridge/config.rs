@@ -18,8 +18,7 @@ use crate::CurveKey;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct Options {
     /// The type of the gateway's own socket. `sub`, `pull` and `rep` are route sources; `pub`,
-    /// `push` and `req` are destinations; `router`, `dealer` and `pair` can be both. `xsub` and
-    /// `xpub` are aliases of `sub` and `pub`.
+    /// `push` and `req` are destinations; `router`, `dealer` and `pair` can be both.
     pub pattern: SocketPattern,
     /// Encrypts connections with CURVE, and authenticates peers by their keys.
     pub curve: Option<Curve>,
@@ -49,9 +48,8 @@ pub struct Curve {
     pub secret_key: Option<Secret>,
     /// Brokers only, and required there: the public key of the server.
     pub server_key: Option<String>,
-    /// Listeners only: a file with the public keys that may connect, one per line. Lines that start
-    /// with `# ` are comments. Without it, any key may connect and only the ACL rules restrict
-    /// access.
+    /// Listeners only: a file with the public keys that may connect, one per line. Without it, any
+    /// key may connect.
     pub allowed_keys_file: Option<FilePath>,
 }
 
@@ -70,8 +68,7 @@ pub struct Tuning {
     /// Maximum number of bytes queued per peer and direction. The default is 1 MiB, and the peers
     /// of a `pub` or `router` socket share up to 128 MiB more for bursts.
     pub queue_bytes: Option<Size<KIB, GIB>>,
-    /// The time between pings. The default is none, because a busy libzmq peer does not reply while
-    /// its receive queue is full. TCP keepalive detects dead peers.
+    /// The time between pings. The default is none, because a busy libzmq peer does not reply.
     pub heartbeat_ivl: Option<Time<0, HOUR>>,
     /// How long to wait for traffic after a ping. The default is `heartbeat_ivl`.
     pub heartbeat_timeout: Option<Time<1, HOUR>>,
@@ -95,16 +92,15 @@ pub struct Source {
     /// template per frame, such as `["{topic}", "{payload}", "{meta.sequence:u32le}"]` or
     /// `"{topic} {payload}"`. The default reads any message, with the simplest layout that fits.
     pub frames: Option<OneOrMany<String>>,
-    /// How topic frames are converted to text. It applies to every topic of the route.
+    /// How topic frames are converted to text.
     pub topic_encoding: TopicEncoding,
     /// The character between the segments of a topic frame.
     pub topic_separator: TopicSeparator,
-    /// `sub` only: subscribes only while the weida destination has a subscriber, and 5 s longer.
+    /// `sub` only: subscribes only while the weida destination has a subscriber.
     pub subscribe_on_demand: bool,
     /// `router` and `rep` only: the reply that a requester receives when its request fails.
     pub on_error: OnError,
-    /// `router` only: maximum number of pending requests per peer. At the limit, the gateway stops
-    /// reading from that peer.
+    /// `router` only: maximum number of pending requests per peer.
     #[default(Count::new(256))]
     pub max_pending_per_peer: Count<1, 65_536>,
     /// The parsed form of `frames`.
@@ -122,7 +118,7 @@ pub struct Sink {
     /// message from ZeroMQ is written as it was read. Others are `topic-payload` for `pub`, and
     /// otherwise `single`.
     pub frames: Option<OneOrMany<String>>,
-    /// How topics are converted to topic frames. It applies to every topic of the route.
+    /// How topics are converted to topic frames.
     pub topic_encoding: TopicEncoding,
     /// The character between the segments of a topic frame.
     pub topic_separator: TopicSeparator,

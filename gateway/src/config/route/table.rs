@@ -23,9 +23,8 @@ pub struct RouteOptions {
     /// The owner of the route's state: its spool, dead letters and positions, and its default names
     /// at a broker. The default is `name`. When you rename a route, set this to its old name.
     pub id: Option<String>,
-    /// Whether the route runs. A disabled route subscribes to nothing. Its spool, its dead letters
-    /// and a source queue or stream keep their messages, but a broker stops collecting messages for
-    /// a subscription. To keep those too, use `weida-gateway routes pause`.
+    /// Whether the route runs. A disabled route keeps its stored messages, but ends its
+    /// subscriptions. To keep those too, use `weida-gateway routes pause`.
     #[default(true)]
     pub enabled: bool,
     /// The delivery guarantee. The default is the strongest that both the source and the
@@ -204,9 +203,9 @@ pub struct Dedup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct DeadLetterOptions {
-    /// Where undeliverable messages go. If this is a table like a route's `to`, they are sent to
-    /// that destination over a route named `NAME.dead`. The default is `store`, or `discard` if the
-    /// source does not wait for acknowledgements.
+    /// Where dead letters go. A table like a route's `to` sends them there, over a route named
+    /// `NAME.dead`. The default is `store`, or `discard` if the source does not wait for
+    /// acknowledgements.
     pub to: Option<DeadLetterDestination>,
     /// Maximum number of stored dead letters.
     #[default(Count::new(10_000))]
@@ -220,8 +219,7 @@ pub struct DeadLetterOptions {
     /// space is evicted.
     pub on_full: Option<DeadLetterFullPolicy>,
     /// Maximum number of attempts for a request, or for a message that the consumers of a weida
-    /// queue requeue. It also lowers the number of lost connections (four or eight) that make a
-    /// message a poison message. Time spent waiting for a connection does not count.
+    /// queue requeue.
     #[default(Count::new(16))]
     pub max_attempts: Count<1, 1_000_000>,
     /// With `to = "broker"`, states that the source queue has a dead-letter exchange.
@@ -303,7 +301,6 @@ pub struct EndTarget {
     pub broker: Option<String>,
     /// The name of a `[[listener]]`.
     pub listener: Option<String>,
-    /// The name of a `[[broker]]` or a `[[listener]]`, for protocols in which both are just
-    /// sockets.
+    /// The name of a `[[broker]]` or a `[[listener]]` that is just a socket.
     pub socket: Option<String>,
 }

@@ -70,15 +70,14 @@ pub struct SourceConfig {
     /// The address to receive from, in the broker's syntax. At a topic, an at-least-once route
     /// holds a durable subscription.
     pub address: Option<String>,
-    /// The maximum number of unsettled deliveries. At a broker that locks messages, the route takes
-    /// only as many as it can forward before their locks expire.
+    /// The maximum number of unsettled deliveries.
     #[default(Count::new(128))]
     pub credit: Count<1, 65_535>,
     /// How a message's body becomes the payload.
     pub body: Body,
-    /// Where to start in a RabbitMQ stream or an Event Hubs partition: `"first"`, `"last"`,
-    /// `"next"`, or an offset (at Event Hubs, a sequence number). The route then continues at its
-    /// stored position, until this key changes to `"first"` or an offset.
+    /// Where to start in a RabbitMQ stream or an Event Hubs partition. A number is an offset (at
+    /// Event Hubs, a sequence number). The route then continues at its stored position, until this
+    /// key changes to `"first"` or an offset.
     pub start: Option<StreamOffset>,
     /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`. The
     /// route stops if the broker does not confirm one.
@@ -120,8 +119,7 @@ pub struct SinkConfig {
 pub enum ReplyVia {
     /// Through an address that the broker creates for the connection.
     Dynamic,
-    /// No reply is awaited. The requester gets an empty reply once the broker has accepted the
-    /// request.
+    /// The requester gets an empty reply once the broker has accepted the request.
     None,
 }
 
