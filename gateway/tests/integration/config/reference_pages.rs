@@ -22,6 +22,35 @@ const COMMON_KEYS: &[(&str, &[&str])] = &[
     ("limits", &["max_message_bytes", "max_sessions", "max_connections_per_ip"]),
 ];
 
+/// The tables that only hold a protocol's other keys, and need no entry of their own.
+const NAMESPACES: &[&str] = &["amqp", "http", "kafka", "mqtt", "nats", "zmq"];
+
+/// The length in bytes from which a section links to the entries of an earlier section, instead of
+/// repeating them.
+const MIN_LINKED_BYTES: usize = 170;
+
+/// A protocol's section that later sections can link to.
+struct WrittenSection {
+    link: String,
+    entries: Vec<String>,
+}
+
+/// Returns the list of a key's values with their meanings. It is empty if a value has no meaning,
+/// or if the meanings are so short that they only spell out the values.
+fn value_list(key: &KeyReference) -> String {
+    let mut list = String::from("\n");
+    let mut most_words = 0;
+    for (value, meaning) in schema::choices(&key.schema) {
+        let words = Vec::from_iter(meaning.split_whitespace());
+        if words.is_empty() {
+            return String::new();
+        }
+        most_words = most_words.max(words.len());
+        list += &format!("- `{value}`: {}\n", words.join(" "));
+    }
+    if most_words > 4 { list } else { String::new() }
+}
+
 /// Returns the heading of a key, its type and default, its description, and its values.
 fn entry(key: &KeyReference) -> String {
     let path = &key.path;
@@ -39,22 +68,51 @@ fn entry(key: &KeyReference) -> String {
         (_, Some(value)) => format!("; default: `{value}`"),
         (_, None) => String::new(),
     };
-    let value_type = &key.value_type;
+    let values = value_list(key);
+    // The type starts with the values, each in backticks. The list replaces them.
+    let value_type = match key.value_type.rsplit_once('`') {
+        Some((_, other_types)) if !values.is_empty() => format!("keyword{other_types}"),
+        _ => key.value_type.clone(),
+    };
     let description = schema::description(&key.schema);
-    let mut text = format!("\n### {name}\n\n*{value_type}{default}*\n\n{description}\n");
-    let choices = schema::choices(&key.schema).into_iter();
-    let choices = choices.filter(|(_, meaning)| !meaning.is_empty());
-    for (index, (value, meaning)) in choices.enumerate() {
-        let meaning = Vec::from_iter(meaning.split_whitespace()).join(" ");
-        let separator = if index == 0 { "\n" } else { "" };
-        text.extend([separator, &format!("- `{value}`: {meaning}\n")]);
-    }
-    text
+    format!("\n### {name}\n\n*{value_type}{default}*\n\n{description}\n{values}")
 }
 
 fn section<'a>(title: &str, keys: impl IntoIterator<Item = &'a KeyReference>) -> String {
     let entries: String = keys.into_iter().map(entry).collect();
     format!("\n## {title}\n{entries}")
+}
+
+/// Returns the section of the keys that `table` has for `owners`, such as "MQTT brokers". Keys that
+/// an earlier section describes in the same words are only named.
+fn protocol_section(
+    owners: &str,
+    table: &TableReference,
+    written: &mut Vec<WrittenSection>,
+) -> String {
+    let mut keys = Vec::from_iter(&table.keys);
+    keys.retain(|key| !NAMESPACES.contains(&key.path.as_str()) && !entry(key).is_empty());
+    let mut text = format!("\n## Keys for {owners}\n");
+    for earlier in written.iter() {
+        let (repeated, own): (Vec<&KeyReference>, Vec<&KeyReference>) = keys
+            .iter()
+            .copied()
+            .partition(|key| earlier.entries.contains(&entry(key)));
+        let bytes: usize = repeated.iter().map(|key| entry(key).len()).sum();
+        if bytes >= MIN_LINKED_BYTES {
+            let names = Vec::from_iter(repeated.iter().map(|key| format!("`{}`", key.path)));
+            text += &format!("\nAs for {}: {}.\n", earlier.link, names.join(", "));
+            keys = own;
+        }
+    }
+    let entries = Vec::from_iter(keys.into_iter().map(entry));
+    text += &entries.concat();
+    let path = table.path;
+    let page = path.replace('.', "-");
+    let anchor = owners.to_lowercase().replace('.', "").replace(' ', "-");
+    let link = format!("[{owners} in `{path}`]({page}.md#keys-for-{anchor})");
+    written.push(WrittenSection { link, entries });
+    text
 }
 
 /// Returns the sections of the keys that do not depend on the protocol, the common ones first.
@@ -77,7 +135,7 @@ fn shared_sections(table: &TableReference) -> String {
 }
 
 /// Returns the generated part of the page of the table at `path`.
-fn table_page(tables: &[TableReference], path: &str) -> String {
+fn table_page(tables: &[TableReference], path: &str, written: &mut Vec<WrittenSection>) -> String {
     let is_shown = |table: &&TableReference| table.path == path && !table.keys.is_empty();
     let tables = Vec::from_iter(tables.iter().filter(is_shown));
     let protocol = |table: &TableReference| table.adapter.as_ref().map(|adapter| adapter.title);
@@ -87,7 +145,7 @@ fn table_page(tables: &[TableReference], path: &str) -> String {
         let adapters = group.iter().filter_map(|table| table.adapter.as_ref());
         let roles = Vec::from_iter(adapters.map(|adapter| adapter.role.as_str())).join("s and ");
         page += &match protocol(group[0]) {
-            Some(protocol) => section(&format!("Keys for {protocol} {roles}s"), &group[0].keys),
+            Some(protocol) => protocol_section(&format!("{protocol} {roles}s"), group[0], written),
             None => shared_sections(group[0]),
         };
     }
@@ -120,9 +178,13 @@ fn tables() -> Vec<TableReference> {
 fn reference_pages_are_up_to_date() {
     let tables = tables();
     let paths = BTreeSet::from_iter(tables.iter().map(|table| table.path));
-    let pages = paths.into_iter();
-    let pages = pages.map(|path| (path.replace('.', "-"), table_page(&tables, path)));
-    for (name, generated) in pages {
+    let mut paths = Vec::from_iter(paths);
+    // The listener's page describes the keys that listeners and brokers share.
+    paths.sort_by_key(|path| *path != "listener");
+    let mut sections = Vec::new();
+    for path in paths {
+        let generated = table_page(&tables, path, &mut sections);
+        let name = path.replace('.', "-");
         let name = format!("docs/reference/configuration/{name}.md");
         let text = std::fs::read_to_string(repository_path(&name)).unwrap_or_default();
         let Some((head, written)) = text.split_once(MARKER) else {
