@@ -769,6 +769,15 @@ fn split_section(help: &str, heading: &str) -> (String, String) {
     (join(section), join(rest))
 }
 
+/// Returns a help text without its list of commands, its `--help` option and its plain headings.
+fn without_boilerplate(help: &str) -> String {
+    let (_, rest) = split_section(help, "Commands:");
+    let mut lines = Vec::from_iter(rest.lines());
+    lines.retain(|line| !matches!(*line, "Options:" | "Arguments:"));
+    lines.retain(|line| !line.contains("-h, --help") && !line.contains("Print help"));
+    lines.join("\n").trim_end().replace(" [OPTIONS]", "")
+}
+
 #[test]
 fn commands_page_is_up_to_date() {
     let folder = tempfile::tempdir().unwrap();
@@ -791,15 +800,17 @@ fn commands_page_is_up_to_date() {
         let (global, rest) = split_section(&help(words), "Global options:");
         assert!(global.contains("--config"), "{words:?}");
         let (_, own) = split_section(&rest, "Connection options:");
+        let own = without_boilerplate(&own);
         let level = "#".repeat(words.len() + 1);
         format!("\n{level} `{}`\n\n```text\n{own}\n```\n", words.join(" "))
     };
     let whole = help(&[]);
+    let overview = without_boilerplate(&whole);
     let (connection, _) = split_section(&help(&["status"]), "Connection options:");
     let mut page = format!(
-        "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n\
+        "# Commands\n\nEvery `weida-gateway` command, as `--help` describes it. See\n\
          [Operating the gateway](../operations/operating.md) for when to use each one.\n\n\
-         ```text\n{whole}\n```\n\n\
+         ```text\n{overview}\n```\n\n\
          Every command has the global options. Those that manage a running gateway also have \
          these:\n\n```text\n{connection}\n```\n"
     );
@@ -807,6 +818,9 @@ fn commands_page_is_up_to_date() {
         page += &entry(&[&command]);
         for inner in commands(&help(&[&command])) {
             page += &entry(&[&command, &inner]);
+            for innermost in commands(&help(&[&command, &inner])) {
+                page += &entry(&[&command, &inner, &innermost]);
+            }
         }
     }
     assert_eq!(page.matches("--log-format <").count(), 1);
