@@ -320,15 +320,18 @@ fn reference() -> String {
         ("HTTP", weida_http::metrics::ALL),
         ("Kafka", weida_kafka::metrics::ALL),
     ] {
-        page += &format!(
-            "\n## {title}\n\n| Name | Type | Labels | Meaning |\n| --- | --- | --- | --- |\n"
-        );
+        page += &format!("\n## {title}\n\n");
         for metric in metrics {
-            let kind = format!("{:?}", metric.kind).to_lowercase();
-            let name = metric.name;
-            let labels = metric.labels.join(", ");
-            let help = metric.help;
-            page += &format!("| `{name}` | {kind} | {labels} | {help} |\n");
+            let mut series = metric.name.to_owned();
+            if !metric.labels.is_empty() {
+                series += &format!("{{{}}}", metric.labels.join(", "));
+            }
+            // The suffix `_total` tells a counter from a gauge.
+            let kind = match metric.kind {
+                names::Kind::Histogram => " (histogram)",
+                names::Kind::Counter | names::Kind::Gauge => "",
+            };
+            page += &format!("- `{series}`{kind}: {}\n", metric.help);
         }
     }
     page

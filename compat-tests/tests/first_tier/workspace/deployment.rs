@@ -11,11 +11,11 @@ use crate::workspace::read;
 fn exported_series() -> BTreeSet<String> {
     let mut series = BTreeSet::new();
     for row in read("docs/reference/metrics.md").lines() {
-        if !row.starts_with("| `weida_gateway_") {
+        if !row.starts_with("- `weida_gateway_") {
             continue;
         }
-        let name = row.split('`').nth(1).unwrap();
-        if row.contains("| histogram |") {
+        let name = row.split(['`', '{']).nth(1).unwrap();
+        if row.contains("` (histogram):") {
             series.extend(["_bucket", "_sum", "_count"].map(|suffix| format!("{name}{suffix}")));
         } else {
             series.insert(name.to_owned());
