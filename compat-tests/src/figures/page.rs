@@ -1,15 +1,20 @@
 //! Generates `docs/reference/benchmarks.md`.
 
-use std::fmt::Write as _;
+use std::collections::BTreeSet;
 
-use super::{BenchTarget, Figure, Ratio, Role, Verdict, format_amount, median};
+use super::{BenchTarget, Figure, Role, Verdict, format_amount, median};
 
 /// Returns the page, with one section for each of `benchmarks`.
 #[must_use]
 pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
+    let all = benchmarks.iter().flat_map(|(_, figures)| figures);
+    let runs = BTreeSet::from_iter(all.map(|figure| (&figure.commit, &figure.machine)));
+    for (commit, machine) in runs {
+        page += &format!("\nMeasured at commit {commit} on {machine}.\n");
+    }
     for (name, figures) in benchmarks {
-        section(&mut page, name, figures);
+        page += &section(name, figures);
     }
     page
 }
@@ -20,20 +25,15 @@ Each table compares this project (**ours**) with a **reference**: another progra
 the same job. Some cases add a second reference or a **baseline**, a minimal program that moves the
 same data with as little work as possible.
 
-Each round runs the programs one after another, in rotating order. Absolute results are medians over
-the rounds. Each ratio is the median of the per-round ratios, so it can differ from the quotient of
-the absolute results. The lowest and highest per-round ratios follow in parentheses. A latency comes
-with the share of messages that arrived in the worst round.
+The programs take turns, and results are medians over the rounds. **Ratio** is ours divided by the
+reference in each round, with its range in parentheses. Higher is better for rates, lower for time
+and memory. A latency comes with the share of messages that arrived in the worst round.
 
-Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
-met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
+A row names its target if it misses it by more than 3 %. The [benchmark notes](benchmarks-notes.md)
+explain those rows.
 
-All results are from one commit. The gateway is the default build, from `cargo build --release`. The
-libraries are built with `cargo bench`. Mosquitto is version 2.0.20.
-
-`compat-tests/bench all` measures everything, and writes this page and the README's table. To run one
-benchmark, pass its heading, as in `compat-tests/bench mqtt`. Add `--case NAME` to run one row. The
-[benchmark notes](benchmarks-notes.md) explain the missed targets.
+`compat-tests/bench all` writes this page, and `compat-tests/bench mqtt --case NAME` runs one row.
+The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
 ";
 
 const RUNTIME: &str = "
@@ -125,80 +125,132 @@ fn introduction(benchmark: &str) -> &'static str {
     }
 }
 
-fn section(page: &mut String, name: &str, figures: &[Figure]) {
-    let Some(first) = figures.first() else { return };
-    let loads = figures.iter().map(|figure| figure.load);
-    let lowest = loads.clone().fold(f64::INFINITY, f64::min);
-    let highest = loads.fold(0.0, f64::max);
-    // Writing to a string cannot fail.
-    let _: std::fmt::Result = write!(
-        page,
-        "\n## {name}\n{}\n- machine: {}\n- load average: {lowest:.1} to {highest:.1}\n\
-         - commit: {}\n- rounds: {}\n\n",
-        introduction(name),
-        first.machine,
-        first.commit,
-        first.samples.ours.len(),
-    );
-    let named = figures.iter().find(|figure| figure.third.is_some());
-    let role = third_role(named.unwrap_or(first));
-    let third = role.label();
-    let column = match role {
-        Role::Baseline => "Baseline",
-        Role::Reference => "Second reference",
-    };
-    let _: std::fmt::Result = writeln!(
-        page,
-        "| Case | Target | Ours / reference | Ours / {third} | Ours | Reference | {column} \
-         | Result |"
-    );
-    page.push_str("| --- | --- | --- | --- | --- | --- | --- | --- |\n");
-    for figure in figures {
-        row(page, figure);
+/// A column of a table, with one cell for each case.
+struct Column {
+    heading: String,
+    cells: Vec<String>,
+}
+
+impl Column {
+    fn new(heading: &str, figures: &[Figure], cell: impl Fn(&Figure) -> String) -> Self {
+        Self {
+            heading: heading.to_owned(),
+            cells: figures.iter().map(cell).collect(),
+        }
     }
-    let _: std::fmt::Result = write!(
-        page,
-        "\n![Ratio to the reference](benchmarks/{name}-reference.svg)\n"
-    );
-    if figures.iter().any(|figure| figure.of_third().is_some()) {
-        let _: std::fmt::Result = write!(
-            page,
-            "\n![Ratio to the {third}](benchmarks/{name}-third.svg)\n"
-        );
+
+    /// Creates the column of another program. If all cases compare with the same program, the
+    /// heading names it instead of each cell.
+    fn of_contender(
+        heading: &str,
+        figures: &[Figure],
+        result: fn(&Figure) -> Option<ContenderResult<'_>>,
+    ) -> Self {
+        let results = figures.iter().filter_map(result);
+        let names = BTreeSet::from_iter(results.map(|result| result.name));
+        let is_shared = names.len() == 1;
+        let heading = match names.first() {
+            Some(name) if is_shared => format!("{heading} ({name})"),
+            Some(_) | None => heading.to_owned(),
+        };
+        Self::new(&heading, figures, |figure| match result(figure) {
+            Some(ContenderResult { amount, note, .. }) if is_shared => format!("{amount}{note}"),
+            Some(ContenderResult { name, amount, note }) => format!("{amount} ({name}){note}"),
+            None => String::new(),
+        })
     }
 }
 
-fn row(page: &mut String, figure: &Figure) {
-    let samples = &figure.samples;
-    let format_median = |values: &[f64]| median(values.to_vec()).map_or_else(dash, format_amount);
-    let [our_note, reference_note, third_note] = samples.arrival_notes();
-    let third = match &figure.third {
-        Some(third) if !samples.third.is_empty() => {
-            format!(
-                "{} ({}){third_note}",
-                format_median(&samples.third),
-                third.name
-            )
-        }
-        Some(_) | None => dash(),
+/// The result of another program in one case.
+struct ContenderResult<'a> {
+    name: &'a str,
+    amount: String,
+    note: String,
+}
+
+fn section(name: &str, figures: &[Figure]) -> String {
+    let Some(first) = figures.first() else {
+        return String::new();
     };
-    let verdict = match figure.verdict() {
-        Verdict::Met => "met",
-        Verdict::Missed => "**missed**",
-        Verdict::NoTarget => "",
+    let loads = figures.iter().map(|figure| figure.load);
+    let lowest = loads.clone().fold(f64::INFINITY, f64::min);
+    let highest = loads.fold(0.0, f64::max);
+    let mut columns = vec![
+        Column::new("Case", figures, |figure| figure.name.clone()),
+        Column::new("Ours", figures, our_cell),
+        Column::of_contender("Reference", figures, reference_result),
+        Column::new("Ratio", figures, ratio_cell),
+    ];
+    let mut charts = format!("\n![Ratio to the reference](benchmarks/{name}-reference.svg)\n");
+    if let Some(figure) = figures.iter().find(|figure| figure.of_third().is_some()) {
+        let role = third_role(figure);
+        let heading = match role {
+            Role::Baseline => "Baseline",
+            Role::Reference => "Second reference",
+        };
+        columns.push(Column::of_contender(heading, figures, third_result));
+        let third = role.label();
+        charts += &format!("\n![Ratio to the {third}](benchmarks/{name}-third.svg)\n");
+    }
+    format!(
+        "\n## {name}\n{}\nRounds: {}. Load average: {lowest:.1} to {highest:.1}.\n\n{}{charts}",
+        introduction(name),
+        first.samples.ours.len(),
+        table(&columns, figures.len()),
+    )
+}
+
+fn table(columns: &[Column], rows: usize) -> String {
+    let mut table = row(columns.iter().map(|column| column.heading.as_str()));
+    table += &row(columns.iter().map(|_| "---"));
+    for index in 0..rows {
+        table += &row(columns.iter().map(|column| column.cells[index].as_str()));
+    }
+    table
+}
+
+fn row<'a>(cells: impl Iterator<Item = &'a str>) -> String {
+    format!("| {} |\n", Vec::from_iter(cells).join(" | "))
+}
+
+fn format_median(samples: &[f64]) -> Option<String> {
+    median(samples.to_vec()).map(format_amount)
+}
+
+fn our_cell(figure: &Figure) -> String {
+    let [note, _, _] = figure.samples.arrival_notes();
+    let amount = format_median(&figure.samples.ours).unwrap_or_else(dash);
+    format!("{amount} {}{note}", figure.unit)
+}
+
+fn reference_result(figure: &Figure) -> Option<ContenderResult<'_>> {
+    let [_, note, _] = figure.samples.arrival_notes();
+    Some(ContenderResult {
+        name: &figure.reference,
+        amount: format_median(&figure.samples.reference)?,
+        note,
+    })
+}
+
+fn third_result(figure: &Figure) -> Option<ContenderResult<'_>> {
+    let [_, _, note] = figure.samples.arrival_notes();
+    Some(ContenderResult {
+        name: &figure.third.as_ref()?.name,
+        amount: format_median(&figure.samples.third)?,
+        note,
+    })
+}
+
+fn ratio_cell(figure: &Figure) -> String {
+    let ratio = match figure.ratio() {
+        Some(ratio) if figure.samples.ours.len() == 1 => format!("{:.2}", ratio.median),
+        Some(ratio) => ratio.to_string(),
+        None => dash(),
     };
-    let _: std::fmt::Result = writeln!(
-        page,
-        "| {} | {} | {} | {} | {} {}{our_note} | {} ({}){reference_note} | {third} | {verdict} |",
-        figure.name,
-        format_target(figure),
-        figure.ratio().map_or_else(dash, |ratio| ratio.to_string()),
-        figure.of_third().map_or_else(dash, percent),
-        format_median(&samples.ours),
-        figure.unit,
-        format_median(&samples.reference),
-        figure.reference,
-    );
+    match figure.verdict() {
+        Verdict::Missed => format!("{ratio}, **missed** {}", format_target(figure)),
+        Verdict::Met | Verdict::NoTarget => ratio,
+    }
 }
 
 fn format_target(figure: &Figure) -> String {
@@ -215,20 +267,7 @@ fn format_target(figure: &Figure) -> String {
         at_most.map(|limit| format!("≤ {limit} {}", figure.unit)),
     ];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
-    if parts.is_empty() {
-        dash()
-    } else {
-        parts.join(", ")
-    }
-}
-
-fn percent(ratio: Ratio) -> String {
-    format!(
-        "{:.0} % ({:.0} to {:.0})",
-        100.0 * ratio.median,
-        100.0 * ratio.lowest,
-        100.0 * ratio.highest
-    )
+    parts.join(" and ")
 }
 
 fn dash() -> String {

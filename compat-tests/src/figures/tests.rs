@@ -114,10 +114,30 @@ fn page_shows_missed_targets_and_the_machine() {
     };
     let missed = figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]));
     let page = page(&[("runtime", vec![missed])]);
-    assert!(page.contains("| push 64 B |"), "{page}");
-    assert!(page.contains("missed"), "{page}");
-    for word in ["2 x a processor", "0123abc", "80 % (80 to 80)"] {
+    for word in [
+        "2 x a processor",
+        "0123abc",
+        "| Case | Ours | Reference (published) | Ratio | Baseline (raw QUIC) |",
+        "| push 64 B | 80.0 messages/s | 40.0 | 2.00, **missed** ",
+        " ≥ 1 x reference and ≥ 90 % of baseline | 100 |",
+    ] {
         assert!(page.contains(word), "no {word} in {page}");
+    }
+}
+
+#[test]
+fn page_names_different_references_in_their_rows_and_has_no_empty_column() {
+    let rounds = samples(&[2.0, 4.0], &[1.0, 1.0], &[]);
+    let first = figure(Better::Higher, BenchTarget::default(), rounds);
+    let mut second = first.clone();
+    second.reference = "other".to_owned();
+    let page = page(&[("runtime", vec![first, second])]);
+    for part in [
+        "| Case | Ours | Reference | Ratio |\n",
+        "| 1.00 (published) | 3.00 (2.00 to 4.00) |\n",
+        "| 1.00 (other) |",
+    ] {
+        assert!(page.contains(part), "no {part} in {page}");
     }
 }
 
@@ -252,7 +272,7 @@ fn latency_row_shows_even_a_small_loss() {
         vec![figure(Better::Lower, BenchTarget::default(), rounds)],
     )]);
     assert!(
-        page.contains(", 99.99 % arrived | 2.00 (published), 100 % arrived |"),
+        page.contains(", 99.99 % arrived | 2.00, 100 % arrived |"),
         "{page}"
     );
 }
