@@ -252,6 +252,48 @@ mod tests {
         assert!(flood[0].evicted.is_cancelled() && !bystander.evicted.is_cancelled());
     }
 
+    /// Returns how many handshakes of `duration` finish in 64 places, if a client arrives every
+    /// millisecond for ten times that duration.
+    fn finished_in_storm(addresses: u32, duration: Duration) -> usize {
+        let limiter = Arc::<ConnectionLimiter>::default();
+        let start = Instant::now();
+        let mut running = BTreeMap::<Instant, HandshakePermit>::new();
+        let mut finished = 0;
+        for number in 0..u32::try_from(10 * duration.as_millis()).unwrap() {
+            let now = start + Duration::from_millis(number.into());
+            if running
+                .remove(&now)
+                .is_some_and(|permit| !permit.evicted.is_cancelled())
+            {
+                finished += 1;
+            }
+            let from = Source::of((number % addresses).to_be_bytes().into());
+            if let Some(permit) = limiter.admit_handshake(64, from, now) {
+                running.insert(now + duration, permit);
+            }
+        }
+        finished
+    }
+
+    #[test]
+    fn handshakes_of_a_storm_do_not_evict_each_other() {
+        assert_eq!(finished_in_storm(1, Duration::from_millis(400)), 9 * 64);
+        assert_eq!(finished_in_storm(8000, Duration::from_millis(900)), 9 * 64);
+    }
+
+    #[test]
+    fn address_with_many_stalled_handshakes_loses_them_sooner() {
+        let limiter = Arc::<ConnectionLimiter>::default();
+        let start = Instant::now();
+        let max = HANDSHAKES_PER_SOURCE + 1;
+        let admit =
+            |after: Duration| limiter.admit_handshake(max, source("192.0.2.1"), start + after);
+        let stalled = Vec::from_iter((0..max).map(|_| admit(Duration::ZERO).unwrap()));
+        assert!(admit(MIN_EVICTION_AGE / 4).is_none());
+        assert!(admit(MIN_EVICTION_AGE / 2).is_some());
+        assert!(stalled[0].evicted.is_cancelled() && !stalled[1].evicted.is_cancelled());
+    }
+
     #[test]
     fn slow_admission_is_counted_per_address_and_second() {
         let limiter = ConnectionLimiter::default();
