@@ -60,6 +60,8 @@ struct Failures {
     passwords: SmallVec<[u32; 8]>,
     /// The passwords that were tried and not found to be right, with or without an answer.
     unproven: SmallVec<[u32; 4]>,
+    /// The number of older ones that `unproven` had no room for.
+    forgotten: usize,
     next_turn: Instant,
     /// The number of tokens that got no turn.
     refused: u32,
@@ -95,9 +97,14 @@ impl Failures {
             is_locked: false,
             passwords: SmallVec::new(),
             unproven: SmallVec::new(),
+            forgotten: 0,
             next_turn: now,
             refused: 0,
         }
+    }
+
+    fn unproven_count(&self) -> usize {
+        self.unproven.len() + self.forgotten
     }
 
     /// Counts a password unless it is known, and starts the lockout at the limit.
@@ -198,16 +205,18 @@ impl LoginThrottle {
         now: Instant,
     ) -> Result<(), LoginError> {
         let LoginDigest { key, secret } = self.digest(login);
-        let unproven = &mut self.entry(key, now).unproven;
-        if unproven.contains(&(secret as u32)) {
+        let failures = self.entry(key, now);
+        if failures.unproven.contains(&(secret as u32)) {
             return Ok(());
         }
-        if unproven.len() >= limits.login_failures_per_user.get() {
+        if failures.unproven_count() >= limits.login_failures_per_user.get() {
             return Err(LoginError::Throttled);
         }
-        if unproven.len() < MAX_REMEMBERED {
-            unproven.push(secret as u32);
+        if failures.unproven.len() >= MAX_REMEMBERED {
+            failures.unproven.remove(0);
+            failures.forgotten += 1;
         }
+        failures.unproven.push(secret as u32);
         Ok(())
     }
 
@@ -220,7 +229,7 @@ impl LoginThrottle {
         failures
             .unproven
             .retain(|password| *password != secret as u32);
-        if failures.count == 0 && failures.unproven.is_empty() {
+        if failures.count == 0 && failures.unproven_count() == 0 {
             self.entries.remove(&key);
         }
     }
@@ -253,7 +262,7 @@ impl LoginThrottle {
     /// flood of invented names does not end a lockout.
     fn make_room(&mut self, now: Instant) {
         let rank = |key: u64, failures: &Failures| {
-            let count = failures.unproven.len().max(failures.count as usize);
+            let count = failures.unproven_count().max(failures.count as usize);
             (now < failures.until, count, key)
         };
         let entries = self.entries.iter();
@@ -267,6 +276,34 @@ impl LoginThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Count;
+
+    #[test]
+    fn high_limit_holds_for_guesses_without_an_answer() {
+        let mut throttle = LoginThrottle::default();
+        let limits = Limits {
+            login_failures_per_user: Count::new(300),
+            ..Limits::default()
+        };
+        let now = Instant::now();
+        let right = Login {
+            user: "ann",
+            password: b"right",
+            ..Login::default()
+        };
+        for number in 0..300_u32 {
+            throttle.record_unproven(&right, &limits, now).unwrap();
+            throttle.record_proven(&right);
+            let password = number.to_be_bytes();
+            let guess = Login {
+                password: &password,
+                ..right
+            };
+            throttle.record_unproven(&guess, &limits, now).unwrap();
+        }
+        let result = throttle.record_unproven(&right, &limits, now);
+        assert_eq!(result, Err(LoginError::Throttled));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn flood_of_names_stays_bounded_and_keeps_a_lockout() {
