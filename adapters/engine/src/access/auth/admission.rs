@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use self::rate::Address;
 use self::state::{INITIAL_PROTECTION, MAX_UNPERMITTED, MIN_WAITING, State};
 use super::limit::LimitReached;
 use super::login::{LoginError, address_group};
@@ -44,7 +45,7 @@ const WORK_PROTECTION: Duration = Duration::from_secs(10);
 /// How long a handshake keeps its place during the check of its login, which ends sooner.
 const CHECK_PROTECTION: Duration = Duration::from_mins(2);
 
-/// How often the queue looks for handshakes whose protection has ended.
+/// How often waiting handshakes and checks look for a turn that has become due.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number of unanswered logins, and the wait, from which the end of a client's input means that
@@ -225,6 +226,9 @@ impl Permit {
 
     /// Keeps the handshake's place while `login` checks the client's credentials.
     ///
+    /// The check waits while its address has started too many that have not succeeded. Counting
+    /// refusals is not enough: an attacker can take the lack of a quick answer for one, and leave.
+    ///
     /// # Errors
     /// Fails like `login`, or if `closed` completes while many logins are waiting.
     ///
@@ -236,6 +240,14 @@ impl Permit {
         closed: impl Future,
     ) -> Result<T, LoginError> {
         let state = &self.admission.state;
+        let login = pin!(login);
+        let login = async {
+            while !self.try_start_check() {
+                // Boxed, because few logins wait here.
+                Box::pin(sleep(QUEUE_INTERVAL)).await;
+            }
+            login.await
+        };
         let mut has_waited = false;
         let abandoned = async {
             has_waited = true;
@@ -252,6 +264,9 @@ impl Permit {
             result = login => result,
             () = abandoned => Err(LoginError::Unavailable("the client left while its login waited")),
         };
+        if result.is_ok() {
+            self.refund_check();
+        }
         if has_waited {
             let mut state = state.lock();
             if !matches!(result, Err(LoginError::Unavailable(_))) {
@@ -265,6 +280,20 @@ impl Permit {
             state.protect(self.number, protection);
         }
         result
+    }
+
+    fn try_start_check(&self) -> bool {
+        let mut state = self.admission.state.lock();
+        state
+            .limited_address(self.number)
+            .is_none_or(Address::count_check)
+    }
+
+    fn refund_check(&self) {
+        let mut state = self.admission.state.lock();
+        if let Some(address) = state.limited_address(self.number) {
+            address.refund_check();
+        }
     }
 
     /// Returns a future that completes when the connection is evicted. The caller must then close

@@ -20,6 +20,8 @@ pub(super) struct Address {
     rate: Schedule,
     /// The rate at which connections end before their login, or log in without a permission.
     failures: Schedule,
+    /// The rate at which checks of logins start, without those that have succeeded.
+    checks: Schedule,
 }
 
 /// The time by which all events so far would have happened at the configured rate.
@@ -48,6 +50,18 @@ impl Address {
 
     pub(super) fn count_failure(&mut self) {
         self.failures.record(FAILURES_PER_SECOND, Instant::now());
+    }
+
+    /// Counts the check of a login. Returns false if it comes too early.
+    pub(super) fn count_check(&mut self) -> bool {
+        self.checks
+            .try_record(FAILURES_PER_SECOND, BURST, Instant::now())
+    }
+
+    /// Undoes [`count_check`](Self::count_check) for a successful login.
+    pub(super) fn refund_check(&mut self) {
+        let interval = time_for(1, FAILURES_PER_SECOND);
+        self.checks.0 = self.checks.0.and_then(|due| due.checked_sub(interval));
     }
 
     pub(super) fn fails_too_often(&self, limits: &Limits) -> bool {

@@ -279,6 +279,17 @@ impl State {
         }
     }
 
+    /// Returns the address of a handshake, if the default rate of failures applies to it.
+    pub(super) fn limited_address(&mut self, number: u64) -> Option<&mut Address> {
+        let connection = self.connections.get(&number)?;
+        if self.limits.new_connections_per_second_per_ip.is_some()
+            || !matches!(connection.stage, Stage::Handshaking { .. })
+        {
+            return None;
+        }
+        self.addresses.get_mut(&connection.address)
+    }
+
     pub(super) fn log_in(&mut self, number: u64, has_permission: bool) {
         let Some(connection) = self.connections.get(&number) else {
             return;

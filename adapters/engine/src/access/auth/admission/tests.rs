@@ -1,6 +1,7 @@
 //! Tests of a listener's connection limits.
 
 use std::future::ready;
+use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -283,4 +284,37 @@ async fn closed_input_ends_a_check_only_at_a_busy_listener() {
     log_in(1).await.unwrap();
     let checked = join_all((0..100).map(log_in)).await.into_iter().flatten();
     assert_eq!(checked.count(), BUSY_CHECKS - 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_checks_have_the_rate_of_failures_and_lock_no_client_out() {
+    let admission = listener(&Limits::default());
+    let checked = AtomicUsize::new(0);
+    let guess = async || {
+        let permit = start(&admission, 1).await;
+        let login = async {
+            checked.fetch_add(1, Ordering::Relaxed);
+            slow_login().await
+        };
+        let check = permit.check(login, pending::<()>());
+        timeout(Duration::from_secs(1), check).await.unwrap_err();
+    };
+    for _ in 0..3 {
+        join_all((0..600).map(|_| guess())).await;
+    }
+    // Three seconds and the burst.
+    let checked = checked.load(Ordering::Relaxed);
+    assert!((950..1050).contains(&checked), "{checked}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn successful_check_gives_its_turn_back() {
+    let admission = listener(&Limits::default());
+    let began = Instant::now();
+    for _ in 0..2000 {
+        let permit = start(&admission, 1).await;
+        permit.check(ready(Ok(())), pending::<()>()).await.unwrap();
+        permit.logged_in(true);
+    }
+    assert_eq!(began.elapsed(), Duration::ZERO);
 }
