@@ -27,7 +27,7 @@ const NAMESPACES: &[&str] = &["amqp", "http", "kafka", "mqtt", "nats", "zmq"];
 
 /// The length in bytes from which a section links to the entries of an earlier section, instead of
 /// repeating them.
-const MIN_LINKED_BYTES: usize = 170;
+const MIN_LINKED_BYTES: usize = 150;
 
 /// A protocol's section that later sections can link to.
 struct WrittenSection {
