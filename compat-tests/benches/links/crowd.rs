@@ -82,8 +82,10 @@ impl Tracker {
             latency.map_or(0, Duration::as_millis)
         });
         let lost = self.in_flight.len();
+        // Rounded down, so that a loss never shows as 100 %.
+        let percent = (count * 10_000 / (count + lost).max(1)) as f64 / 100.0;
         println!(
-            "    {name}: {count} arrived, {lost} lost; p50 {p50} ms, p99 {p99} ms, max {max} ms"
+            "    {name}: {percent} % arrived, {lost} lost; p50 {p50} ms, p99 {p99} ms, max {max} ms"
         );
     }
 }
