@@ -373,31 +373,6 @@ async fn site_uses_tcp_where_another_server_has_the_udp_port() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn command_times_out_in_the_queue_and_at_the_site() {
-    let (hub, address) = start_hub().await;
-    hub.reload_with("name = 'down'", "name = 'down'\ntimeout = '3s'")
-        .await;
-    let site = start_site(&hub, address, "").await;
-    enroll(&hub, &site).await;
-    send(&hub, "commands/absent", "open").await;
-    // The site has no subscriber. On a busy machine, a command may time out before it gets there.
-    let is_dead_lettered = async || {
-        send(&hub, "commands/s7", "open").await;
-        let letters = site.command("routes dead list down").output().unwrap();
-        String::from_utf8_lossy(&letters.stdout)
-            .contains("expired")
-            .then_some(())
-    };
-    weida_testkit::eventually_some(is_dead_lettered, TIMEOUT)
-        .await
-        .unwrap();
-    let expired = r#"queue_expired_total{queue="/down/absent"} 1"#;
-    hub.wait_for_page("/metrics", expired, TIMEOUT).await;
-    let alarm = r#"code="queue_timeout",severity="warning",subject="/down/absent""#;
-    hub.wait_for_page("/metrics", alarm, TIMEOUT).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn messages_for_all_reach_a_new_site_and_a_replaced_one() {
     const TO_ALL: &str = "[[route]]\nname = 'all'\nfrom = { listener = 'mqtt', topic = 'all/#' }
         to = { weida = '/all', pattern = 'subscriptions' }\noverflow = 'block'

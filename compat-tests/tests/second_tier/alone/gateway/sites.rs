@@ -1,4 +1,4 @@
-//! Sites that are gone, cloned or without UDP, which only the link's timers reveal.
+//! Sites that are gone, cloned or without UDP, and commands that time out. These need real timers.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
 use weida_testkit::{TIMEOUT, TcpRelay, UdpRelay};
 
 use crate::common::sites::{
-    enroll, expect_both_directions, expect_status, start_hub, start_site, subscriber,
+    enroll, expect_both_directions, expect_status, send, start_hub, start_site, subscriber,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,4 +188,29 @@ async fn site_uses_tcp_where_a_firewall_drops_udp_after_the_handshake() {
     let picture = [encode_string("picture"), vec![0, 1], vec![7; 200_000]];
     camera.send(&packet(0x32, &picture.concat())).await;
     expect_status(&site, r#""transport":"tcp""#).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_times_out_in_the_queue_and_at_the_site() {
+    let (hub, address) = start_hub().await;
+    hub.reload_with("name = 'down'", "name = 'down'\ntimeout = '3s'")
+        .await;
+    let site = start_site(&hub, address, "").await;
+    enroll(&hub, &site).await;
+    send(&hub, "commands/absent", "open").await;
+    // The site has no subscriber. On a busy machine, a command may time out before it gets there.
+    let is_dead_lettered = async || {
+        send(&hub, "commands/s7", "open").await;
+        let letters = site.command("routes dead list down").output().unwrap();
+        String::from_utf8_lossy(&letters.stdout)
+            .contains("expired")
+            .then_some(())
+    };
+    weida_testkit::eventually_some(is_dead_lettered, TIMEOUT)
+        .await
+        .unwrap();
+    let expired = r#"queue_expired_total{queue="/down/absent"} 1"#;
+    hub.wait_for_page("/metrics", expired, TIMEOUT).await;
+    let alarm = r#"code="queue_timeout",severity="warning",subject="/down/absent""#;
+    hub.wait_for_page("/metrics", alarm, TIMEOUT).await;
 }
