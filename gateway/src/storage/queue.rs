@@ -76,6 +76,7 @@ impl QueueStorage for QueueStore {
                     seq,
                     size: row.size(),
                     expires_at: row.deadline().map(|at| self.spool.clock().instant(at)),
+                    has_timeout: row.has_timeout(),
                     topic: row.topic.into(),
                     received_at: now.checked_sub(age).unwrap_or(now),
                     headers: headers

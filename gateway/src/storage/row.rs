@@ -212,6 +212,10 @@ impl<'a> MessageRow<'a> {
         self.lifetime.limits().into_iter().flatten().min()
     }
 
+    pub(crate) const fn has_timeout(&self) -> bool {
+        matches!(self.lifetime, Lifetime::Timeout(..))
+    }
+
     /// See [`Envelope::spooled_bytes`].
     pub(crate) fn spooled_bytes(&self) -> usize {
         let original = self.original.parts();

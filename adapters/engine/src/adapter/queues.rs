@@ -158,6 +158,8 @@ pub struct SpooledMessage {
     pub received_at: Instant,
     /// When the message expires.
     pub expires_at: Option<Instant>,
+    /// Whether a route's `timeout` applies to the message.
+    pub has_timeout: bool,
     /// The headers.
     pub headers: Vec<(String, String)>,
 }

@@ -75,14 +75,6 @@ impl QueueLease {
         }
     }
 
-    /// Returns whether a route that fills the queue has an explicit `timeout`.
-    fn has_timeout(&self) -> bool {
-        let routes = self.store.routes.lock();
-        routes
-            .iter()
-            .any(|route| route.spec().carried_timeout.is_some())
-    }
-
     fn record_refusal(&self, route: &WeidaRoute, sink: &Completer, key: u64) {
         let mut refused = self.refused.lock();
         let entry = refused.entry(route.id().clone());
@@ -468,6 +460,7 @@ impl ActiveQueues {
             path: Arc::clone(&config.path),
             storage,
             routes: Mutex::default(),
+            has_timeouts: false.into(),
         });
         let shared_store = Arc::<GatewayStore>::clone(&store);
         let queue = Queue::with_codec(&config.path, config.kind, config.limits(), shared_store);
@@ -514,7 +507,9 @@ impl ActiveQueues {
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
         });
         // In other queues, only a sender's own expiry removes messages, which is not a loss.
-        let with_timeout = leases.clone().filter(|lease| lease.has_timeout());
+        let with_timeout = leases
+            .clone()
+            .filter(|lease| lease.store.has_timeouts.load(Relaxed));
         let timeouts = with_timeout.map(|lease| Incident {
             code: "queue_timeout",
             subject: Arc::clone(&lease.store.path),

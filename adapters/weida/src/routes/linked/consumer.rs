@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -129,12 +130,15 @@ async fn advance(
         return Ok(());
     };
     for (result, expires_at) in messages {
-        // The site only estimates how long a message was on its way. This clock decides.
-        if verdict == Err(EXPIRED) && expires_at > Some(Instant::now()) {
-            sender.send_clock();
-        } else {
-            let _: Result<(), _> = result.send(verdict.map(drop));
+        if verdict == Err(EXPIRED) {
+            // The site only estimates how long a message was on its way. This clock decides.
+            if expires_at > Some(Instant::now()) {
+                sender.send_clock();
+                continue;
+            }
+            served.lease.queue.counters().expired.fetch_add(1, Relaxed);
         }
+        let _: Result<(), _> = result.send(verdict.map(drop));
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Keeps a queue in the gateway's store, and hands its dead letters to a route.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,6 +38,8 @@ pub(super) struct GatewayStore {
     pub(super) storage: Box<dyn QueueStorage>,
     /// The routes that fill the queue. The first that stores dead letters keeps those of the queue.
     pub(super) routes: Mutex<Vec<Arc<WeidaRoute>>>,
+    /// Whether a message has had the `timeout` of a route, at this gateway or an earlier one.
+    pub(super) has_timeouts: AtomicBool,
 }
 
 impl GatewayStore {
@@ -87,6 +91,9 @@ impl QueueStore<Envelope> for GatewayStore {
     fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>> {
         Box::pin(async move {
             let page = self.storage.index(from).await?;
+            if page.iter().any(|message| message.has_timeout) {
+                self.has_timeouts.store(true, Relaxed);
+            }
             let entries = page.into_iter().map(|message| {
                 let header = |wanted: &str| {
                     let mut headers = message.headers.iter();
@@ -111,6 +118,12 @@ impl QueueStore<Envelope> for GatewayStore {
     }
 
     fn append(&self, messages: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+        if messages
+            .iter()
+            .any(|(_, message)| message.deliver_by.is_some())
+        {
+            self.has_timeouts.store(true, Relaxed);
+        }
         Box::pin(async { Ok(self.storage.spool().append(messages).await?) })
     }
 

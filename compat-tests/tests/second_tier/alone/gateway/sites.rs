@@ -8,7 +8,8 @@ use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
 use weida_testkit::{TIMEOUT, TcpRelay, UdpRelay};
 
 use crate::common::sites::{
-    enroll, expect_both_directions, expect_status, send, start_hub, start_site, subscriber,
+    enroll, expect_both_directions, expect_status, send, start_hub, start_hub_with, start_site,
+    subscriber,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,4 +214,22 @@ async fn command_times_out_in_the_queue_and_at_the_site() {
     hub.wait_for_page("/metrics", expired, TIMEOUT).await;
     let alarm = r#"code="queue_timeout",severity="warning",subject="/down/absent""#;
     hub.wait_for_page("/metrics", alarm, TIMEOUT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_of_the_cloud_raises_an_alarm_at_the_region() {
+    let (cloud, address) = start_hub().await;
+    cloud.edit("name = 'down'", "name = 'down'\ntimeout = '3s'");
+    let relay = format!(
+        "[[route]]\nname = 'relay'\nto = {{ weida = '/relayed', pattern = 'queue' }}
+         from = {{ weida = 'weida://{}@{address}/down/s7', pattern = 'queue' }}",
+        cloud.fingerprint
+    );
+    let (region, _) = start_hub_with(&relay).await;
+    enroll(&cloud, &region).await;
+    let consumers = r#"queue_consumers{queue="/down/s7"} 1"#;
+    cloud.wait_for_page("/metrics", consumers, TIMEOUT).await;
+    send(&cloud, "commands/s7", "open").await;
+    let alarm = r#"code="queue_timeout",severity="warning",subject="/relayed""#;
+    region.wait_for_page("/metrics", alarm, TIMEOUT).await;
 }
