@@ -12,8 +12,6 @@ use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers}
 use weida_engine::config::files::read_small;
 use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
 
-use crate::windows::KeyWindows;
-
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.
 const CAPABILITY: u64 = 0x7767_0002;
@@ -43,8 +41,6 @@ impl RuntimeContext {
         settings: &GatewaySettings,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
-        cx.shared::<KeyWindows>()
-            .set_memory_high(settings.memory_high);
         let identity = match cx.shared::<OnceLock<Identity>>().get() {
             Some(identity) => identity.clone(),
             None => load_identity(&settings.identity)?,
