@@ -198,6 +198,17 @@ impl Sites {
         key_of(connection).map(|key| self.first_key(key))
     }
 
+    /// Returns whether `key` is the old one of a site that is connected with its new one.
+    pub(crate) fn is_superseded(&self, key: Fingerprint) -> bool {
+        let new_key = self.peers.load().get(&key).and_then(|peer| peer.second_key);
+        if new_key.is_none_or(|new_key| new_key == key) {
+            return false;
+        }
+        let state = self.state.lock();
+        let mut connections = state.links.values().map(|link| &link.connection);
+        connections.any(|connection| key_of(connection) == new_key && !connection.is_closed())
+    }
+
     /// Replaces `{peer}` in a path with the name of `key`. No route is at a path that still has it.
     pub(crate) fn resolve(&self, path: &str, key: Option<Fingerprint>) -> String {
         let peers = self.peers.load();

@@ -90,20 +90,18 @@ impl Responders {
         stream.try_send(delivery).map_err(|_| busy())
     }
 
-    /// Serves a site until its stream ends, or `revoked` gives the code to close it with.
+    /// Serves a site until its stream ends, or `revoked` gives the code to close it with. A standby
+    /// gets requests only when the other streams at `path` have ended.
     pub(super) async fn serve(
         &self,
         mut stream: LinkStream,
         path: &str,
+        is_standby: bool,
         revoked: impl Future<Output = RefusalCode>,
     ) {
         let _serving = self.serving.token();
         let (queue, mut queued) = mpsc::channel(MAX_QUEUED);
-        self.streams
-            .lock()
-            .entry(path.to_owned())
-            .or_default()
-            .push(queue);
+        self.add(path, queue, is_standby);
         stream.accept();
         let mut deliveries = Deliveries::new(stream, &self.route, &self.config, &self.sink);
         let mut revoked = pin!(revoked.fuse());
@@ -151,6 +149,13 @@ impl Responders {
             self.sink.complete([(delivery.id, Outcome::Unavailable)]);
         }
         deliveries.finish(end, code).await;
+    }
+
+    fn add(&self, path: &str, queue: mpsc::Sender<Delivery>, is_standby: bool) {
+        let mut streams = self.streams.lock();
+        let streams = streams.entry(path.to_owned()).or_default();
+        let index = if is_standby { 0 } else { streams.len() };
+        streams.insert(index, queue);
     }
 
     /// Stops passing requests to a stream.

@@ -366,6 +366,10 @@ impl Grant<'_> {
             drop(service);
             return self.feed_route(stream, target, share).await;
         }
+        // Replaced hardware that reconnects must not take the site's commands and requests back.
+        let is_superseded = self
+            .key
+            .is_some_and(|key| self.server.sites.is_superseded(key));
         match (&service, self.purpose.clone()) {
             (Service::Queue(queue), Purpose::Push { .. } | Purpose::Request)
                 if queue.lease.queue.kind() == QueueKind::Shared =>
@@ -388,7 +392,7 @@ impl Grant<'_> {
                     subscription: (!name.is_empty()).then_some(name),
                     filter,
                     prefetch,
-                    is_standby,
+                    is_standby: is_standby || is_superseded,
                 };
                 consumer::serve(stream, queue, consumer, self.revoked(&service)).await;
             }
@@ -409,7 +413,7 @@ impl Grant<'_> {
                 }
                 let path = self.path.clone();
                 responders
-                    .serve(stream, &path, self.revoked(&service))
+                    .serve(stream, &path, is_superseded, self.revoked(&service))
                     .await;
             }
             _ => stream.close(codes::UNSUPPORTED).await,

@@ -233,3 +233,21 @@ async fn timeout_of_the_cloud_raises_an_alarm_at_the_region() {
     let alarm = r#"code="queue_timeout",severity="warning",subject="/relayed""#;
     region.wait_for_page("/metrics", alarm, TIMEOUT).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_key_gets_commands_only_while_the_new_one_is_not_connected() {
+    let (hub, address) = start_hub().await;
+    let mut old = start_site(&hub, address, "").await;
+    let mut new = start_site(&hub, address, "").await;
+    old.stop().await;
+    hub.stdout_of(&format!("sites add s7 {}", old.fingerprint));
+    hub.stdout_of(&format!("sites add s7 {}", new.fingerprint));
+    expect_both_directions(&hub, &new).await;
+
+    old.restart().await;
+    let consumers = r#"queue_consumers{queue="/down/s7"} 2"#;
+    hub.wait_for_page("/metrics", consumers, TIMEOUT).await;
+    expect_both_directions(&hub, &new).await;
+    new.stop().await;
+    expect_both_directions(&hub, &old).await;
+}
