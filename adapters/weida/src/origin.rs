@@ -134,7 +134,10 @@ pub(crate) fn decode(envelope: &mut Envelope, meta: &IncomingMeta) {
         origin.principal = meta.principal().map(|claim| claim.unverified().as_str());
     }
     origin.add_to(envelope);
-    if let Some(ProducerSequence { key, name, number }) = ProducerSequence::of(meta) {
+    if let Some(ProducerSequence {
+        key, name, number, ..
+    }) = ProducerSequence::of(meta)
+    {
         push(
             &mut envelope.headers,
             SEQUENCE_HEADER,
@@ -198,11 +201,9 @@ pub(crate) fn outgoing_headers(envelope: &Envelope) -> Cow<'_, Headers> {
 /// Parses the value of a [`SEQUENCE_HEADER`].
 pub(crate) fn parse_sequence(text: &str) -> Option<ProducerSequence> {
     let mut parts = text.splitn(3, ' ');
-    Some(ProducerSequence {
-        key: parts.next()?.parse().ok()?,
-        number: parts.next()?.parse().ok()?,
-        name: parts.next()?.to_owned(),
-    })
+    let key = parts.next()?.parse().ok()?;
+    let number = parts.next()?.parse().ok()?;
+    Some(ProducerSequence::new(key, parts.next()?, number))
 }
 
 /// Parses the value of a [`SUBSCRIPTION_HEADER`].

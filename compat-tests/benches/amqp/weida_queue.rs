@@ -62,10 +62,7 @@ pub(crate) async fn published_broker(length: RunLength) -> BenchResult<f64> {
 async fn measure_weida(url: &str, length: RunLength) -> BenchResult<f64> {
     // Separate runtimes give the producer and the consumer a connection each.
     let runtime = || Runtime::new(RuntimeConfig::default());
-    let options = ConsumerOptions {
-        prefetch: WINDOW.into(),
-        ..ConsumerOptions::default()
-    };
+    let options = ConsumerOptions::default().with_prefetch(WINDOW.into());
     let consumer = runtime()?.queue_consumer(Trust::by_address(), options);
     consumer.connect(url).await?;
     let receiver = Receiver::new(async move |arrived| {

@@ -66,10 +66,8 @@ impl Hub {
         path: &str,
         name: Option<&str>,
     ) -> Result<QueueConsumer, Error> {
-        let options = ConsumerOptions {
-            durable_name: name.map(str::to_owned),
-            ..ConsumerOptions::default()
-        };
+        let mut options = ConsumerOptions::default();
+        options.durable_name = name.map(str::to_owned);
         let consumer = self.runtime.queue_consumer(tls, options);
         consumer.connect(&format!("{}{path}", self.url)).await?;
         Ok(consumer)

@@ -63,12 +63,21 @@ pub trait Codec: 'static {
 
 /// A message in its wire format.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Outgoing {
     /// The header. The queue sets its length and its report.
     pub meta: TransferMeta,
 
     /// The payload.
     pub payload: Bytes,
+}
+
+impl Outgoing {
+    /// Creates a message from its header and payload.
+    #[must_use]
+    pub const fn new(meta: TransferMeta, payload: Bytes) -> Self {
+        Self { meta, payload }
+    }
 }
 
 /// The handling of a message that a consumer has refused.
@@ -84,6 +93,7 @@ pub enum RefusalAction {
 
 /// The number that a producer gave a message. See [`TransferMeta::with_producer_sequence`].
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
+#[non_exhaustive]
 pub struct ProducerSequence {
     /// The key that the producer has proved.
     pub key: Fingerprint,
@@ -94,6 +104,13 @@ pub struct ProducerSequence {
 }
 
 impl ProducerSequence {
+    /// Creates the number of a message from the producer with this `key` and `name`.
+    #[must_use]
+    pub fn new(key: Fingerprint, name: impl Into<String>, number: u64) -> Self {
+        let name = name.into();
+        Self { key, name, number }
+    }
+
     /// Reads the number of a transfer. Returns `None` if it has none, or its sender has no key.
     #[must_use]
     pub fn of(meta: &IncomingMeta) -> Option<Self> {

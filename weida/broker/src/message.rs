@@ -16,6 +16,7 @@ use crate::codec::{Codec, Outgoing, ProducerSequence};
 
 /// The message of [`RawCodec`]. A consumer gets it as its producer has sent it.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct Message {
     /// The topic, or an empty string. A message whose topic exceeds 256 bytes is dead-lettered.
     pub topic: String,

@@ -47,6 +47,7 @@ const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
 
 /// The limits and retry settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
+#[non_exhaustive]
 pub struct QueueLimits {
     /// The number of messages at which a queue, or one subscription, is full. Defaults to 100,000.
     #[default(100_000)]
@@ -73,6 +74,64 @@ pub struct QueueLimits {
     /// The size of the latest messages that are also kept in memory. Defaults to 8 MiB.
     #[default(8 << 20)]
     pub cache_bytes: u64,
+}
+
+impl QueueLimits {
+    /// Sets [`max_messages`](Self::max_messages).
+    #[must_use]
+    pub const fn with_max_messages(mut self, max_messages: u64) -> Self {
+        self.max_messages = max_messages;
+        self
+    }
+
+    /// Sets [`max_bytes`](Self::max_bytes).
+    #[must_use]
+    pub const fn with_max_bytes(mut self, max_bytes: u64) -> Self {
+        self.max_bytes = max_bytes;
+        self
+    }
+
+    /// Sets [`max_subscriptions`](Self::max_subscriptions).
+    #[must_use]
+    pub const fn with_max_subscriptions(mut self, max_subscriptions: usize) -> Self {
+        self.max_subscriptions = max_subscriptions;
+        self
+    }
+
+    /// Sets [`expiry`](Self::expiry).
+    #[must_use]
+    pub const fn with_expiry(mut self, expiry: Duration) -> Self {
+        self.expiry = expiry;
+        self
+    }
+
+    /// Sets [`max_attempts`](Self::max_attempts).
+    #[must_use]
+    pub const fn with_max_attempts(mut self, max_attempts: u32) -> Self {
+        self.max_attempts = max_attempts;
+        self
+    }
+
+    /// Sets [`backoff`](Self::backoff).
+    #[must_use]
+    pub const fn with_backoff(mut self, first: Duration, longest: Duration) -> Self {
+        self.backoff = (first, longest);
+        self
+    }
+
+    /// Sets [`drop_oldest`](Self::drop_oldest).
+    #[must_use]
+    pub const fn with_drop_oldest(mut self, drop_oldest: bool) -> Self {
+        self.drop_oldest = drop_oldest;
+        self
+    }
+
+    /// Sets [`cache_bytes`](Self::cache_bytes).
+    #[must_use]
+    pub const fn with_cache_bytes(mut self, cache_bytes: u64) -> Self {
+        self.cache_bytes = cache_bytes;
+        self
+    }
 }
 
 /// The reason why a queue did not accept a message.

@@ -108,6 +108,7 @@ pub trait QueueStore<M>: Send + Sync + 'static {
 
 /// The description of a stored message. A queue keeps one in memory for each message.
 #[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
 pub struct IndexEntry {
     /// The sequence number.
     pub seq: u64,
@@ -126,6 +127,20 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
+    /// Describes a message without an expiry, a subscription or a producer's number.
+    #[must_use]
+    pub const fn new(seq: u64, topic: String, size: u32, received_at: Instant) -> Self {
+        Self {
+            seq,
+            topic,
+            size,
+            received_at,
+            expires_at: None,
+            subscription: None,
+            producer_sequence: None,
+        }
+    }
+
     /// Describes a [`Message`] that is stored under `seq`.
     #[must_use]
     pub fn of(seq: u64, message: &Message) -> Self {
@@ -143,7 +158,8 @@ impl IndexEntry {
 
 /// The sequence numbers that a queue has stored for one producer.
 // The gateway's stored format depends on the names and the types of these fields.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
 pub struct ProducerRecord {
     /// The fingerprint of the producer's key.
     pub key: String,
@@ -155,7 +171,8 @@ pub struct ProducerRecord {
 
 /// A stored durable subscription.
 // The gateway's stored format depends on the order and the types of these fields.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
 pub struct SubscriptionRecord {
     /// The fingerprint of the owner's key.
     pub key: String,

@@ -119,11 +119,9 @@ async fn worker_that_exits_after_each_job_does_every_job_once() {
         for job in 0..6 {
             let url = url.to_owned();
             run_process(&tls, async move |client| {
-                let options = ConsumerOptions {
-                    // Only Linux has a default that survives a restart.
-                    instance: (!cfg!(target_os = "linux")).then(|| "worker".to_owned()),
-                    ..ConsumerOptions::default()
-                };
+                let mut options = ConsumerOptions::default();
+                // Only Linux has a default that survives a restart.
+                options.instance = (!cfg!(target_os = "linux")).then(|| "worker".to_owned());
                 let consumer = client.runtime.queue_consumer(client.tls.clone(), options);
                 consumer.connect(&url).await.unwrap();
                 let message = receive(&consumer, &job.to_string()).await;
@@ -143,10 +141,7 @@ async fn job_that_makes_its_worker_return_from_main_is_dead_lettered() {
     let tls = Client::new().tls;
     let store = Arc::default();
     with_queue(QueueKind::Shared, &store, async |queue, url| {
-        queue.set_limits(QueueLimits {
-            max_attempts: 2,
-            ..QueueLimits::default()
-        });
+        queue.set_limits(QueueLimits::default().with_max_attempts(2));
         queue.enqueue(Message::new("bad", "bad")).await.unwrap();
         for job in 0..GOOD_JOBS {
             let job = Message::new(job.to_string(), "good");
@@ -367,10 +362,7 @@ async fn unconfirmed_pushes_behind_an_unfinished_one_wait_for_room() {
     let listener = runtime.listener();
     let _binding = listener.bind_inproc("full-queue").unwrap();
     let url = "weida+inproc://full-queue/jobs";
-    let limits = QueueLimits {
-        max_messages: MAX_MESSAGES,
-        ..QueueLimits::default()
-    };
+    let limits = QueueLimits::default().with_max_messages(MAX_MESSAGES);
     let store: Arc<dyn QueueStore<Message>> = Arc::new(MemoryStore::default());
     let queue: Arc<Queue> = Queue::new("/jobs", QueueKind::Shared, limits, store);
     let test = async {
@@ -416,18 +408,15 @@ async fn failing_job_is_dead_lettered_only_while_others_succeed() {
     let client = Client::new();
     let store = Arc::default();
     with_queue(QueueKind::Shared, &store, async |queue, url| {
-        queue.set_limits(QueueLimits {
-            max_attempts: 2,
-            backoff: (Duration::from_millis(1), Duration::from_millis(5)),
-            ..QueueLimits::default()
-        });
+        queue.set_limits(
+            QueueLimits::default()
+                .with_max_attempts(2)
+                .with_backoff(Duration::from_millis(1), Duration::from_millis(5)),
+        );
         for job in ["bad", "one", "two"] {
             queue.enqueue(Message::new(job, job)).await.unwrap();
         }
-        let options = ConsumerOptions {
-            prefetch: 1,
-            ..ConsumerOptions::default()
-        };
+        let options = ConsumerOptions::default().with_prefetch(1);
         let consumer = client.runtime.queue_consumer(client.tls.clone(), options);
         consumer.connect(url).await.unwrap();
         for _ in 0..20 {

@@ -147,6 +147,7 @@ impl Default for RuntimeConfig {
 /// The settings in which a [`RawConnection`](crate::RawConnection) differs from the [`Limits`] of
 /// its runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DialOptions {
     /// Replaces [`Limits::keep_alive`].
     pub keep_alive: Duration,
@@ -154,4 +155,16 @@ pub struct DialOptions {
     pub idle_timeout: Duration,
     /// How often the first packet is sent.
     pub handshake: Handshake,
+}
+
+impl DialOptions {
+    /// Creates the settings of one connection.
+    #[must_use]
+    pub const fn new(keep_alive: Duration, idle_timeout: Duration, handshake: Handshake) -> Self {
+        Self {
+            keep_alive,
+            idle_timeout,
+            handshake,
+        }
+    }
 }

@@ -68,11 +68,23 @@ pub struct IncomingMessage {
 
 /// A request or a reply to send. Bytes and strings convert to one without metadata.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct OutgoingMessage {
     /// The topic, headers and other metadata.
     pub meta: TransferMeta,
     /// The payload.
     pub payload: Bytes,
+}
+
+impl OutgoingMessage {
+    /// Creates a message with metadata.
+    #[must_use]
+    pub fn new(meta: TransferMeta, payload: impl Into<Bytes>) -> Self {
+        Self {
+            meta,
+            payload: payload.into(),
+        }
+    }
 }
 
 impl<T: Into<Bytes>> From<T> for OutgoingMessage {

@@ -529,11 +529,7 @@ impl Dialer {
 
     fn options(&self, handshake: Handshake) -> DialOptions {
         let keep_alive = self.settings.keep_alive.get();
-        DialOptions {
-            keep_alive,
-            idle_timeout: link_timeout(keep_alive),
-            handshake,
-        }
+        DialOptions::new(keep_alive, link_timeout(keep_alive), handshake)
     }
 
     fn report_loss(&self, cause: &str) {

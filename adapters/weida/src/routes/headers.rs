@@ -117,10 +117,8 @@ impl Codec for EnvelopeCodec {
     fn encode(envelope: &Envelope) -> Option<Outgoing> {
         let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
         let origin = encode_origin(&envelope.via, listener(&envelope.session));
-        Some(Outgoing {
-            meta: encode(envelope, topic.map(str::to_owned), origin)?,
-            payload: envelope.payload.clone(),
-        })
+        let meta = encode(envelope, topic.map(str::to_owned), origin)?;
+        Some(Outgoing::new(meta, envelope.payload.clone()))
     }
 
     fn expires_at(envelope: &Envelope) -> Option<Instant> {

@@ -251,17 +251,18 @@ impl QueueConfig {
         let max_subscriptions = sinks().find_map(|sink| sink.max_subscriptions);
         let expiry = sinks().find_map(|sink| sink.subscription_expiry);
         let default = QueueLimits::default();
-        QueueLimits {
-            max_messages: max_messages.map_or(default.max_messages, |count| count.get() as u64),
-            max_bytes: max_bytes.map_or(default.max_bytes, |size| size.as_u64()),
-            max_subscriptions: max_subscriptions.map_or(default.max_subscriptions, |max| max.get()),
-            expiry: expiry.map_or(default.expiry, |time| time.get()),
-            max_attempts: settings.max_attempts,
-            backoff: settings.backoff,
-            cache_bytes: default.cache_bytes / self.siblings,
-            drop_oldest: (self.routes.iter())
-                .all(|(route, _)| route.settings().overflow == Overflow::DropOldest),
-        }
+        let mut limits = default;
+        limits.max_messages = max_messages.map_or(default.max_messages, |count| count.get() as u64);
+        limits.max_bytes = max_bytes.map_or(default.max_bytes, |size| size.as_u64());
+        limits.max_subscriptions =
+            max_subscriptions.map_or(default.max_subscriptions, |max| max.get());
+        limits.expiry = expiry.map_or(default.expiry, |time| time.get());
+        limits.max_attempts = settings.max_attempts;
+        limits.backoff = settings.backoff;
+        limits.cache_bytes = default.cache_bytes / self.siblings;
+        limits.drop_oldest = (self.routes.iter())
+            .all(|(route, _)| route.settings().overflow == Overflow::DropOldest);
+        limits
     }
 }
 

@@ -179,10 +179,8 @@ async fn expect_contents(folder: &Path) {
 async fn consumer(gateway: &Gateway, path: &str, name: Option<&str>) -> weida::QueueConsumer {
     let identity = weida::Identity::load_or_create(gateway.path("consumer.pem")).unwrap();
     let tls = weida::ClientTls::new(weida::Trust::by_address()).with_identity(identity);
-    let options = weida::ConsumerOptions {
-        durable_name: name.map(str::to_owned),
-        ..weida::ConsumerOptions::default()
-    };
+    let mut options = weida::ConsumerOptions::default();
+    options.durable_name = name.map(str::to_owned);
     let runtime = weida::Runtime::new(weida::RuntimeConfig::for_test()).unwrap();
     let consumer = runtime.queue_consumer(tls, options);
     let url = format!("{}{path}", gateway.weida);

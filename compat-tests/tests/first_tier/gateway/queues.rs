@@ -78,10 +78,7 @@ async fn producer(url: &str) -> weida::QueueProducer {
 }
 
 async fn consumer(runtime: &weida::Runtime, url: &str, prefetch: u32) -> weida::QueueConsumer {
-    let options = weida::ConsumerOptions {
-        prefetch,
-        ..weida::ConsumerOptions::default()
-    };
+    let options = weida::ConsumerOptions::default().with_prefetch(prefetch);
     let consumer = runtime.queue_consumer(weida::Trust::by_address(), options);
     consumer.connect(url).await.unwrap();
     consumer

@@ -44,10 +44,7 @@ async fn removed_queue_keeps_its_messages_until_it_returns_or_is_purged() {
     assert_eq!(exported.lines().count(), 2);
 
     // This consumer subscribes before the queue exists.
-    let options = ConsumerOptions {
-        prefetch: 1,
-        ..ConsumerOptions::default()
-    };
+    let options = ConsumerOptions::default().with_prefetch(1);
     let consumer = hub.runtime.queue_consumer(new_peer(), options);
     let url = format!("{}/jobs", hub.url);
     consumer.connect(&url).await.unwrap();

@@ -44,6 +44,7 @@ pub(super) enum Outlet<M> {
 
 /// A message for a [`LocalConsumer`](crate::LocalConsumer).
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct LocalDelivery<M> {
     /// The message.
     pub message: Arc<M>,

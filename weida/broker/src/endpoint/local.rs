@@ -14,6 +14,7 @@ use crate::state::{Attachment, GroupId, SHARED_GROUP};
 
 /// The description of a consumer that this program serves by itself, for [`Queue::consume`].
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct LocalConsumer {
     /// The key for which it consumes. It replaces an earlier consumer with this key and filter.
     pub peer: Option<Fingerprint>,

@@ -12,6 +12,7 @@ use crate::codec::{Codec, ReadError};
 
 /// A transfer that has been read.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct ReceivedTransfer<M, T> {
     /// The transfer. Dropping it stops the stream if it was not read to its end.
     pub transfer: IncomingTransfer,

@@ -70,10 +70,8 @@ impl Client {
     }
 
     pub(crate) async fn consume(&self, url: &str, durable_name: Option<&str>) -> QueueConsumer {
-        let options = ConsumerOptions {
-            durable_name: durable_name.map(str::to_owned),
-            ..ConsumerOptions::default()
-        };
+        let mut options = ConsumerOptions::default();
+        options.durable_name = durable_name.map(str::to_owned);
         let consumer = self.runtime.queue_consumer(self.tls.clone(), options);
         consumer.connect(url).await.unwrap();
         consumer

@@ -121,6 +121,7 @@ impl Consumer {
 
 /// Message credit that a consumer granted for one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CreditGrant {
     /// The consumer that granted the credit.
     pub id: ConsumerId,

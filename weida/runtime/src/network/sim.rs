@@ -38,11 +38,7 @@ pub(crate) use socket::SimSocket;
 /// use weida::{Network, RuntimeConfig, SimLink, SimNet};
 ///
 /// let net = SimNet::new(7);
-/// net.set_link(SimLink {
-///     latency: Duration::from_millis(40),
-///     loss: 0.02,
-///     ..SimLink::default()
-/// });
+/// net.set_link(SimLink::default().with_latency(Duration::from_millis(40)).with_loss(0.02));
 /// let config = RuntimeConfig {
 ///     network: Network::sim(&net),
 ///     ..RuntimeConfig::default()

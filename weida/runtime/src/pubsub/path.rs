@@ -78,6 +78,7 @@ pub(crate) struct PublishMeta<'a> {
 
 /// The result of publishing one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Published {
     /// Number of copies queued, one per matching connection.
     pub copies: usize,

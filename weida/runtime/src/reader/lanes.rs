@@ -38,6 +38,7 @@ pub enum ReadOrder {
 
 /// A transfer that a [`PayloadReader`] has read.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct ReadTransfer<T> {
     /// The transfer. Dropping it stops the stream if it was not read to its end.
     pub transfer: IncomingTransfer,

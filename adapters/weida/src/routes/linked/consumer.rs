@@ -101,7 +101,7 @@ async fn send(
         let has_room = sender.has_room() && sender.unsent_bytes() < MAX_UNSENT_BYTES;
         tokio::select! {
             biased;
-            Some(LocalDelivery { message, result }) = deliveries.recv(), if has_room => {
+            Some(LocalDelivery { message, result, .. }) = deliveries.recv(), if has_room => {
                 let topic = message.topic.as_str();
                 let key = message.ordering_key.as_deref().unwrap_or(topic.as_bytes());
                 let encoded = message::encode(&message, topic, hasher.hash_one(key), &mut buffer);

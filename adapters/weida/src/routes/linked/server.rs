@@ -385,15 +385,14 @@ impl Grant<'_> {
                     is_standby,
                 },
             ) => {
-                let consumer = LocalConsumer {
-                    // Both keys of a site are the same consumer.
-                    peer: self.server.sites.site_of(stream.connection()),
-                    peer_name: self.key.and_then(|key| self.server.sites.peer_name(key)),
-                    subscription: (!name.is_empty()).then_some(name),
-                    filter,
-                    prefetch,
-                    is_standby: is_standby || is_superseded,
-                };
+                let mut consumer = LocalConsumer::default();
+                // Both keys of a site are the same consumer.
+                consumer.peer = self.server.sites.site_of(stream.connection());
+                consumer.peer_name = self.key.and_then(|key| self.server.sites.peer_name(key));
+                consumer.subscription = (!name.is_empty()).then_some(name);
+                consumer.filter = filter;
+                consumer.prefetch = prefetch;
+                consumer.is_standby = is_standby || is_superseded;
                 consumer::serve(stream, queue, consumer, self.revoked(&service)).await;
             }
             (

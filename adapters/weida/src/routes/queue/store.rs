@@ -99,15 +99,13 @@ impl QueueStore<Envelope> for GatewayStore {
                     let mut headers = message.headers.iter();
                     headers.find_map(|(name, value)| (name == wanted).then_some(value.as_str()))
                 };
-                IndexEntry {
-                    seq: message.seq,
-                    topic: shorten(&message.topic).into_owned(),
-                    size: u32::try_from(message.size).unwrap_or(u32::MAX),
-                    received_at: message.received_at,
-                    expires_at: message.expires_at,
-                    subscription: header(SUBSCRIPTION_HEADER).and_then(parse_subscription),
-                    producer_sequence: header(SEQUENCE_HEADER).and_then(parse_sequence),
-                }
+                let topic = shorten(&message.topic).into_owned();
+                let size = u32::try_from(message.size).unwrap_or(u32::MAX);
+                let mut entry = IndexEntry::new(message.seq, topic, size, message.received_at);
+                entry.expires_at = message.expires_at;
+                entry.subscription = header(SUBSCRIPTION_HEADER).and_then(parse_subscription);
+                entry.producer_sequence = header(SEQUENCE_HEADER).and_then(parse_sequence);
+                entry
             });
             Ok(entries.collect())
         })

@@ -42,16 +42,15 @@ pub(crate) struct QueueSource {
 impl QueueSource {
     pub(crate) fn new(route: Arc<WeidaRoute>, config: &SourceConfig, remote: Arc<Remote>) -> Self {
         let filters = config.filters();
-        let options = ConsumerOptions {
-            // The second half is on its way while the first is at the destination.
-            prefetch: u32::try_from(2 * route.spec().settings.max_in_flight).unwrap_or(u32::MAX),
-            filter: filters
-                .first()
-                .map_or("", |filter| filter.as_str())
-                .to_owned(),
-            durable_name: config.subscription.clone(),
-            ..ConsumerOptions::default()
-        };
+        let mut options = ConsumerOptions::default();
+        // The second half is on its way while the first is at the destination.
+        options.prefetch =
+            u32::try_from(2 * route.spec().settings.max_in_flight).unwrap_or(u32::MAX);
+        options.filter = filters
+            .first()
+            .map_or("", |filter| filter.as_str())
+            .to_owned();
+        options.durable_name = config.subscription.clone();
         Self {
             source: route.source(),
             route,

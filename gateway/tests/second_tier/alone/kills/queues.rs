@@ -43,10 +43,8 @@ fn new_peer() -> ClientTls {
 /// Records and acknowledges messages. Aborting the task drops its runtime with the messages that it
 /// has prefetched.
 async fn consume(url: String, tls: ClientTls, name: Option<String>, received: Numbers) {
-    let options = ConsumerOptions {
-        durable_name: name,
-        ..ConsumerOptions::default()
-    };
+    let mut options = ConsumerOptions::default();
+    options.durable_name = name;
     let consumer = runtime().queue_consumer(tls, options);
     while consumer.connect(&url).await.is_err() {
         sleep(RETRY).await;
@@ -96,10 +94,7 @@ async fn kills_of_the_gateway_and_its_consumers_lose_no_confirmed_message() {
         consume(url, keys[key].clone(), name, Arc::clone(received))
     };
     for key in &keys {
-        let options = ConsumerOptions {
-            durable_name: Some("site".to_owned()),
-            ..ConsumerOptions::default()
-        };
+        let options = ConsumerOptions::default().with_durable_name("site");
         let consumer = runtime().queue_consumer(key.clone(), options);
         consumer.connect(&format!("{url}/events")).await.unwrap();
         consumer.close().await;

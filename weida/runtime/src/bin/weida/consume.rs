@@ -28,13 +28,11 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
         return Err(CliError::usage(format!("--filter: {error}")));
     }
     print_topic_hint("--filter", &args.filter, &args.dial);
-    let mut options = ConsumerOptions {
-        filter: args.filter.clone(),
-        durable_name: args.name.clone(),
-        instance: args.instance.clone(),
-        max_message_bytes: args.max_bytes,
-        ..ConsumerOptions::default()
-    };
+    let mut options = ConsumerOptions::default();
+    options.filter = args.filter.clone();
+    options.durable_name = args.name.clone();
+    options.instance = args.instance.clone();
+    options.max_message_bytes = args.max_bytes;
     if let Some(count) = args.count.and_then(|count| u32::try_from(count).ok()) {
         options.prefetch = options.prefetch.min(count);
     }

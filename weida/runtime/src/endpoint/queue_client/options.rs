@@ -1,7 +1,12 @@
 //! The options of a queue consumer.
 
 /// The settings of a [`QueueConsumer`](super::QueueConsumer).
+///
+/// ```
+/// let options = weida::ConsumerOptions::default().with_prefetch(1).with_durable_name("billing");
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConsumerOptions {
     /// Maximum number of messages that the consumer holds unacknowledged. Defaults to 64. A lower
     /// value spreads slow work more evenly among consumers, and 0 counts as 1.
@@ -26,6 +31,43 @@ pub struct ConsumerOptions {
     /// Maximum payload size for [`QueueConsumer::recv`](super::QueueConsumer::recv), in bytes.
     /// Defaults to 64 MiB.
     pub max_message_bytes: usize,
+}
+
+impl ConsumerOptions {
+    /// Sets [`prefetch`](Self::prefetch).
+    #[must_use]
+    pub fn with_prefetch(mut self, prefetch: u32) -> Self {
+        self.prefetch = prefetch;
+        self
+    }
+
+    /// Sets [`filter`](Self::filter).
+    #[must_use]
+    pub fn with_filter(mut self, filter: impl Into<String>) -> Self {
+        self.filter = filter.into();
+        self
+    }
+
+    /// Sets [`durable_name`](Self::durable_name).
+    #[must_use]
+    pub fn with_durable_name(mut self, durable_name: impl Into<String>) -> Self {
+        self.durable_name = Some(durable_name.into());
+        self
+    }
+
+    /// Sets [`instance`](Self::instance).
+    #[must_use]
+    pub fn with_instance(mut self, instance: impl Into<String>) -> Self {
+        self.instance = Some(instance.into());
+        self
+    }
+
+    /// Sets [`max_message_bytes`](Self::max_message_bytes).
+    #[must_use]
+    pub fn with_max_message_bytes(mut self, max_message_bytes: usize) -> Self {
+        self.max_message_bytes = max_message_bytes;
+        self
+    }
 }
 
 impl Default for ConsumerOptions {

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 ///
 /// Probabilities range from 0 to 1. The default link delivers every datagram in order after 1 ms.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct SimLink {
     /// One-way delay. Defaults to 1 ms, the resolution of Tokio's timers.
     pub latency: Duration,
@@ -31,6 +32,71 @@ pub struct SimLink {
     /// Queue size of a bandwidth-limited path in bytes. Datagrams that do not fit are dropped.
     /// Defaults to 256 KiB.
     pub queue_bytes: u64,
+}
+
+impl SimLink {
+    /// Sets [`latency`](Self::latency).
+    #[must_use]
+    pub const fn with_latency(mut self, latency: Duration) -> Self {
+        self.latency = latency;
+        self
+    }
+
+    /// Sets [`jitter`](Self::jitter).
+    #[must_use]
+    pub const fn with_jitter(mut self, jitter: Duration) -> Self {
+        self.jitter = jitter;
+        self
+    }
+
+    /// Sets [`loss`](Self::loss).
+    #[must_use]
+    pub const fn with_loss(mut self, loss: f64) -> Self {
+        self.loss = loss;
+        self
+    }
+
+    /// Sets [`duplicate`](Self::duplicate).
+    #[must_use]
+    pub const fn with_duplicate(mut self, duplicate: f64) -> Self {
+        self.duplicate = duplicate;
+        self
+    }
+
+    /// Sets [`reorder`](Self::reorder).
+    #[must_use]
+    pub const fn with_reorder(mut self, reorder: f64) -> Self {
+        self.reorder = reorder;
+        self
+    }
+
+    /// Sets [`reorder_by`](Self::reorder_by).
+    #[must_use]
+    pub const fn with_reorder_by(mut self, reorder_by: Duration) -> Self {
+        self.reorder_by = reorder_by;
+        self
+    }
+
+    /// Sets [`mtu`](Self::mtu).
+    #[must_use]
+    pub const fn with_mtu(mut self, mtu: usize) -> Self {
+        self.mtu = mtu;
+        self
+    }
+
+    /// Sets [`bytes_per_second`](Self::bytes_per_second).
+    #[must_use]
+    pub const fn with_bytes_per_second(mut self, bytes_per_second: u64) -> Self {
+        self.bytes_per_second = Some(bytes_per_second);
+        self
+    }
+
+    /// Sets [`queue_bytes`](Self::queue_bytes).
+    #[must_use]
+    pub const fn with_queue_bytes(mut self, queue_bytes: u64) -> Self {
+        self.queue_bytes = queue_bytes;
+        self
+    }
 }
 
 impl Default for SimLink {

@@ -213,11 +213,8 @@ async fn shutdown_delivers_through_a_tcp_tunnel() {
         let stream = TcpStream::connect(tcp.local_addr().unwrap()).await.unwrap();
         let address = EndpointAddr::parse(&server.url("/x")).unwrap();
         let tls = ClientTls::new(Trust::by_address());
-        let options = DialOptions {
-            keep_alive: Limits::default().keep_alive,
-            idle_timeout: Limits::default().idle_timeout,
-            handshake: Handshake::Repeated,
-        };
+        let limits = Limits::default();
+        let options = DialOptions::new(limits.keep_alive, limits.idle_timeout, Handshake::Repeated);
         let dialed = runtime.dial_tunnel(&address, &tls, &options, stream).await;
         let connection = dialed.unwrap();
         let (mut request, _reply) = connection.open_bi("/x").await.unwrap();

@@ -37,10 +37,7 @@ async fn assert_each_push_arrives_once(fixture: &Fixture, runtime: &Runtime, mes
 #[tokio::test(start_paused = true)]
 async fn loss_delays_messages_and_loses_none() {
     let fixture = Fixture::start(1).await;
-    fixture.net.set_link(SimLink {
-        loss: 0.2,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(SimLink::default().with_loss(0.2));
     assert_each_push_arrives_once(&fixture, &fixture.client().0, 500).await;
     let stats = fixture.net.stats();
     assert!(stats.lost > 10, "{stats:?}");
@@ -49,11 +46,9 @@ async fn loss_delays_messages_and_loses_none() {
 #[tokio::test(start_paused = true)]
 async fn duplicated_packets_do_not_duplicate_messages() {
     let fixture = Fixture::start(2).await;
-    fixture.net.set_link(SimLink {
-        duplicate: 1.0,
-        reorder: 0.3,
-        ..SimLink::default()
-    });
+    fixture
+        .net
+        .set_link(SimLink::default().with_duplicate(1.0).with_reorder(0.3));
     assert_each_push_arrives_once(&fixture, &fixture.client().0, 500).await;
     let stats = fixture.net.stats();
     assert_eq!(stats.duplicated, stats.carried, "{stats:?}");
@@ -100,10 +95,7 @@ async fn mtu_black_hole_is_detected() {
         transfer_once(7).await;
     }
     assert!(mtu() > 6000, "the MTU was not raised: {}", mtu());
-    fixture.net.set_link(SimLink {
-        mtu: 1300,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(SimLink::default().with_mtu(1300));
     transfer_once(7).await;
     assert!(mtu() <= 1300, "{}", mtu());
     assert!(fixture.net.stats().too_large > 0);
@@ -119,11 +111,11 @@ async fn slow_link_limits_throughput_without_losing_data() {
     with_timeout(pusher.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    fixture.net.set_link(SimLink {
-        bytes_per_second: Some(1 << 20),
-        queue_bytes: 64 << 10,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(
+        SimLink::default()
+            .with_bytes_per_second(1 << 20)
+            .with_queue_bytes(64 << 10),
+    );
     let started = Instant::now();
     let body = vec![7; 2 << 20];
     let send = pusher.send(&body);
@@ -140,10 +132,7 @@ async fn slow_link_limits_throughput_without_losing_data() {
 #[tokio::test(start_paused = true)]
 async fn drain_completes_despite_packet_loss() {
     let fixture = Fixture::start(6).await;
-    fixture.net.set_link(SimLink {
-        loss: 0.3,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(SimLink::default().with_loss(0.3));
     let puller = fixture.listener().puller("/x").unwrap();
     let (runtime, _) = fixture.client();
     let pusher = runtime.pusher(Trust::by_address());

@@ -114,14 +114,12 @@ impl Fixture {
 
 /// Returns a link with jitter, loss, duplication and reordering.
 pub(crate) fn unreliable_link() -> SimLink {
-    SimLink {
-        latency: Duration::from_millis(20),
-        jitter: Duration::from_millis(5),
-        loss: 0.1,
-        duplicate: 0.1,
-        reorder: 0.1,
-        ..SimLink::default()
-    }
+    SimLink::default()
+        .with_latency(Duration::from_millis(20))
+        .with_jitter(Duration::from_millis(5))
+        .with_loss(0.1)
+        .with_duplicate(0.1)
+        .with_reorder(0.1)
 }
 
 /// Awaits `future`, and panics if it exceeds the test timeout.

@@ -56,10 +56,9 @@ async fn time_connect(requires_client_key: bool) -> Duration {
     let bound = fixture.listener().bind_quic(addr, tls).await.unwrap();
     let key = fixture.identity.fingerprint().unwrap();
     let url = format!("weida://{key}@{}/x", bound.local_addr());
-    fixture.net.set_link(SimLink {
-        latency: Duration::from_millis(50),
-        ..SimLink::default()
-    });
+    fixture
+        .net
+        .set_link(SimLink::default().with_latency(Duration::from_millis(50)));
     let (runtime, _) = fixture.client();
     let client_tls =
         ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());

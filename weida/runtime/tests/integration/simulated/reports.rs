@@ -38,10 +38,9 @@ fn remote_stats(pusher: &Pusher) -> Option<RemoteStats> {
 #[tokio::test(start_paused = true)]
 async fn path_is_reported_if_both_peers_enable_it() {
     let fixture = Fixture::with_limits(1, reporting_limits()).await;
-    fixture.net.set_link(SimLink {
-        latency: Duration::from_millis(40),
-        ..SimLink::default()
-    });
+    fixture
+        .net
+        .set_link(SimLink::default().with_latency(Duration::from_millis(40)));
     let _puller = fixture.listener().puller("/x").unwrap();
     let (_runtime, pusher) = connect_pusher(&fixture, reporting_limits()).await;
     run_until(|| remote_stats(&pusher).is_some()).await;

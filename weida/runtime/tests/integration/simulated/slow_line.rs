@@ -19,13 +19,13 @@ async fn earlier_transfers_finish_first_and_a_small_one_overtakes() {
     let puller = fixture.listener().puller("/push").unwrap();
     let (runtime, _) = fixture.client_with(RuntimeConfig::default());
     let pusher = runtime.pusher(Trust::by_address());
-    fixture.net.set_link(SimLink {
-        latency: Duration::from_millis(150),
-        bytes_per_second: Some(8000),
-        queue_bytes: 16_000,
-        mtu: 1500,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(
+        SimLink::default()
+            .with_latency(Duration::from_millis(150))
+            .with_bytes_per_second(8000)
+            .with_queue_bytes(16_000)
+            .with_mtu(1500),
+    );
     pusher.connect(&fixture.url("/push")).await.unwrap();
     let start = Instant::now();
     let send = async {
@@ -105,14 +105,12 @@ async fn backlog_on_a_lossy_line_arrives_in_order_and_from_the_start() {
 
 /// A line of 64 kbit/s that loses packets, and whose queue is smaller than the first window.
 fn narrow_lossy_line() -> SimLink {
-    SimLink {
-        latency: Duration::from_millis(150),
-        bytes_per_second: Some(8000),
-        loss: 0.03,
-        queue_bytes: 16_000,
-        mtu: 1500,
-        ..SimLink::default()
-    }
+    SimLink::default()
+        .with_latency(Duration::from_millis(150))
+        .with_bytes_per_second(8000)
+        .with_loss(0.03)
+        .with_queue_bytes(16_000)
+        .with_mtu(1500)
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,12 +161,12 @@ async fn mixed_backlog_arrives_whole_and_in_order_at_a_sequential_reader() {
         ..RuntimeConfig::default()
     });
     let pusher = runtime.pusher(Trust::by_address());
-    fixture.net.set_link(SimLink {
-        latency: Duration::from_millis(40),
-        bytes_per_second: Some(625_000),
-        loss: 0.015,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(
+        SimLink::default()
+            .with_latency(Duration::from_millis(40))
+            .with_bytes_per_second(625_000)
+            .with_loss(0.015),
+    );
     pusher.connect(&fixture.url("/push")).await.unwrap();
     let body = |number: usize| vec![number as u8; SIZES[number % SIZES.len()]];
     let send = async {
@@ -215,14 +213,14 @@ async fn use_of_a_cellular_line(seed: u64, loss: f64, queue_bytes: u64) -> (f64,
     let puller = fixture.listener().puller("/push").unwrap();
     let (runtime, _) = fixture.client();
     let pusher = runtime.pusher(Trust::by_address());
-    fixture.net.set_link(SimLink {
-        latency: Duration::from_millis(40),
-        bytes_per_second: Some(RATE),
-        loss,
-        queue_bytes,
-        mtu: 1472,
-        ..SimLink::default()
-    });
+    fixture.net.set_link(
+        SimLink::default()
+            .with_latency(Duration::from_millis(40))
+            .with_bytes_per_second(RATE)
+            .with_loss(loss)
+            .with_queue_bytes(queue_bytes)
+            .with_mtu(1472),
+    );
     pusher.connect(&fixture.url("/push")).await.unwrap();
     let start = Instant::now();
     let payload = vec![0; SIZE];
