@@ -29,6 +29,28 @@ async fn receive(consumer: &QueueConsumer, payload: &str) -> weida::Message {
 }
 
 #[tokio::test]
+async fn sender_tells_a_full_queue_from_a_large_message() {
+    let store = Arc::new(MemoryStore::default());
+    let client = Client::new();
+    with_queue(QueueKind::Shared, &store, async |queue, url| {
+        queue.set_limits(QueueLimits::default().with_max_messages(1));
+        let pusher = client.runtime.pusher(client.tls.clone());
+        pusher.connect(url).await.unwrap();
+        let meta = TransferMeta::default;
+        pusher.send_confirmed(meta(), b"1").await.unwrap();
+        let full = pusher.send_confirmed(meta(), b"2").await;
+        assert!(matches!(full, Err(weida::Error::Full)), "{full:?}");
+        let long_topic = meta().with_topic("t".repeat(257));
+        let large = pusher.send_confirmed(long_topic, b"3").await;
+        assert!(
+            matches!(large, Err(weida::Error::LimitExceeded(None))),
+            "{large:?}"
+        );
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn only_unacknowledged_messages_survive_a_restart() {
     let store = Arc::default();
     let client = Client::new();

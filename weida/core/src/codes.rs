@@ -99,10 +99,7 @@ mod tests {
             Error::UnknownEndpoint.to_string()
         );
         assert_eq!(outcome(UNSUPPORTED), Error::Unsupported.to_string());
-        assert_eq!(
-            outcome(LIMIT_EXCEEDED),
-            Error::LimitExceeded(None).to_string()
-        );
+        assert_eq!(outcome(LIMIT_EXCEEDED), Error::Full.to_string());
         assert_eq!(outcome(SHUTDOWN), Error::Rejected.to_string());
         assert!(
             matches!(Error::from(stop_reason(77)), Error::Transport(text) if text.contains("77"))

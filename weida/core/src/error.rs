@@ -69,7 +69,12 @@ pub enum Error {
     /// delivered.
     #[error("outcome unknown: the connection was lost after the transfer was finished")]
     Indeterminate,
-    /// A limit was exceeded. Contains the peer's close reason if it closed the connection for this.
+    /// The receiver, or a local buffer such as the outbox, has no room now. The same call may
+    /// succeed later.
+    #[error("the receiver or a local buffer is full")]
+    Full,
+    /// With `None`, the message is too large or the call exceeds another fixed limit, so a retry
+    /// fails too. With a reason, the peer has closed the connection because of one of its limits.
     #[error("limit exceeded{}", ReasonSuffix(.0.as_ref()))]
     LimitExceeded(Option<CloseReason>),
     /// Datagrams were not negotiated on this connection.
@@ -111,6 +116,7 @@ impl Error {
                 | Self::NoParkedConnection
                 | Self::Canceled
                 | Self::NotConnected
+                | Self::Full
                 | Self::LimitExceeded(_)
                 | Self::DatagramsUnavailable
                 | Self::TooLarge { .. }
@@ -194,7 +200,7 @@ impl From<StopReason> for Error {
             StopReason::Canceled => Self::Canceled,
             StopReason::UnknownEndpoint => Self::UnknownEndpoint,
             StopReason::Unsupported => Self::Unsupported,
-            StopReason::LimitExceeded => Self::LimitExceeded(None),
+            StopReason::LimitExceeded => Self::Full,
             StopReason::Other(code) => {
                 Self::Transport(format!("the peer stopped the stream with code {code}"))
             }
@@ -354,6 +360,7 @@ mod tests {
             Error::Canceled,
             Error::Expired,
             Error::Indeterminate,
+            Error::Full,
             Error::LimitExceeded(Some(reason)),
             Error::DatagramsUnavailable,
             Error::TooLarge { max: 7 },
@@ -383,7 +390,7 @@ mod tests {
             .iter()
             .filter(|e| e.is_definite_failure())
             .count();
-        assert_eq!(definite, 11);
+        assert_eq!(definite, 12);
         for unknown in [Error::Indeterminate, Error::NoReply, Error::Expired] {
             assert!(!unknown.is_definite_failure());
         }

@@ -154,7 +154,7 @@ impl Outbox {
                     self.queue.dropped.fetch_add(1, Ordering::Relaxed);
                     return Ok(());
                 }
-                OutboxFull::Reject => return Err(Error::LimitExceeded(None)),
+                OutboxFull::Reject => return Err(Error::Full),
                 OutboxFull::Block => {}
             }
             if let Some(error) = self.dialer.terminal_error() {

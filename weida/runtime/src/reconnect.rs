@@ -78,7 +78,7 @@ pub enum OutboxFull {
     Block,
     /// Discard the message and count it in `dropped()`.
     Drop,
-    /// Fail with [`Error::LimitExceeded`](crate::Error::LimitExceeded).
+    /// Fail with [`Error::Full`](crate::Error::Full).
     Reject,
 }
 

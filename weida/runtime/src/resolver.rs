@@ -16,7 +16,7 @@ use weida_core::{DEFAULT_PORT, Error, Result};
 use crate::exec::Exec;
 
 /// Maximum number of concurrent system DNS lookups per process. Further lookups fail with
-/// [`Error::LimitExceeded`].
+/// [`Error::Full`].
 ///
 /// Each lookup blocks a thread and cannot be cancelled, so an unresponsive name server could
 /// otherwise exhaust the thread pool.
@@ -159,7 +159,7 @@ impl LookupLimiter {
             })
         });
         Box::pin(async move {
-            let running = running.ok_or(Error::LimitExceeded(None))?;
+            let running = running.ok_or(Error::Full)?;
             match running.await {
                 Some(found) => Ok(found?),
                 None => Err(Error::Runtime(
@@ -206,7 +206,7 @@ impl Lookup<'_> {
     /// # Errors
     ///
     /// - [`Error::InvalidAddress`] if the port is missing under [`Discovery::Single`].
-    /// - [`Error::LimitExceeded`] if too many lookups are in progress.
+    /// - [`Error::Full`] if too many lookups are in progress.
     /// - [`Error::Io`] if the name does not resolve, or a custom resolver's error.
     ///
     /// # Cancel safety
@@ -371,7 +371,7 @@ mod tests {
         // Dropping the future does not stop the lookup thread.
         drop(stuck());
         let third = LIMITER.run(&exec(), || Ok(vec![addr(3)])).await;
-        assert!(matches!(third, Err(Error::LimitExceeded(None))));
+        assert!(matches!(third, Err(Error::Full)));
 
         release.send(()).unwrap();
         release.send(()).unwrap();

@@ -112,7 +112,9 @@ async fn pair_rejects_a_second_peer(transport: Transport) {
     // Unix sockets cannot signal a rejection.
     if transport == Transport::Quic {
         let error = written.unwrap_err();
-        assert!(is_limit_exceeded(&error), "{error}");
+        // The published crate has no `Full`, and its `LimitExceeded` has no payload.
+        let name = format!("{error:?}");
+        assert!(name == "Full" || name == "LimitExceeded", "{error}");
     }
     assert!(stays_pending(bound.recv()).await);
     with_timeout(first.send(b"2")).await.unwrap();

@@ -10,7 +10,7 @@ use weida_core::{CursorLevel, Error, Result};
 use crate::cursor_set::CursorSet;
 
 /// Maximum number of pending report requests per connection. Beyond that, a transfer fails with
-/// [`Error::LimitExceeded`] before it is sent.
+/// [`Error::Full`] before it is sent.
 const MAX_PENDING_REPORTS: usize = 4096;
 
 /// The pending report requests of one connection, by report ID.
@@ -44,7 +44,7 @@ impl ReportRequests {
         let id = self.allocate_id();
         let mut state = self.state.lock();
         if state.open.len() >= MAX_PENDING_REPORTS {
-            return Err(Error::LimitExceeded(None));
+            return Err(Error::Full);
         }
         // On a closed connection, dropping the request ends its report.
         if !state.closed {

@@ -25,8 +25,8 @@ impl RequestedReport {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LimitExceeded`] for more than 16 levels, for a reserved level, or if
-    /// too many requests are pending.
+    /// Returns [`Error::LimitExceeded`] for more than 16 levels or a reserved level, and
+    /// [`Error::Full`] if too many requests are pending.
     pub(crate) fn tracked(connection: &Connection, levels: &[CursorLevel]) -> Result<Self> {
         if levels.is_empty() {
             return Ok(Self::None);

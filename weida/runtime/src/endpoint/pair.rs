@@ -116,7 +116,7 @@ impl Paired {
     /// This sends no message, so the bound end cannot send until it has received a first transfer
     /// from this end. `Ok` also does not mean that the bound end is free. If it already has a peer,
     /// it rejects transfers, which [`Delivery::delivered`](crate::Delivery::delivered) reports as
-    /// [`Error::LimitExceeded`] unless the receipt arrives first.
+    /// [`Error::Full`] unless the receipt arrives first.
     ///
     /// # Errors
     ///

@@ -150,7 +150,8 @@ impl Pusher {
     ///
     /// - [`Error::Rejected`] if the receiver rejects the message or is shutting down.
     /// - [`Error::UnknownEndpoint`] if the path does not exist, or is hidden from this peer.
-    /// - [`Error::LimitExceeded`] if the message is too large or the receiver is full.
+    /// - [`Error::LimitExceeded`] if the message is too large. Do not send it again.
+    /// - [`Error::Full`](crate::Error::Full) if the receiver has no room. Send it again later.
     /// - [`Error::Canceled`] if the receiver returned the message without processing it.
     /// - [`Error::Expired`] if the message expired at a gateway.
     /// - [`Error::NoReply`] if the receiver requeued the message, and [`Error::Indeterminate`] if

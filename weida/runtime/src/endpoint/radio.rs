@@ -95,7 +95,7 @@ impl Radio {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LimitExceeded`] if the topic exceeds 256 bytes, or if
+    /// Returns [`Error::LimitExceeded`] if the topic exceeds 256 bytes, and [`Error::Full`] if
     /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics already have a
     /// segment in flight.
     pub fn segment(&self, topic: &str, terms: SegmentTerms) -> Result<Segment> {

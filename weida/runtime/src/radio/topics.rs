@@ -57,7 +57,7 @@ impl TopicTable {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LimitExceeded`] if the table is full and every topic has a copy in flight.
+    /// Returns [`Error::Full`] if the table is full and every topic has a copy in flight.
     pub(super) fn get_or_insert(&mut self, name: &str) -> Result<&mut TopicState> {
         self.clock += 1;
         if !self.by_name.contains_key(name) {
@@ -72,10 +72,7 @@ impl TopicTable {
             };
             self.by_name.insert(name, topic);
         }
-        let topic = self
-            .by_name
-            .get_mut(name)
-            .ok_or(Error::LimitExceeded(None))?;
+        let topic = self.by_name.get_mut(name).ok_or(Error::Full)?;
         topic.last_used = self.clock;
         Ok(topic)
     }
@@ -88,7 +85,7 @@ impl TopicTable {
         let oldest = idle.min_by_key(|topic| topic.last_used);
         let oldest = oldest.map(|topic| Arc::clone(&topic.name));
         let evicted = oldest.and_then(|oldest| self.by_name.remove(&oldest));
-        let evicted = evicted.ok_or(Error::LimitExceeded(None))?;
+        let evicted = evicted.ok_or(Error::Full)?;
         self.first_number = self.first_number.max(evicted.next);
         Ok(())
     }

@@ -152,7 +152,8 @@ impl Peer {
     /// # Errors
     ///
     /// Returns [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the topic exceeds 256
-    /// bytes, or if [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
+    /// bytes, and [`Error::Full`](crate::Error::Full) if
+    /// [`Limits::max_sequence_scopes`](crate::Limits::max_sequence_scopes) topics
     /// already have a segment in flight. Otherwise the same as [`Peer::open`].
     ///
     /// # Cancel safety
@@ -197,7 +198,8 @@ impl Peer {
     ///
     /// - [`Error::NotConnected`](crate::Error::NotConnected) if no address has been dialed.
     /// - [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the message must be queued and
-    ///   exceeds `outbox_bytes`, or if the outbox is full and the policy is `Reject`.
+    ///   exceeds `outbox_bytes`.
+    /// - [`Error::Full`](crate::Error::Full) if the outbox is full and the policy is `Reject`.
     /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if reconnection was abandoned for
     ///   all addresses.
     ///

@@ -183,7 +183,7 @@ fn classify_error(error: &Error, stop: Option<StopReason>) -> SendFailure {
     match error {
         Error::UnknownEndpoint => refused(Refusal::UnknownEndpoint),
         Error::Unsupported => refused(Refusal::Unsupported),
-        Error::LimitExceeded(None) if stop.is_none() => refused(Refusal::TooLarge),
+        Error::LimitExceeded(None) => refused(Refusal::TooLarge),
         Error::Indeterminate => SendFailure::Lost,
         // The replier may have read the request before it reset the reply.
         Error::Canceled if stop != Some(StopReason::ShuttingDown) => no_reply(error.to_string()),

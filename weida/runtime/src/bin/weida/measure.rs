@@ -185,7 +185,7 @@ fn error_name(error: &Error) -> &'static str {
         Error::Canceled => "canceled",
         Error::Indeterminate => "indeterminate",
         Error::ConnectionLost(..) | Error::NotConnected => "connection_lost",
-        Error::LimitExceeded(..) => "limit_exceeded",
+        Error::Full | Error::LimitExceeded(..) => "limit_exceeded",
         _ => "other",
     }
 }

@@ -70,7 +70,9 @@ impl QueueProducer {
     /// # Errors
     ///
     /// - [`Error::Rejected`] if the queue is full, the message is too large, this peer may not send
-    ///   to the queue, or it is anonymous and has numbered the message.
+    ///   to the queue, or it is anonymous and has numbered the message. The reply has one code for
+    ///   all of these. [`Pusher::send_confirmed`](crate::Pusher::send_confirmed) to the same path
+    ///   tells a full queue and a large message apart.
     /// - [`Error::UnknownEndpoint`] if there is no queue at the path.
     /// - [`Error::Unsupported`] if the endpoint at the path is not a queue.
     /// - [`Error::Indeterminate`] or [`Error::NoReply`] if the queue may have the message. Sending

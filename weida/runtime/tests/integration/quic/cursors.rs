@@ -439,7 +439,7 @@ async fn pending_reports_are_limited() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(error, Error::LimitExceeded(None)));
+    assert!(matches!(error, Error::Full));
     assert_eq!(handles.len(), 4096);
     with_timeout(pusher.send(b"no report requested"))
         .await

@@ -542,7 +542,7 @@ async fn full_outbox_applies_its_policy() {
             }
             OutboxFull::Reject => {
                 let error = with_timeout(sixth).await.unwrap_err();
-                assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
+                assert!(matches!(error, Error::Full), "{error}");
             }
         }
     }

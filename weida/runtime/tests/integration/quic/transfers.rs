@@ -289,7 +289,7 @@ async fn stop_codes_map_to_typed_errors() {
     connected.unwrap();
     for (code, expected) in [
         (3u32, Error::Canceled),
-        (5, Error::LimitExceeded(None)),
+        (5, Error::Full),
         (6, Error::Rejected),
         (7, Error::Rejected),
         (8, Error::UnknownEndpoint),

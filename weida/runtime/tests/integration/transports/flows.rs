@@ -199,7 +199,7 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
     let a = accept_flow(&acceptor).await;
     let b = accept_flow(&acceptor).await;
     let third = open_flow(&cam, FlowMeta::default()).await;
-    assert_rejected(third, Error::LimitExceeded(None)).await;
+    assert_rejected(third, Error::Full).await;
     assert!(stays_pending(acceptor.accept()).await);
     // The order in which the two flows were accepted is unspecified.
     a.refuse();

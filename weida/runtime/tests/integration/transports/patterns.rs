@@ -141,7 +141,7 @@ async fn pair_has_exactly_one_peer(transport: Transport) {
         (Transport::Unix, written) => drop(written),
         (_, written) => {
             let error = written.unwrap_err();
-            assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
+            assert!(matches!(error, Error::Full), "{error}");
         }
     }
     with_timeout(second.send(b"refused")).await.unwrap();
