@@ -3,7 +3,7 @@
 //! Variants are organized by outcome rather than by cause, so that an application can determine
 //! whether a failed transfer may have had an effect. See [`Error::is_definite_failure`].
 
-use std::{fmt, io, str::FromStr, sync::Arc};
+use std::{fmt, io, path::PathBuf, str::FromStr, sync::Arc};
 
 use crate::codes::{self, StopReason};
 use crate::identity::Fingerprint;
@@ -89,6 +89,14 @@ pub enum Error {
     /// Invalid TLS configuration, or a handshake failure other than an untrusted key.
     #[error("tls: {0}")]
     Tls(String),
+    /// A file with a certificate, a key or a trust anchor cannot be read.
+    #[error("tls: cannot read {}: {}", .path.display(), .source.kind())]
+    PemFile {
+        /// The path of the file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
     /// The peer authenticated with a key that is not trusted. Contains that key's fingerprint.
     #[error("untrusted peer key {0}")]
     Untrusted(Fingerprint),
@@ -151,6 +159,7 @@ impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         let kind = match error {
             Error::Io(inner) => return inner,
+            Error::PemFile { ref source, .. } => source.kind(),
             Error::NotConnected => io::ErrorKind::NotConnected,
             Error::ConnectionLost(_) | Error::Indeterminate => io::ErrorKind::ConnectionAborted,
             Error::Canceled => io::ErrorKind::ConnectionReset,
@@ -365,6 +374,10 @@ mod tests {
             Error::DatagramsUnavailable,
             Error::TooLarge { max: 7 },
             Error::Tls("t".into()),
+            Error::PemFile {
+                path: "key.pem".into(),
+                source: io::ErrorKind::NotFound.into(),
+            },
             Error::Untrusted(Fingerprint::from_bytes([3; 32])),
             Error::Io(io::Error::from(io::ErrorKind::AddrInUse)),
             Error::Transport("x".into()),

@@ -53,7 +53,8 @@ impl Pem {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
             Self::File(path) => std::fs::read(path).map(Zeroizing::new).map_err(|source| {
-                Error::Tls(format!("cannot read {}: {}", path.display(), source.kind()))
+                let path = path.clone();
+                Error::PemFile { path, source }
             }),
         }
     }
@@ -164,8 +165,9 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if the file cannot be read or created, and [`Error::Tls`] if it is not
-    /// a valid identity or other users have access to it. An existing file is never replaced.
+    /// Returns [`Error::Io`] or [`Error::PemFile`] if the file cannot be created or read, and
+    /// [`Error::Tls`] if it is not a valid identity or other users have access to it.
+    /// An existing file is never replaced.
     #[cfg(feature = "generate")]
     pub fn load_or_create(path: impl AsRef<std::path::Path>) -> Result<Self> {
         key_file::load_or_create(path.as_ref())
@@ -202,7 +204,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the chain cannot be read or its leaf cannot be parsed.
+    /// Returns [`Error::PemFile`] if the chain cannot be read, and
+    /// [`Error::Tls`] if it is invalid.
     pub fn fingerprint(&self) -> Result<Fingerprint> {
         let chain = self.load_chain()?;
         leaf_fingerprint(&chain[0])
@@ -212,7 +215,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the chain cannot be read.
+    /// Returns [`Error::PemFile`] if the chain cannot be read, and
+    /// [`Error::Tls`] if it is invalid.
     pub fn certificate_pem(&self) -> Result<String> {
         let mut out = String::new();
         for cert in self.load_chain()? {
@@ -228,7 +232,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the chain or the key cannot be read.
+    /// Returns [`Error::PemFile`] if the chain or the key cannot be read, and
+    /// [`Error::Tls`] if it is invalid.
     pub fn to_pem(&self) -> Result<String> {
         let mut out = self.certificate_pem()?;
         let key = SecretKey(self.load_key()?);

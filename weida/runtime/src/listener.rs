@@ -81,7 +81,8 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// - [`Error::Tls`](crate::Error::Tls) if the identity fails to load or the client trust is
+    /// - [`Error::PemFile`](crate::Error::PemFile) if a certificate or key cannot be read.
+    /// - [`Error::Tls`](crate::Error::Tls) if the identity is invalid or the client trust is
     ///   empty.
     /// - [`Error::Io`](crate::Error::Io) if the address cannot be bound.
     /// - [`Error::Negotiation`](crate::Error::Negotiation) if a configured guarantee is

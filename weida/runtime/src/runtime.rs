@@ -78,8 +78,8 @@ impl Runtime {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Runtime`](crate::Error::Runtime) if the thread count is zero or the threads
-    /// cannot be started.
+    /// Returns [`Error::Runtime`](crate::Error::Runtime) if the thread count is zero, and
+    /// [`Error::Io`](crate::Error::Io) if the threads cannot be started.
     pub fn owned(config: RuntimeConfig) -> Result<Self> {
         let owned = OwnedRuntime::new(config.worker_threads)?;
         Ok(Self::with_exec(owned.exec(), config, Some(owned)))

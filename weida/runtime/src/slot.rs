@@ -117,7 +117,7 @@ enum SlotFailure {
     Limit(CloseReason),
     PeerChanged(Option<Fingerprint>),
     /// The first connection has failed with this error, which a retry would repeat.
-    NeverConnected(String),
+    NeverConnected(Arc<Error>),
 }
 
 impl SlotFailure {
@@ -127,7 +127,15 @@ impl SlotFailure {
             Self::Limit(reason) => Error::LimitExceeded(Some(reason.clone())),
             Self::PeerChanged(Some(presented)) => Error::Untrusted(*presented),
             Self::PeerChanged(None) => Error::Tls("the peer presented no key".into()),
-            Self::NeverConnected(error) => Error::Transport(format!("cannot connect: {error}")),
+            Self::NeverConnected(error) => match &**error {
+                Error::Tls(text) => Error::Tls(text.clone()),
+                Error::Negotiation(text) => Error::Negotiation(text.clone()),
+                Error::Protocol(text) => Error::Protocol(text.clone()),
+                Error::Rejected => Error::Rejected,
+                Error::UnknownEndpoint => Error::UnknownEndpoint,
+                Error::Unsupported => Error::Unsupported,
+                other => Error::Transport(format!("cannot connect: {other}")),
+            },
         }
     }
 }

@@ -266,7 +266,7 @@ impl DialCrypto {
 ///
 /// # Errors
 ///
-/// Returns [`Error::Tls`] if the trust is empty and the address has no key, or if credentials fail
+/// Fails if the trust is empty and the address has no key, or if credentials fail
 /// to load.
 pub(crate) fn client_crypto(dial: DialTlsParams<'_>) -> Result<DialCrypto> {
     let verifier = Arc::new(ServerVerifier::new(&dial)?);
@@ -303,7 +303,7 @@ pub(crate) struct ServerCrypto {
 ///
 /// # Errors
 ///
-/// Returns [`Error::Tls`] if credentials fail to load or the client trust is empty.
+/// Fails if credentials fail to load or the client trust is empty.
 pub(crate) fn server_crypto(tls: &ServerTls) -> Result<ServerCrypto> {
     tls.identity.loaded_identity()?;
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(provider()))

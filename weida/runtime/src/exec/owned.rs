@@ -45,7 +45,7 @@ impl OwnedRuntime {
             .enable_all()
             .build()
             .map(Self)
-            .map_err(|error| Error::Runtime(format!("cannot start a runtime: {error}")))
+            .map_err(Error::Io)
     }
 
     pub(crate) fn exec(&self) -> Exec {

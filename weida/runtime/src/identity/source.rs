@@ -53,7 +53,8 @@ impl IdentitySource {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the chain or key cannot be read, or if they do not match.
+    /// Returns [`Error::PemFile`] if the chain or key cannot be read, and [`Error::Tls`] if they
+    /// are invalid or do not match.
     pub fn from_identity(identity: Identity) -> Result<Self> {
         let material = identity.load()?;
         Ok(Self::build(SourceKind::Fixed, identity, Some(material)))
@@ -94,7 +95,8 @@ impl IdentitySource {
     ///
     /// # Errors
     ///
-    /// - [`Error::Tls`] if a file is missing or unreadable, or if chain and key do not match.
+    /// - [`Error::PemFile`] if a file cannot be read.
+    /// - [`Error::Tls`] if a file is missing or invalid, or if chain and key do not match.
     /// - [`Error::Io`] if a generated identity cannot be written.
     pub fn files(dir: impl Into<PathBuf>, options: FilesOptions) -> Result<Self> {
         let (watch, identity, material) = FilesWatch::open(dir.into(), options)?;
@@ -125,7 +127,7 @@ impl IdentitySource {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the source was created with `From<Identity>` and the identity
+    /// Fails if the source was created with `From<Identity>` and the identity
     /// fails to load.
     pub fn fingerprint(&self) -> Result<Fingerprint> {
         self.loaded_identity().map(|material| material.fingerprint)
@@ -136,7 +138,7 @@ impl IdentitySource {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] and keeps the current identity if the source is not external or
+    /// Fails and keeps the current identity if the source is not external or
     /// `identity` fails to load. A load failure also emits [`IdentityEvent::RenewalFailed`].
     pub fn update(&self, identity: Identity) -> Result<()> {
         if !matches!(self.inner.kind, SourceKind::External) {
@@ -175,7 +177,7 @@ impl IdentitySource {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tls`] if the changed files fail to load. This also emits
+    /// Fails if the changed files fail to load. This also emits
     /// [`IdentityEvent::RenewalFailed`].
     pub fn reload(&self) -> Result<bool> {
         let SourceKind::Files(watch) = &self.inner.kind else {

@@ -62,11 +62,20 @@ fn mismatched_or_missing_material_is_rejected() {
         Identity::from_pem(alice_pem.clone(), bob.to_pem().unwrap()),
         Identity::from_pem(alice_pem.clone(), alice.certificate_pem().unwrap()),
         Identity::from_pem("", alice_pem),
-        Identity::from_pem_file("/nonexistent/identity.pem"),
     ] {
         assert!(matches!(bad.load(), Err(Error::Tls(_))), "{bad:?}");
         assert!(matches!(IdentitySource::external(bad), Err(Error::Tls(_))));
     }
+}
+
+#[test]
+fn unreadable_file_keeps_its_io_error() {
+    let missing = Identity::from_pem_file("/nonexistent/identity.pem");
+    let error = IdentitySource::external(missing).unwrap_err();
+    assert!(matches!(error, Error::PemFile { .. }), "{error}");
+    let source = std::error::Error::source(&error).unwrap();
+    let source = source.downcast_ref::<std::io::Error>().unwrap();
+    assert_eq!(source.kind(), std::io::ErrorKind::NotFound);
 }
 
 #[test]

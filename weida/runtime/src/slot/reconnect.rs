@@ -132,12 +132,13 @@ async fn reconnect(
         Occasion::Lost(key, cause) => (key, cause.clone()),
     };
     let permanent = |error: Error| {
+        let reason = GiveUp::Failed(error.to_string());
         let failure = if is_first {
-            SlotFailure::NeverConnected(error.to_string())
+            SlotFailure::NeverConnected(Arc::new(error))
         } else {
             SlotFailure::Lost(cause.clone())
         };
-        (failure, GiveUp::Failed(error.to_string()))
+        (failure, reason)
     };
     let policy = set.shared.config.reconnect.clone();
     let mut tried = 0;
@@ -244,9 +245,11 @@ impl From<DialFailure> for ReconnectError {
         };
         match error {
             Error::Untrusted(presented) => Self::PeerChanged(Some(presented)),
-            Error::Tls(_) | Error::Negotiation(_) | Error::Unsupported | Error::Protocol(_) => {
-                Self::Permanent(error)
-            }
+            Error::Tls(_)
+            | Error::PemFile { .. }
+            | Error::Negotiation(_)
+            | Error::Unsupported
+            | Error::Protocol(_) => Self::Permanent(error),
             error => Self::Transient(error),
         }
     }

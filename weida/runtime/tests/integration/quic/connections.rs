@@ -612,6 +612,11 @@ async fn missing_client_certificate_is_a_tls_error() {
     );
     let error = with_timeout(peer.connect(&url)).await.unwrap_err();
     assert!(matches!(error, Error::Tls(_)), "{error}");
+
+    let lazy = runtime.requester(Trust::by_address());
+    lazy.connect_lazy(&url).unwrap();
+    let error = with_timeout(lazy.request(b"?")).await.unwrap_err();
+    assert!(matches!(error, Error::Tls(_)), "{error}");
 }
 
 #[tokio::test]
