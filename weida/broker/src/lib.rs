@@ -25,6 +25,7 @@ mod message;
 mod queue;
 mod state;
 mod store;
+#[doc(hidden)]
 pub mod transfer;
 
 pub use self::codec::{Codec, Outgoing, ProducerSequence, ReadError, RefusalAction};

@@ -129,6 +129,7 @@ impl AcceptedConnection {
 
     /// Returns whether the connection arrived through
     /// [`Binding::serve_tunnel`](crate::Binding::serve_tunnel).
+    #[doc(hidden)]
     pub fn is_tunneled(&self) -> bool {
         self.0.binding.is_tunnel
     }

@@ -77,9 +77,11 @@ pub struct RuntimeConfig {
     ///
     /// If both ends of a QUIC connection list the same code, a stream whose header is delayed is
     /// not stopped after [`Limits::header_timeout_ms`].
+    #[doc(hidden)]
     pub private_capability: Option<u64>,
     /// The longest idle timeout that a client with the same `private_capability` can get from a
     /// binding. With `None`, the default, [`Limits::idle_timeout`] applies as to any other client.
+    #[doc(hidden)]
     pub capability_idle_timeout: Option<Duration>,
     /// Maximum number of messages that an outbox buffers while no peer is connected. Defaults
     /// to 1000.

@@ -180,16 +180,19 @@ pub mod monitoring {
 pub mod net {
     pub use weida_core::{Address, DEFAULT_PORT, EndpointAddr, InprocAddr, PipeAddr, UnixAddr};
 
+    #[doc(hidden)]
     pub use crate::config::DialOptions;
     pub use crate::handoff::Handoff;
     pub use crate::listener::{LocalBinding, UnixBinding};
     pub use crate::network::Network;
     #[cfg(feature = "test-util")]
     pub use crate::network::{SimLink, SimNet, SimStats};
+    #[doc(hidden)]
     pub use crate::quic_config::Handshake;
     pub use crate::resolver::{
         Discovery, MAX_OUTSTANDING_LOOKUPS, Resolved, Resolver, SharedResolver, SystemResolver,
     };
+    #[doc(hidden)]
     pub use crate::stream::RawConnection;
 }
 
@@ -206,6 +209,7 @@ pub mod patterns {
 }
 
 /// The parts with which a relay or a queue reads transfers fairly, in order and within bounds.
+#[doc(hidden)]
 pub mod relay {
     pub use crate::reader::{
         FairQueue, PayloadError, PayloadReader, ReadOrder, ReadPermit, ReadTransfer, SenderKey,

@@ -132,6 +132,7 @@ impl Listener {
     /// # Errors
     ///
     /// Same as [`Listener::bind_quic`].
+    #[doc(hidden)]
     pub fn bind_tunnels(&self, tls: impl Into<ServerTls>) -> Result<Binding> {
         // Reset tokens derive from the address, and must differ from those of all other bindings.
         let socket = TunnelSocket::new((Ipv6Addr::from_bits(rand::random()), 0).into());

@@ -102,6 +102,7 @@ impl Runtime {
     /// Such messages are never dropped earlier: a lost connection counts against
     /// [`max_connections`](RuntimeConfig::max_connections) until they are queued. Messages with
     /// sequence numbers are not counted.
+    #[doc(hidden)]
     pub fn given_up_arrivals(&self) -> u64 {
         self.shared().undelivered.load(Ordering::Relaxed)
     }
@@ -180,6 +181,7 @@ impl Runtime {
     /// # Cancel safety
     ///
     /// Dropping the future aborts the attempt.
+    #[doc(hidden)]
     pub async fn dial(
         &self,
         addr: &EndpointAddr,
@@ -202,6 +204,7 @@ impl Runtime {
     /// # Cancel safety
     ///
     /// Dropping the future aborts the attempt.
+    #[doc(hidden)]
     pub async fn dial_shared(
         &self,
         addr: &EndpointAddr,
@@ -220,6 +223,7 @@ impl Runtime {
     /// # Errors
     ///
     /// Also fails if the stream ends.
+    #[doc(hidden)]
     pub async fn dial_tunnel(
         &self,
         addr: &EndpointAddr,

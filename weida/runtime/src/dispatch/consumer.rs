@@ -50,6 +50,7 @@ impl Consumer {
 
     /// Returns whether the consumer announced this runtime's
     /// [`private_capability`](crate::RuntimeConfig::private_capability).
+    #[doc(hidden)]
     pub fn has_capability(&self) -> bool {
         self.connection.shares_capability()
     }

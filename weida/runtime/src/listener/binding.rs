@@ -167,6 +167,7 @@ impl Binding {
     /// # Cancel safety
     ///
     /// Dropping the future drops the stream. Its connection then times out.
+    #[doc(hidden)]
     pub async fn serve_tunnel(
         &self,
         stream: impl AsyncRead + AsyncWrite,

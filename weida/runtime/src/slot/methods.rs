@@ -59,6 +59,7 @@ macro_rules! impl_client_methods {
 
         /// Returns whether a peer is connected, and all connected peers have announced this
         /// runtime's [`private_capability`](crate::RuntimeConfig::private_capability).
+        #[doc(hidden)]
         pub fn peers_have_capability(&self) -> bool {
             let live = self.dialer().live();
             let mut connections = live.iter().map(|(connection, _)| connection);
