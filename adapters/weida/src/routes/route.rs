@@ -13,7 +13,7 @@ use weida_engine::{
 
 use crate::sites::Sites;
 
-pub(crate) const OUTSIDE_FILTERS: &str = "the topic does not match `from.topic`";
+const OUTSIDE_FILTERS: &str = "the topic does not match `from.topic`";
 
 /// One configuration of a route with a weida end.
 pub(crate) struct WeidaRoute {

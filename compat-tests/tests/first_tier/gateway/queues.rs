@@ -195,3 +195,36 @@ async fn consume_command_takes_only_the_messages_that_it_prints() {
         assert_eq!((code, &*stdout), (Some(0), expected), "{stderr}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_outside_the_filter_is_not_acknowledged_to_a_plain_queue() {
+    let runtime = runtime();
+    let listener = runtime.listener();
+    let queue = listener.acceptor("/jobs").unwrap();
+    let identity = weida::Identity::generate().unwrap();
+    let key = identity.fingerprint().unwrap();
+    let binding = listener.bind_quic("127.0.0.1:0".parse().unwrap(), identity);
+    let binding = binding.await.unwrap();
+    let url = format!("weida://{key}@{}/jobs", binding.local_addr());
+    let source = format!("weida = '{url}', pattern = 'queue', topic = 'cmd.#'");
+    let (_gateway, _) = gateway(&source).await;
+
+    let exchange = async {
+        let consumer = loop {
+            if let weida::Incoming::Subscribed(consumer) = queue.accept().await.unwrap() {
+                break consumer;
+            }
+        };
+        let processed = weida::CursorLevel::from(weida::Acknowledgement::Processed);
+        for (topic, expected) in [("plc.valve", None), ("cmd.valve", Some(4))] {
+            let meta = weida::TransferMeta::default().with_topic(topic);
+            let mut transfer = consumer.open(meta.with_report([processed])).await.unwrap();
+            let mut cursors = transfer.cursors().unwrap();
+            transfer.write_all(b"open").await.unwrap();
+            let _receipt = transfer.finish().unwrap();
+            while cursors.changed().await.is_some() {}
+            assert_eq!(cursors.offset(processed), expected, "{topic}");
+        }
+    };
+    timeout(TIMEOUT, exchange).await.unwrap();
+}

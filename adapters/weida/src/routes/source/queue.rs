@@ -14,13 +14,13 @@ use tokio_util::sync::CancellationToken;
 use weida::{Acker, ClientTls, ConsumerOptions, QueueConsumer, Runtime};
 use weida_broker::ReadError;
 use weida_broker::transfer::ReadOrder;
-use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, Outcome, SourceHandle};
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
 
 use super::{BATCH, has_capacity};
 use crate::client::{LinkState, keep_connected};
 use crate::config::SourceConfig;
 use crate::link::remote::Remote;
-use crate::routes::route::{OUTSIDE_FILTERS, WeidaRoute};
+use crate::routes::route::WeidaRoute;
 use crate::routes::source::inbound::{PayloadReader, ReadErrorExt as _, ReceivedTransfer};
 
 /// The highest offset that a report can carry. It covers a payload of unknown size.
@@ -185,15 +185,8 @@ impl QueueSource {
         envelope.redeliverable = true;
         self.route.admit(&mut envelope);
         match received.error {
-            None if !self.route.accepts(envelope.topic.as_str()) => {
-                if acker.can_reject() {
-                    return drop(acker.reject());
-                }
-                // A queue without dead letters would deliver the message forever.
-                self.ackers.insert(tag, (acker, received.bytes));
-                self.source
-                    .reject(Some(tag), envelope, DropCause::BadName, OUTSIDE_FILTERS);
-            }
+            // The queue has ignored our filter. If it takes no rejections, it keeps the message.
+            None if !self.route.accepts(envelope.topic.as_str()) => drop(acker.reject()),
             None => {
                 self.ackers.insert(tag, (acker, received.bytes));
                 self.source.push(Some(tag), envelope);
