@@ -1,6 +1,8 @@
 //! Converts a message to a row of a table.
 
+use std::borrow::Cow;
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
@@ -13,13 +15,17 @@ use super::table::{Column, Index, Table, quote, quote_all};
 use super::value::{self, ValueError};
 
 /// The bytes that a value takes in memory, besides its text.
-const VALUE_OVERHEAD: usize = size_of::<(usize, Option<String>)>();
+const VALUE_OVERHEAD: usize = size_of::<(usize, Option<Range<usize>>)>();
+/// Enough for the text of most rows.
+const USUAL_TEXT_BYTES: usize = 128;
 
 /// The values that a message names.
 #[derive(Debug, Default)]
 pub(crate) struct Row {
-    /// Ordered by the positions of their columns. `None` is NULL.
-    values: Vec<(usize, Option<String>)>,
+    /// The text of all values.
+    text: String,
+    /// The parts of `text`, ordered by the positions of their columns. `None` is NULL.
+    values: Vec<(usize, Option<Range<usize>>)>,
     /// Whether the message has a field for which the table has no column.
     pub(crate) has_unknown_field: bool,
 }
@@ -85,6 +91,8 @@ impl Row {
         key: &[String],
     ) -> Result<Self, RowError> {
         let mut row = Self::default();
+        row.text
+            .reserve(envelope.payload.len().min(USUAL_TEXT_BYTES));
         if let Some(evaluator) = &route.column_evaluator {
             for (name, result) in evaluator.columns(envelope)? {
                 if let Some(position) = table.position(name) {
@@ -131,7 +139,12 @@ impl Row {
             .binary_search_by_key(&position, |(column, _)| *column)
     }
 
-    fn set(&mut self, position: usize, value: Option<String>) {
+    fn set(&mut self, position: usize, value: Option<Cow<'_, str>>) {
+        let value = value.map(|value| {
+            let start = self.text.len();
+            self.text.push_str(&value);
+            start..self.text.len()
+        });
         match self.find(position) {
             Ok(index) => self.values[index].1 = value,
             Err(index) => self.values.insert(index, (position, value)),
@@ -145,7 +158,8 @@ impl Row {
 
     /// Returns the value of a column, unless it is NULL or the row does not name it.
     pub(crate) fn value(&self, position: usize) -> Option<&str> {
-        self.values[self.find(position).ok()?].1.as_deref()
+        let range = self.values[self.find(position).ok()?].1.clone()?;
+        Some(&self.text[range])
     }
 
     /// Returns the position of the only value that a server's message quotes. The server does not
@@ -168,8 +182,7 @@ impl Row {
 
     /// Returns the row's size in memory.
     pub(crate) fn bytes(&self) -> usize {
-        let texts = self.values.iter().flat_map(|(_, value)| value);
-        texts.map(String::len).sum::<usize>() + self.values.len() * VALUE_OVERHEAD
+        self.text.capacity() + self.values.len() * VALUE_OVERHEAD
     }
 }
 

@@ -13,7 +13,7 @@ use crate::config::tests::sink;
 fn convert(kind: &str, json: &str) -> Result<String, ValueError> {
     let column = json!({ "kind": kind.trim_end_matches("[]"), "is_array": kind.ends_with("[]") });
     let column: Column = serde_json::from_value(column).unwrap();
-    from_json(json, &column).map(Option::unwrap)
+    from_json(json, &column).map(|text| text.unwrap().into_owned())
 }
 
 /// Returns a table that has a unique index on each of the `indexed` columns.

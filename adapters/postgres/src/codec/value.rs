@@ -41,28 +41,28 @@ pub(crate) enum ValueError {
     TooDeep,
 }
 
-type Converted = Result<Option<String>, ValueError>;
+type Converted<'a> = Result<Option<Cow<'a, str>>, ValueError>;
 
 /// Converts valid JSON without surrounding white space.
-pub(crate) fn from_json(json: &str, column: &Column) -> Converted {
+pub(crate) fn from_json<'a>(json: &'a str, column: &Column) -> Converted<'a> {
     if !column.is_array {
         scalar(json, column.kind)
     } else if json.starts_with('[') {
-        array(json, column.kind, 1).map(Some)
+        Ok(Some(array(json, column.kind, 1)?.into()))
     } else {
         scalar(json, TypeKind::Other)
     }
 }
 
 /// Converts the result of an expression.
-pub(crate) fn from_result(value: &ColumnValue, column: &Column) -> Converted {
+pub(crate) fn from_result<'a>(value: &'a ColumnValue, column: &Column) -> Converted<'a> {
     match value {
         ColumnValue::Json(json) => from_json(json, column),
         ColumnValue::List(values) if column.is_array => {
             let items = values
                 .iter()
                 .map(|value| scalar_result(value, column.kind).map(item));
-            array_literal(items).map(Some)
+            Ok(Some(array_literal(items)?.into()))
         }
         ColumnValue::Bytes(_) | ColumnValue::List(_) => scalar_result(value, column.kind),
     }
@@ -87,32 +87,35 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     text
 }
 
-fn scalar_result(value: &ColumnValue, kind: TypeKind) -> Converted {
+fn scalar_result(value: &ColumnValue, kind: TypeKind) -> Converted<'_> {
     match value {
         ColumnValue::Json(json) => scalar(json, kind),
-        ColumnValue::Bytes(bytes) if kind == TypeKind::Bytes => Ok(Some(hex(bytes))),
+        ColumnValue::Bytes(bytes) if kind == TypeKind::Bytes => Ok(Some(hex(bytes).into())),
         ColumnValue::Bytes(bytes) => {
             let decoded = str::from_utf8(bytes).map_err(|_| ValueError::NotText)?;
             text(decoded.into(), kind).map(Some)
         }
-        ColumnValue::List(_) => scalar(&to_json(value, |bytes| BASE64.encode(bytes)), kind),
+        ColumnValue::List(_) => {
+            let json = to_json(value, |bytes| BASE64.encode(bytes));
+            Ok(scalar(&json, kind)?.map(|text| text.into_owned().into()))
+        }
     }
 }
 
-fn scalar(json: &str, kind: TypeKind) -> Converted {
+fn scalar(json: &str, kind: TypeKind) -> Converted<'_> {
     let converted = match json.as_bytes().first() {
         Some(b'n') => return Ok(None),
         Some(b'"') => {
             let content = unquote(json)?;
             if kind == TypeKind::Json && !is_document(&content) {
-                json.to_owned()
+                json.into()
             } else {
                 text(content, kind)?
             }
         }
         Some(b'-' | b'0'..=b'9') => number(json, kind)?,
         // `bytea` would read the backslashes as its own escapes.
-        _ if kind == TypeKind::Bytes => hex(json.as_bytes()),
+        _ if kind == TypeKind::Bytes => hex(json.as_bytes()).into(),
         _ => text(json.into(), kind)?,
     };
     Ok(Some(converted))
@@ -132,7 +135,7 @@ fn is_document(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<&RawValue>(text).is_ok()
 }
 
-fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<String, ValueError> {
+fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> {
     if text.contains('\0') {
         return Err(ValueError::Nul);
     }
@@ -142,12 +145,12 @@ fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<String, ValueError> {
         TypeKind::Integer | TypeKind::Number if is_word(&text) => Err(ValueError::NotNumber),
         TypeKind::Timestamp | TypeKind::Date if is_too_late(&text) => Err(ValueError::TooLate),
         TypeKind::Timestamp | TypeKind::Date if is_unix_time(&text) => unix_time(&text),
-        TypeKind::Integer => Ok(without_zero_fraction(&text).to_owned()),
+        TypeKind::Integer => Ok(without_zero_fraction(&text).to_owned().into()),
         // These types skip a date only if a space follows it.
         TypeKind::TimeOfDay if text.get(10..11) == Some("T") && text.get(4..5) == Some("-") => {
-            Ok(text.replacen('T', " ", 1))
+            Ok(text.replacen('T', " ", 1).into())
         }
-        _ => Ok(text.into_owned()),
+        _ => Ok(text),
     }
 }
 
@@ -178,16 +181,14 @@ fn is_too_late(text: &str) -> bool {
     }
 }
 
-fn number(json: &str, kind: TypeKind) -> Result<String, ValueError> {
+fn number(json: &str, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> {
     match kind {
         TypeKind::Integer => {
             let integer = json.parse().ok().or_else(|| whole_number(json));
-            Ok(integer.ok_or(ValueError::NotWhole)?.to_string())
+            Ok(integer.ok_or(ValueError::NotWhole)?.to_string().into())
         }
         TypeKind::Timestamp | TypeKind::Date | TypeKind::TimeOfDay => unix_time(json),
-        TypeKind::Number | TypeKind::Json | TypeKind::Bytes | TypeKind::Other => {
-            Ok(json.to_owned())
-        }
+        TypeKind::Number | TypeKind::Json | TypeKind::Bytes | TypeKind::Other => Ok(json.into()),
     }
 }
 
@@ -208,7 +209,7 @@ fn whole_number(json: &str) -> Option<i64> {
     format!("{significant}{}", "0".repeat(zeros)).parse().ok()
 }
 
-fn unix_time(json: &str) -> Result<String, ValueError> {
+fn unix_time(json: &str) -> Result<Cow<'static, str>, ValueError> {
     let seconds: f64 = json.parse().map_err(|_| ValueError::NotNumber)?;
     if seconds >= END_OF_TIME as f64 {
         return Err(ValueError::TooLate);
@@ -217,7 +218,7 @@ fn unix_time(json: &str) -> Result<String, ValueError> {
     let whole = (seconds.trunc() as i64).saturating_mul(1_000_000);
     let micros = whole.saturating_add((seconds.fract() * 1e6).round() as i64);
     let time = DateTime::from_timestamp_micros(micros).filter(|time| time.year() >= 1);
-    Ok(time.ok_or(ValueError::TooEarly)?.to_string())
+    Ok(time.ok_or(ValueError::TooEarly)?.to_string().into())
 }
 
 fn array(json: &str, kind: TypeKind, dimension: usize) -> Result<String, ValueError> {
@@ -248,7 +249,7 @@ fn array_literal(
 }
 
 /// Quotes an element of an array literal.
-fn item(value: Option<String>) -> String {
+fn item(value: Option<Cow<'_, str>>) -> String {
     match value {
         Some(text) => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
         None => "NULL".to_owned(),
