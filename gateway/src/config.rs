@@ -26,7 +26,8 @@ pub mod settings;
 mod telemetry;
 mod tokens;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use weida_engine::access::acl::AclRule;
@@ -99,6 +100,8 @@ pub struct Config {
     pub audit: AuditSettings,
     /// What the machine lacks, if [`load_for_start`] has accepted that.
     pub unavailable: Vec<Diagnostic>,
+    /// The files that the configuration names, and that could be read when it was loaded.
+    pub named_files: BTreeSet<PathBuf>,
     /// The input that the configuration was loaded from, and its values as written.
     pub loaded: Arc<ConfigSource>,
 }

@@ -112,9 +112,43 @@ fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
         "retrying for more than a minute: refused"
     );
     sink.set_state(ConnectionState::Connected);
-    state.reloads().record_file_check(false);
+    state
+        .reloads()
+        .record_file_check(Some("tls.key is empty".to_owned()));
     fake_state.store_fails.store(true, Ordering::Relaxed);
-    assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
+    assert_eq!(alarms(62), ["sessions_not_kept"]);
+    assert_eq!(alarms(64), ["files_rejected", "sessions_not_kept"]);
+    assert!(state.monitor().alarms()[0].message.contains("tls.key"));
+}
+
+#[test]
+fn unusable_secret_file_raises_one_alarm_until_it_is_repaired() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let token = "0".repeat(32);
+    std::fs::write(path, &token).unwrap();
+    let state = state();
+    state.configure(&load_config(&format!(
+        "{FILE}[admin]\ntoken_file = '{path}'"
+    )));
+    let mut now = tokio::time::Instant::now();
+    let mut rejected_files = || {
+        for _ in 0..3 {
+            now += Duration::from_secs(1);
+            state.sample(now);
+        }
+        let mut alarms = state.monitor().alarms();
+        alarms.retain(|alarm| alarm.code == "files_rejected");
+        Vec::from_iter(alarms.into_iter().map(|alarm| alarm.subject))
+    };
+    for content in ["# no token is left in this file\n", ""] {
+        std::fs::write(path, content).unwrap();
+        assert_eq!(rejected_files(), [path]);
+        std::fs::write(path, &token).unwrap();
+        assert!(rejected_files().is_empty());
+    }
+    std::fs::remove_file(path).unwrap();
+    assert_eq!(rejected_files(), [path]);
 }
 
 #[test]

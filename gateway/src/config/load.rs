@@ -225,6 +225,7 @@ pub fn load_files(
     let mut config = snapshot.scope(|| build(&root, input, files, &mut out));
     let unavailable = out.iter().filter(|entry| entry.is_unavailable());
     config.unavailable = unavailable.cloned().collect();
+    config.named_files = snapshot.paths();
     (config.loaded.snapshot).copy_from(snapshot, |_| config.is_in_cluster());
     if out.has_errors() {
         Err(out)
@@ -329,6 +330,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         telemetry,
         audit,
         unavailable: Vec::new(),
+        named_files: Default::default(),
         loaded: Arc::new(ConfigSource {
             input: input.clone(),
             settings: Settings::from_root(&root),

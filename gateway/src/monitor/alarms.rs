@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use utoipa::ToSchema;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{Incident, SiteInfo};
+use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
@@ -23,6 +24,7 @@ use self::routes::SlowestClients;
 pub use self::table::Severity;
 use self::timers::{Delays, EventCounts, has_elapsed, is_recent};
 use super::GatewayState;
+use crate::config::{Config, current_tokens};
 use crate::telemetry::process_metrics::near_file_limit;
 
 /// How long a message may wait, or a broker be disconnected, without an alarm.
@@ -435,6 +437,25 @@ fn merge_sites(alarms: Vec<Alarm>, state: &str, total: usize) -> Vec<Alarm> {
     vec![alarm(&alarms[0].code, "sites", message)]
 }
 
+/// Returns an alarm for each file from which a secret cannot be renewed.
+fn secret_alarms(config: &Config) -> Vec<Alarm> {
+    // Only its reader knows the format of the token file, and no caller may have presented a token.
+    if let Some(token) = &config.admin.token {
+        current_tokens(token);
+    }
+    let mut alarms = Vec::new();
+    for (path, error) in Secret::unusable_files(&config.named_files) {
+        let path = path.display().to_string();
+        // A file that has been unusable since startup has the alarm `unavailable`.
+        let mut lacks = config.unavailable.iter();
+        if !lacks.any(|lack| lack.message.contains(&path)) {
+            let message = format!("cannot use the file, so its last value stays valid: {error}");
+            alarms.push(alarm("files_rejected", &path, message));
+        }
+    }
+    alarms
+}
+
 /// Returns the alarms of the process as a whole.
 fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     let membership = state.membership();
@@ -452,10 +473,12 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             message.to_owned(),
         ));
     }
-    if !state.reloads().files_are_valid() {
-        let message =
-            "a certificate or password file is invalid; the previous version remains active";
-        current.push(alarm("files_rejected", "configuration", message.to_owned()));
+    if let Some(problem) = state.reloads().file_problem() {
+        let message = format!("{problem}; the previous version remains active");
+        current.push(alarm("files_rejected", "configuration", message));
+    }
+    if let Some(config) = state.config() {
+        current.extend(secret_alarms(&config));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
         let message = "the store was damaged; STO004 in the log says how many records were lost";

@@ -1,7 +1,6 @@
 //! Tracks the active configuration and the results of reloads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwapOption;
@@ -17,7 +16,7 @@ pub struct ReloadStatus {
     unchanged: Counter,
     /// The time of the last reload, and whether it succeeded.
     last: ArcSwapOption<(SystemTime, bool)>,
-    files_failed: AtomicBool,
+    file_problem: ArcSwapOption<String>,
     loaded: ArcSwapOption<ConfigSource>,
 }
 
@@ -29,7 +28,7 @@ impl ReloadStatus {
             rejected: counter("rejected"),
             unchanged: counter("unchanged"),
             last: ArcSwapOption::empty(),
-            files_failed: AtomicBool::new(false),
+            file_problem: ArcSwapOption::empty(),
             loaded: ArcSwapOption::empty(),
         }
     }
@@ -82,16 +81,17 @@ impl ReloadStatus {
         self.record(&self.rejected, false);
     }
 
-    /// Records whether the changed certificate and password files are valid. Returns whether the
-    /// previous result was the same.
-    pub fn record_file_check(&self, are_valid: bool) -> bool {
-        self.files_failed.swap(!are_valid, Ordering::Relaxed) != are_valid
+    /// Records why the changed certificate and password files are invalid, if they are. Returns
+    /// whether their validity is unchanged.
+    pub fn record_file_check(&self, problem: Option<String>) -> bool {
+        let are_valid = problem.is_none();
+        self.file_problem.swap(problem.map(Arc::new)).is_none() == are_valid
     }
 
-    /// Returns false while a changed certificate or password file is invalid.
+    /// Returns the problem while a changed certificate or password file is invalid.
     #[must_use]
-    pub fn files_are_valid(&self) -> bool {
-        !self.files_failed.load(Ordering::Relaxed)
+    pub fn file_problem(&self) -> Option<Arc<String>> {
+        self.file_problem.load_full()
     }
 
     fn record(&self, counter: &Counter, succeeded: bool) {

@@ -25,7 +25,7 @@ use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
 use crate::config::{
-    CANNOT_APPLY_CODE, Config, MemoryLimits, load_files, load_for_reload, needs_restart,
+    CANNOT_APPLY_CODE, Config, MemoryLimits, Severity, load_files, load_for_reload, needs_restart,
 };
 use crate::monitor::{GatewayState, ReloadResult};
 use crate::telemetry::logging;
@@ -449,7 +449,16 @@ impl Gateway {
         let event = match trigger {
             Trigger::Request => "reload",
             Trigger::Timer => {
-                let is_repeat = self.state.reloads().record_file_check(!is_rejected);
+                let problem = match result {
+                    ReloadResult::Rejected { findings, .. } => {
+                        let error = findings
+                            .iter()
+                            .find(|finding| finding.severity == Severity::Error);
+                        error.map(|error| error.message.clone())
+                    }
+                    ReloadResult::Applied { .. } | ReloadResult::Unchanged { .. } => None,
+                };
+                let is_repeat = self.state.reloads().record_file_check(problem);
                 if is_repeat && !matches!(result, ReloadResult::Applied { .. }) {
                     return;
                 }

@@ -1,5 +1,6 @@
 //! A secret that is given inline, in an environment variable or in a file.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 use std::{fmt, io};
@@ -21,6 +22,9 @@ type SecretText = Arc<Zeroizing<String>>;
 
 /// The secrets that exist in this process, for [`Secret::redact_all`].
 static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
+
+/// The secret files that are in use in this process, for [`Secret::unusable_files`].
+static FILES: Mutex<Vec<Weak<SecretFile>>> = Mutex::new(Vec::new());
 
 /// Returns the stand-in for a secret whose file or variable is missing. No client can guess it, and its 40
 /// hexadecimal digits are valid as every kind of secret.
@@ -66,6 +70,8 @@ struct LastRead {
     /// The last usable content.
     text: SecretText,
     has_failed: bool,
+    /// The reader's test of the content.
+    is_valid: fn(&str) -> bool,
 }
 
 impl Secret {
@@ -102,9 +108,14 @@ impl Secret {
         let last_read = Mutex::new(LastRead {
             text: Arc::clone(&self.text),
             has_failed: false,
+            is_valid: |_| true,
         });
         let path = path.to_owned();
-        self.file = Some(Arc::new(SecretFile { path, last_read }));
+        let file = Arc::new(SecretFile { path, last_read });
+        let mut in_use = FILES.lock();
+        in_use.retain(|file| file.strong_count() > 0);
+        in_use.push(Arc::downgrade(&file));
+        self.file = Some(file);
         self
     }
 
@@ -125,20 +136,14 @@ impl Secret {
 
     /// Like [`current`](Self::current), but new content is usable only if `is_valid` accepts it.
     #[must_use]
-    pub fn current_if(&self, is_valid: impl FnOnce(&str) -> bool) -> Self {
+    pub fn current_if(&self, is_valid: fn(&str) -> bool) -> Self {
         let Some(file) = &self.file else {
             return self.clone();
         };
-        let result = read(&file.path).and_then(|text| {
-            if is_valid(&text) {
-                Ok(text)
-            } else {
-                Err(io::Error::other(
-                    "it is invalid; `weida-gateway check` says why",
-                ))
-            }
-        });
+        // The lock covers the read, so that a slower caller cannot bring an old value back.
         let mut last_read = file.last_read.lock();
+        last_read.is_valid = is_valid;
+        let result = read_valid(&file.path, is_valid);
         let had_failed = std::mem::replace(&mut last_read.has_failed, result.is_err());
         match result {
             Ok(text) if text == *last_read.text => {}
@@ -151,6 +156,21 @@ impl Secret {
         }
         let text = Arc::clone(&last_read.text);
         Self { text, file: None }
+    }
+
+    /// Reads those of `paths` that hold a secret, and returns the problem of each from which the
+    /// secret cannot be renewed.
+    #[must_use]
+    pub fn unusable_files(paths: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, io::Error> {
+        let in_use = Vec::from_iter(FILES.lock().iter().filter_map(Weak::upgrade));
+        let mut unusable = BTreeMap::new();
+        for file in in_use.iter().filter(|file| paths.contains(&file.path)) {
+            let is_valid = file.last_read.lock().is_valid;
+            if let Err(error) = read_valid(&file.path, is_valid) {
+                unusable.insert(file.path.clone(), error);
+            }
+        }
+        unusable
     }
 
     /// Returns the file that the secret comes from.
@@ -210,6 +230,17 @@ fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     let bytes = Zeroizing::new(files::read_small(path, MIB)?);
     let text = parse(&bytes).map_err(|problem| io::Error::other(format!("it {problem}")))?;
     Ok(Zeroizing::new(text.to_owned()))
+}
+
+fn read_valid(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<Zeroizing<String>> {
+    let text = read(path)?;
+    if is_valid(&text) {
+        Ok(text)
+    } else {
+        Err(io::Error::other(
+            "it is invalid; `weida-gateway check` says why",
+        ))
+    }
 }
 
 /// Returns the content of a secret file without its final line break, or what is wrong with it.

@@ -108,7 +108,9 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     state.set_started();
     let clients = "user:eve".parse().unwrap();
     state.bans().add(clients, None, None).await.unwrap();
-    state.reloads().record_file_check(false);
+    state
+        .reloads()
+        .record_file_check(Some("tls.key is empty".to_owned()));
     state.peers().set(|| vec![PeerConnection::default()]);
     state.peers().set_links(Links {
         sites: vec![SiteInfo::default()],

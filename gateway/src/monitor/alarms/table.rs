@@ -359,9 +359,10 @@ const TABLE: &[AlarmKind] = &[
     ),
     warning(
         "files_rejected",
-        "A changed certificate or password file is invalid.",
-        "Repair the file that the log names.",
-    ),
+        "A file with a certificate, password, token or key has become unusable.",
+        "Repair the file, which the gateway then loads. To revoke a secret, write a new one.",
+    )
+    .after(2),
     warning(
         "configuration_differs",
         "Another gateway of the cluster has a different configuration for ten seconds.",

@@ -1,7 +1,7 @@
 //! Keeps the contents of files as they were when a configuration was validated.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,6 +48,12 @@ impl FileSnapshot {
     pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
         let _guard = ScopeGuard(CURRENT.replace(Some(self.clone())));
         work()
+    }
+
+    /// Returns the paths of the files.
+    #[must_use]
+    pub fn paths(&self) -> BTreeSet<PathBuf> {
+        self.0.lock().keys().cloned().collect()
     }
 
     /// Adds or replaces the selected files of `other`.
