@@ -264,6 +264,8 @@ pub struct WatchedCounter {
     pub metric: crate::metrics::Metric,
     /// Further labels that select the series to add up.
     pub labels: &'static [(&'static str, &'static str)],
+    /// The label of series that are left out, because they count normal operation.
+    pub except: Option<(&'static str, &'static str)>,
     /// Writes the log line for a listener and an increase.
     pub log: fn(&str, u64),
 }

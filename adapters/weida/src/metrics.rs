@@ -61,6 +61,7 @@ pub(crate) const WATCHED: &[WatchedCounter] = &[
     WatchedCounter {
         metric: metrics::LISTENER_REFUSED,
         labels: HANDSHAKE_FAILED,
+        except: None,
         log: |listener, connections| {
             info!(
                 code = "WEI005",
@@ -74,6 +75,7 @@ pub(crate) const WATCHED: &[WatchedCounter] = &[
     WatchedCounter {
         metric: metrics::LISTENER_REFUSED,
         labels: AT_LIMIT,
+        except: None,
         log: |listener, connections| {
             info!(
                 code = "WEI006",

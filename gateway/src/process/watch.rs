@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_engine::RouteId;
-use weida_engine::metrics::{CopyDropCause, ReportLossCause, label};
+use weida_engine::adapter::WatchedCounter;
+use weida_engine::metrics::{CopyDropCause, MetricsScope, ReportLossCause, label};
 
 use crate::config::Config;
 use crate::monitor::GatewayState;
@@ -89,16 +90,26 @@ impl CounterWatch {
             for (index, counter) in listener.adapter.watched.iter().enumerate() {
                 let key = (Arc::clone(&listener.name), index);
                 let mut logged = previous.remove(&key).unwrap_or_default();
-                let count = metrics
-                    .value(&counter.metric, counter.labels)
-                    .unwrap_or_default();
-                if let Some(increase) = logged.increase(count as u64, now) {
+                if let Some(increase) = logged.increase(watched_total(&metrics, counter), now) {
                     (counter.log)(&listener.name, increase);
                 }
                 self.listeners.insert(key, logged);
             }
         }
     }
+}
+
+/// Adds up the series that `counter` selects.
+fn watched_total(metrics: &MetricsScope, counter: &WatchedCounter) -> u64 {
+    let mut total = 0;
+    for (labels, count) in metrics.values(&counter.metric) {
+        let has =
+            |(name, value): (&'static str, &'static str)| labels.contains(&(name, value.into()));
+        if counter.labels.iter().copied().all(has) && !counter.except.is_some_and(has) {
+            total += count as u64;
+        }
+    }
+    total
 }
 
 fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now: Instant) {
@@ -136,7 +147,29 @@ fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now
 
 #[cfg(test)]
 mod tests {
+    use weida_engine::metrics::RELOADS;
+
     use super::*;
+
+    #[test]
+    fn excepted_series_is_not_counted() {
+        let metrics = MetricsScope::default();
+        let scopes =
+            ["applied", "rejected", "unchanged"].map(|result| metrics.with_label("result", result));
+        let counters = scopes.each_ref().map(|scope| scope.counter(&RELOADS));
+        for counter in &counters {
+            counter.inc();
+        }
+        let mut watched = WatchedCounter {
+            metric: RELOADS,
+            labels: &[],
+            except: Some(("result", "unchanged")),
+            log: |_, _| {},
+        };
+        assert_eq!(watched_total(&metrics, &watched), 2);
+        watched.labels = &[("result", "applied")];
+        assert_eq!(watched_total(&metrics, &watched), 1);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn first_increase_is_logged_at_once_and_the_next_after_a_minute() {

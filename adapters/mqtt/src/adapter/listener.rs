@@ -43,6 +43,7 @@ impl Adapter for MqttListener {
         WatchedCounter {
             metric: metrics::PUBLISH,
             labels: &[("dir", "ingress"), ("result", "no_subscriber")],
+            except: None,
             log: |listener, messages| {
                 warn!(
                     code = "MQT002",
@@ -53,6 +54,8 @@ impl Adapter for MqttListener {
         WatchedCounter {
             metric: metrics::QUEUE_DROPPED,
             labels: &[],
+            // By default, a session keeps no QoS 0 messages while its client is offline.
+            except: Some(("policy", "qos0-away")),
             log: |listener, copies| {
                 warn!(
                     code = "MQT003",

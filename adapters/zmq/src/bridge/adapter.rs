@@ -86,6 +86,7 @@ impl SocketRole for ListenerConfig {
     const WATCHED: &'static [WatchedCounter] = &[WatchedCounter {
         metric: metrics::LOST,
         labels: &[("cause", "queue_full")],
+        except: None,
         log: |listener, copies| {
             warn!(
                 code = "ZMQ002",
