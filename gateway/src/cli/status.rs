@@ -167,14 +167,7 @@ fn headline(screen: Screen, detail: &Value, probed_state: &str) -> String {
     for reason in reasons.map(sanitize).filter(|reason| !reason.is_empty()) {
         text.extend(["; ", &reason]);
     }
-    // A standby keeps the name of its state, whatever its alarms are.
-    let alarms = as_array(&status["alarms"]);
-    let is_degraded = alarms.iter().any(|alarm| alarm["severity"] != "info");
-    let style = if state == "standby" && is_degraded {
-        state_style("degraded")
-    } else {
-        state_style(&state)
-    };
+    let style = state_style(&state);
     screen.paragraph(style.bold(), &format!("{state}:"), &text, 2)
 }
 

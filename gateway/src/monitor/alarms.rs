@@ -281,7 +281,7 @@ impl GatewayState {
         } else if self.is_retiring() {
             "retiring"
         } else if self.is_standby() {
-            "standby"
+            if is_degraded { "degraded" } else { "standby" }
         } else if self.is_ready() {
             if is_degraded { "degraded" } else { "ready" }
         } else if self.is_started() {

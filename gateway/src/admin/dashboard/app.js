@@ -104,7 +104,7 @@ function header() {
         ["Version", status.version],
         ["Config generation", String(status.generation)],
         ...(status.cluster ? [["Cluster", status.cluster.name]] : []),
-        ...(status.state === "standby"
+        ...(status.cluster?.role === "standby"
           ? [["Active gateway", status.cluster.active ?? "none"]]
           : []),
       ].map(([title, value]) =>

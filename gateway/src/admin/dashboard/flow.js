@@ -334,7 +334,7 @@ export function routesPanel() {
       "Routes",
       controls,
       empty(
-        store.status.state === "standby"
+        store.status.cluster?.role === "standby"
           ? "Routes run only on the active gateway."
           : routes().length === 0
             ? "No routes are configured."

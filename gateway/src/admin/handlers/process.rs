@@ -44,7 +44,7 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
-    /// `starting`, `standby`, `ready`, `degraded` (ready, but with an alarm above the severity
+    /// `starting`, `standby`, `ready`, `degraded` (ready or a standby, but with an alarm above
     /// `info`), `unready` (see `/readyz` for the reason), `retiring` or `draining`.
     state: String,
     /// `gateway.name`.
