@@ -24,8 +24,8 @@ pub(super) const READ_FASTER: &str = "Make the subscriber read faster or subscri
 const CAUSES: &[(&[&str], &str)] = &[
     (
         &["same client id", "container_id", "client id is already"],
-        "Give each client its own ID at the broker. A copy of a gateway's `data_dir` has the same \
-         default ID.",
+        "Give each client its own ID at the broker, and restart the gateway whose ID changes. A \
+         copy of a gateway's `data_dir` has the same default ID.",
     ),
     (
         &["server's certificate has expired"],
@@ -70,8 +70,8 @@ const CAUSES: &[(&[&str], &str)] = &[
     ),
     (
         &["gateway's key"],
-        "At the peer, add this gateway's key as a `[[peer]]`, and give it permission in an \
-         `[[acl]]` rule.",
+        "At a hub, admit this gateway's key with `weida-gateway sites add SITE KEY`. If the peer \
+         knows the key, give it permission in an `[[acl]]` rule.",
     ),
     (
         &[
@@ -161,6 +161,8 @@ mod tests {
                 "the broker rejected the subscription: not authorized",
                 "permission",
             ),
+            ("no ACL rule lets this gateway's key push", "sites add"),
+            ("another client has the same client ID", "restart"),
             ("the server's certificate has expired", "Renew"),
             ("the server's certificate is not trusted", "`tls.ca_file`"),
             (

@@ -199,7 +199,8 @@ const TABLE: &[AlarmKind] = &[
         "client_id_shared",
         "Clients of a listener keep connecting with one ID, or a broker keeps closing the \
          connection as if another client had ours.",
-        "Give each client its own ID. A copy of a gateway's `data_dir` has the same default ID.",
+        "Give each client its own ID, and restart a gateway whose ID changes. A copy of a \
+         gateway's `data_dir` has the same default ID.",
     )
     .lasting(90),
     warning(
