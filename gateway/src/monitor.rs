@@ -44,6 +44,7 @@ use crate::telemetry::traces::Tracer;
 
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
+pub(crate) use self::alarms::expected_remedy;
 pub use self::alarms::{Alarm, RaisedAlarm, Severity};
 #[cfg(feature = "cluster")]
 pub(crate) use self::bans::BanRecord;

@@ -168,6 +168,21 @@ fn a_broker_that_stays_disconnected_is_an_alarm() {
 }
 
 #[test]
+fn outage_has_a_url_and_a_remedy_before_its_alarm() {
+    let state = state();
+    let connection = open_components(&state).1.connection();
+    connection.set(BrokerState::Connecting, Some("host name not found".into()));
+    let sink = state.routes()[0].ends().sink().unwrap();
+    sink.set_state(ConnectionState::Reconnecting("host name not found".into()));
+    let status = serde_json::to_value(Status::new(&state)).unwrap();
+    assert_eq!(status["brokers"][0]["url"], "fake://localhost");
+    for list in ["brokers", "routes"] {
+        let remedy = status[list][0]["remedy"].as_str().unwrap();
+        assert!(remedy.contains("DNS"), "{status}");
+    }
+}
+
+#[test]
 fn no_error_remains_after_a_first_connection_that_succeeds() {
     let state = state();
     let connection = open_components(&state).1.connection();

@@ -242,6 +242,13 @@ pub(crate) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
     alarm.with_remedy(kind.remedy)
 }
 
+/// Returns the remedy that the alarm `code` will have if `reason` lasts.
+pub(crate) fn expected_remedy(code: &str, subject: &str, reason: &str) -> String {
+    alarm(code, subject, reason.to_owned())
+        .with_remedy_for_cause()
+        .remedy
+}
+
 /// Removes the alarm for waiting messages of each route that is stuck.
 fn remove_implied(alarms: &mut Vec<Alarm>) {
     let stuck = alarms.iter().filter(|alarm| alarm.code == "route_stuck");

@@ -61,6 +61,7 @@ function brokerEntry(broker) {
     state: brokerIcon(broker.state),
     rank: 9,
     text: broker.reason,
+    remedy: broker.remedy,
     notes: [
       isDown(broker) && `${broker.state} for ${time(broker.for_seconds)}`,
       waiting > 0 && `affects ${plural(waiting, "route")}`,
@@ -77,6 +78,7 @@ function routeEntry(route) {
     state,
     rank: SEVERITY[state],
     text: routeProblem(route),
+    remedy: route.remedy,
     notes: [
       route.waiting_seconds >= 1 ? `${state} for ${time(route.waiting_seconds)}` : state,
       route.dead_letters > 0 && plural(route.dead_letters, "dead letter"),

@@ -48,7 +48,7 @@ export function connections() {
             "Protocol",
             (broker) => [protocolName(broker.protocol), broker.version && ` (${broker.version})`],
           ],
-          ["Address", (broker) => broker.address && code(broker.address)],
+          ["Address", (broker) => code(broker.address ?? broker.url ?? "")],
           ["State", (broker) => stateLabel(brokerIcon(broker.state), brokerState(broker.state))],
           ["Time in state", (broker) => time(broker.for_seconds)],
           ["Reason", (broker) => broker.reason, "text"],

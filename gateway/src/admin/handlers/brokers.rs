@@ -7,11 +7,12 @@ use axum::{Extension, Json};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
+use weida_engine::config::mask_urls;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::monitor::{BrokerSnapshot, GatewayState, LastError};
+use crate::monitor::{BrokerSnapshot, GatewayState, LastError, expected_remedy};
 
 /// Status of a broker connection.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -22,10 +23,14 @@ pub(crate) struct BrokerInfo {
     version: Option<String>,
     /// Address of the current connection, or several separated by commas.
     address: Option<String>,
+    /// While there is no connection, the configured URLs without secrets, separated by commas.
+    url: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
     state: String,
     /// Why the broker is not connected.
     reason: Option<String>,
+    /// What to do if that reason lasts.
+    remedy: Option<String>,
     /// Most recent connection error.
     last_error: Option<LastError>,
     /// Seconds since the last state change.
@@ -44,8 +49,13 @@ impl BrokerInfo {
             protocol: broker.protocol.to_owned(),
             version: broker.version.clone(),
             address: broker.address.clone(),
+            url: configured_url(state, broker),
             state: broker.state.to_owned(),
             reason: broker.reason.as_deref().map(str::to_owned),
+            remedy: broker
+                .reason
+                .as_deref()
+                .map(|reason| expected_remedy("broker_down", &broker.name, reason)),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),
             connects: broker.connects,
             last_error: state.monitor().broker_error(&broker.name),
@@ -53,6 +63,16 @@ impl BrokerInfo {
             rtt_seconds: broker.rtt.map(|rtt| rtt.as_secs_f64()),
         }
     }
+}
+
+fn configured_url(state: &GatewayState, broker: &BrokerSnapshot) -> Option<String> {
+    if broker.address.is_some() {
+        return None;
+    }
+    let config = state.config()?;
+    let instance = config.brokers().find(|table| table.name == broker.name)?;
+    let urls = Vec::from_iter(instance.broker()?.url.iter().map(|url| mask_urls(url)));
+    Some(urls.join(", "))
 }
 
 pub(super) fn broker_infos(state: &GatewayState) -> Vec<BrokerInfo> {

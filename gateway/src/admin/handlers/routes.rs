@@ -11,14 +11,14 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_engine::metrics::{LATENCY_BUCKETS, LatencyCounts};
+use weida_engine::metrics::{LATENCY_BUCKETS, LatencyCounts, RouteState};
 
 use super::dry_run::{TestMessage, TestResult};
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::monitor::{GatewayState, LastError, Unmatched};
+use crate::monitor::{GatewayState, LastError, Unmatched, expected_remedy};
 use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
@@ -42,6 +42,8 @@ pub(crate) struct RouteView {
     pub(crate) state: String,
     /// Why the route is not delivering.
     reason: Option<String>,
+    /// What to do if the route stays `blocked` or `retrying`.
+    remedy: Option<String>,
     /// How long the route has been waiting for that reason, if known.
     waiting_seconds: Option<f64>,
     /// The error that is delaying messages, or that caused a drop in the last minute.
@@ -164,6 +166,13 @@ impl RouteView {
         } else {
             route.config().route.delivery
         };
+        let remedy =
+            match (status.state, status.reason.as_deref()) {
+                (RouteState::Blocked | RouteState::Retrying, Some(reason)) => Some(
+                    expected_remedy("route_stuck", route.name().as_str(), reason),
+                ),
+                _ => None,
+            };
         Self {
             delivery: delivery.to_string(),
             state: status.state.as_str().to_owned(),
@@ -173,6 +182,7 @@ impl RouteView {
                 status.reason.as_deref(),
             ),
             reason: status.reason.map(Into::into),
+            remedy,
             waiting_seconds: status
                 .since
                 .map(|since| now.saturating_duration_since(since).as_secs_f64()),

@@ -64,7 +64,11 @@ pub(in crate::cli) fn problems(screen: Screen, status: &Value) -> String {
             (*subject == name || item["id"] == *subject) && alarm.message.contains(&reason)
         };
         if !reason.is_empty() && !all.iter().any(explains) {
-            all.push((name, Problem::new(&state, reason + &duration(item))));
+            let problem = Problem {
+                remedy: sanitize(&item["remedy"]),
+                ..Problem::new(&state, reason + &duration(item))
+            };
+            all.push((name, problem));
         }
     }
     all.extend(items("denied_peers").map(denial));

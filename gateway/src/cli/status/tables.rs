@@ -96,8 +96,9 @@ fn other_counts(route: &Value) -> String {
 }
 
 fn broker_row(broker: &Value) -> [String; 4] {
-    let [name, state, protocol, address] =
-        ["name", "state", "protocol", "address"].map(|key| sanitize(&broker[key]));
+    let [name, state, protocol, address, url] =
+        ["name", "state", "protocol", "address", "url"].map(|key| sanitize(&broker[key]));
+    let address = if address.is_empty() { url } else { address };
     [name, state, format!("{protocol} broker"), address]
 }
 

@@ -68,6 +68,18 @@ fn status_has_a_headline_then_problems_then_tables() {
 }
 
 #[test]
+fn status_shows_the_url_and_the_remedy_of_a_broker_without_an_alarm() {
+    let mut status = response("outage");
+    status["brokers"][1]["url"] = json!("mqtt://cloud.example");
+    status["brokers"][1]["remedy"] = json!("Start it.");
+    let responses = vec![json!("ok"), json!({ "reasons": [] }), status];
+    let printed = run_against(responses, "status", None);
+    for expected in ["(for 5s)\n  fix: Start it.", "mqtt://cloud.example"] {
+        assert!(printed.contains(expected), "{printed}");
+    }
+}
+
+#[test]
 fn lists_look_alike() {
     let lists = [
         ("routes list", response("outage")["routes"].take()),
