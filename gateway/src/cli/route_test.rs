@@ -139,6 +139,7 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
         &config,
         arguments.name.as_deref().unwrap_or_default(),
         arguments.message()?,
+        false,
     );
     Ok(print_result(
         &result.map_err(|problem| report_problem(&json!(problem)))?,
@@ -159,13 +160,14 @@ fn print_result(result: &Value, as_json: bool) -> Exit {
     }
 }
 
-/// Returns what the admin API would return for a message.
-fn evaluate(config: &Config, name: &str, message: Value) -> Result<Value, Problem> {
+/// Returns what the admin API would return for a message. See [`TestMessage::is_exact`].
+fn evaluate(config: &Config, name: &str, message: Value, is_exact: bool) -> Result<Value, Problem> {
     let mut routes = config.routes.iter().chain(&config.disabled_routes);
     let route = routes.find(|route| route.route.name.as_str() == name);
     let route = route.ok_or_else(|| Problem::unknown("route", name))?;
     let message = TestMessage::deserialize(message);
-    let message = message.map_err(|error| Problem::malformed(error.to_string()))?;
+    let mut message = message.map_err(|error| Problem::malformed(error.to_string()))?;
+    message.is_exact = is_exact;
     Ok(json!(message.run(route)?))
 }
 
@@ -219,7 +221,7 @@ impl TestCase {
     fn run(&self, config: &Config) -> Vec<String> {
         let mut input = json!(self.input);
         input["meta"] = json!(Vec::from_iter(&self.input.headers));
-        let result = match evaluate(config, &self.route, input.clone()) {
+        let result = match evaluate(config, &self.route, input.clone(), true) {
             Ok(result) => result,
             Err(problem) => {
                 return vec![

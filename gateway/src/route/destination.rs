@@ -1,12 +1,15 @@
 //! Shows what a route's destination gets for a message. Taps and route tests share it.
 
 use weida_engine::adapter::{Preview, SinkCaps};
-use weida_engine::{Envelope, NameRejected, Route};
+use weida_engine::{Envelope, Headers, NameRejected, Route};
 
 use crate::config::RouteConfig;
 
 /// The keys of a `to` table that name an object at a broker, apart from the topic.
 const OBJECT_KEYS: [&str; 6] = ["exchange", "queue", "address", "stream", "bucket", "table"];
+
+/// Stands in for a hidden value while a request is built. Unlike `***`, no encoding changes it.
+const STAND_IN: &str = "0hidden0value0";
 
 /// The destination of a route.
 #[derive(Debug)]
@@ -47,8 +50,55 @@ impl Destination {
         }
     }
 
-    /// Returns what the destination gets for a message that has passed the route's rules.
+    /// Returns whether the value of an expression in `to` is hidden. A request's path or query may
+    /// take each device's token from a lookup table.
+    pub(crate) fn hides(&self, expression: &str) -> bool {
+        let mut words = expression.split(|symbol: char| !symbol.is_alphanumeric() && symbol != '_');
+        self.sink.syntax.is_http_path() && words.any(|word| word == "lookup")
+    }
+
+    /// Like [`exact_preview`](Self::exact_preview), with `***` for the [hidden](Self::hides) values
+    /// in the name and the request.
     pub(crate) fn preview(&self, envelope: &Envelope) -> Result<Preview, NoOutput> {
+        let mut preview = self.exact_preview(envelope)?;
+        if envelope
+            .name_values
+            .iter()
+            .any(|(expression, _)| self.hides(expression))
+        {
+            let masked = self.with_stand_ins(envelope, preview.clone());
+            let mask = |text: &str| text.replace(STAND_IN, "***");
+            preview.name = mask(
+                masked
+                    .as_ref()
+                    .map_or(STAND_IN, |masked| masked.name.as_str()),
+            );
+            preview.request = masked.and_then(|masked| masked.request.as_deref().map(mask));
+        }
+        Ok(preview)
+    }
+
+    /// Builds the name and the request of `preview` again, without the hidden values.
+    fn with_stand_ins(&self, envelope: &Envelope, mut preview: Preview) -> Option<Preview> {
+        let Self { route, sink, .. } = self;
+        let mut masked = envelope.clone();
+        masked.name_values = Headers::new();
+        for (expression, value) in envelope.name_values.iter() {
+            let shown = if self.hides(expression) {
+                STAND_IN
+            } else {
+                value
+            };
+            masked.name_values.push(expression, shown).ok()?;
+        }
+        preview.name = route.destination_name(&masked, &sink.reserved).ok()?;
+        let changes = sink.preview.as_ref()?;
+        changes.apply(route, &masked, &mut preview).ok()?;
+        Some(preview)
+    }
+
+    /// Returns what the destination gets for a message that has passed the route's rules.
+    pub(crate) fn exact_preview(&self, envelope: &Envelope) -> Result<Preview, NoOutput> {
         let Self { route, sink, .. } = self;
         let name = route.destination_name(envelope, &sink.reserved);
         let headers = envelope.headers.iter();

@@ -47,6 +47,9 @@ pub(crate) struct TestMessage {
     user: Option<String>,
     /// Arrival time in UTC, such as `2026-01-01T00:00:00Z`. The default is now.
     received_at: Option<String>,
+    /// Whether the name keeps its values from lookup tables, so that a test file can compare it.
+    #[serde(skip)]
+    pub(crate) is_exact: bool,
 }
 
 /// How the route would handle the test message.
@@ -127,8 +130,18 @@ impl TestResult {
         Self::not_sent(result, reason.to_owned())
     }
 
-    fn sent(config: &RouteConfig, destination: &Destination, envelope: &Envelope) -> Self {
-        let preview = match destination.preview(envelope) {
+    fn sent(
+        config: &RouteConfig,
+        destination: &Destination,
+        envelope: &Envelope,
+        is_exact: bool,
+    ) -> Self {
+        let preview = if is_exact {
+            destination.exact_preview(envelope)
+        } else {
+            destination.preview(envelope)
+        };
+        let preview = match preview {
             Ok(preview) => preview,
             Err(NoOutput::Name(rejected)) => return Self::not_sent("refused", rejected.reason),
             Err(NoOutput::Rejected(rejected)) => {
@@ -253,10 +266,15 @@ impl TestMessage {
         let apply = |mut envelope: Envelope| {
             let mut steps = Vec::new();
             let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
-                Ok(()) => TestResult::sent(config, &destination, &envelope),
+                Ok(()) => TestResult::sent(config, &destination, &envelope, self.is_exact),
                 Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
             };
-            let steps = steps.into_iter().map(Into::into).collect();
+            let mut steps = Vec::from_iter(steps.into_iter().map(TestStep::from));
+            for step in &mut steps {
+                if step.key == "to" && step.value.is_some() && destination.hides(&step.expression) {
+                    step.value = Some("\"***\"".to_owned());
+                }
+            }
             TestResult { steps, ..result }
         };
         let mut steps = Vec::new();

@@ -197,3 +197,37 @@ fn http_query_is_shown_without_its_fixed_text() {
     assert_eq!(test("n=1")["name"], "/set?***&id=7&to=a%26b&***");
     assert_eq!(test("m=1")["result"], "dead-lettered");
 }
+
+#[test]
+fn looked_up_part_of_a_request_is_hidden_but_a_test_file_compares_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = "
+        [[broker]]
+        name = 'in'
+        url = 'mqtt://localhost'
+        [[broker]]
+        name = 'out'
+        url = 'http://localhost'
+        [[route]]
+        name = 'r'
+        from = { broker = 'in', topic = '+' }
+        lookup.keys.pump = 'Token1'
+        to = { broker = 'out', path = '/{1}/{lookup.keys[topic]}?k={lookup.keys[topic]}' }";
+    let tests = "
+        [[test]]
+        route = 'r'
+        input.topic = 'pump'
+        output = [{ topic = '/pump/Token1?k=Token1' }]";
+    std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
+    std::fs::write(folder.path().join("tests.toml"), tests).unwrap();
+    for (command, expected) in [
+        ("routes test --offline r -t pump", "POST /pump/***?k=***"),
+        ("routes test --offline --json r -t pump", "/pump/***?k=***"),
+        ("routes test --file tests.toml", "1 passed"),
+    ] {
+        let output = run_gateway(folder.path(), &Vec::from_iter(command.split(' ')), "");
+        let printed = text(&output.stdout);
+        assert!(printed.contains(expected), "{printed}");
+        assert!(!printed.contains("Token1"), "{printed}");
+    }
+}
