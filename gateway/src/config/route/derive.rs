@@ -9,6 +9,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_engine::engine::{End, Ordering, Unroutable};
+use weida_engine::message::fields::all_names;
 use weida_engine::message::names::TEXT;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{
@@ -286,6 +287,9 @@ impl<'a> RouteLoader<'a> {
                 help: "remove it, and put `{{user}}` into the topic or `principal` into a \
                        `transform`");
         }
+        if !reads_headers && sink.names_senders.reason().is_some() {
+            warn_of_unsent_headers(options, section, &to.section, out);
+        }
         let mut in_destination = destination
             .iter()
             .flat_map(|(template, _)| template.expressions());
@@ -415,6 +419,31 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
         report!(out, error "E011" at section.key(key),
             "the header name {name:?} is reserved for the gateway or a protocol";
             help: "choose another name, such as \"app-{name}\"");
+    }
+}
+
+/// Warns of the headers that a route adds although its destination `to` gets none.
+fn warn_of_unsent_headers(
+    options: &RouteOptions,
+    section: &Section,
+    to: &Section,
+    out: &mut Diagnostics,
+) {
+    let to = to.to_json().to_string().to_ascii_lowercase();
+    let set = options.headers.set.keys().map(|name| ("headers.set", name));
+    let compute = options.headers.compute.keys();
+    for (key, name) in set.chain(compute.map(|name| ("headers.compute", name))) {
+        // The gateway itself obeys fields such as the expiry, and a key of `to` may name a header.
+        let lower = name.to_ascii_lowercase();
+        let is_used = all_names().any(|field| field == lower)
+            || to.contains(&format!("meta.{lower}"))
+            || to.contains(&format!("header\":\"{lower}\""));
+        if !is_used {
+            report!(out, warning "W015" at section.key(key).without_excerpt(),
+                "the header {name:?} has no effect: this destination gets no headers of a message";
+                help: "remove it, or put its value into the payload with `transform`; a batch \
+                       takes fixed headers from its broker's table");
+        }
     }
 }
 

@@ -538,3 +538,24 @@ fn value_that_cannot_be_obeyed_is_an_error_and_a_redundant_one_is_not() {
         assert!(check(&text.replace('?', valid)).is_ok(), "{text}");
     }
 }
+
+#[test]
+fn header_that_the_destination_does_not_get_is_a_warning() {
+    let http = "url = 'http://h'";
+    for (broker, keys, is_unused) in [
+        (http, "", false),
+        (http, "to.batch = {}", true),
+        (http, "to.batch = {}\nto.path = '/{meta.site}'", false),
+        (http, "to.batch = {}\nto.id_header = 'site'", false),
+        ("url = 'mqtt://h', mqtt.version = '3.1.1'", "", true),
+    ] {
+        let text = format!(
+            "broker = [{{ name = 'a', url = 'nats://h' }}, {{ name = 'b', {broker} }}]\n\
+             [[route]]\nname = 'r'\nfrom = {{ broker = 'a', stream = 'S' }}\n\
+             headers.set.site = '7'\nto.broker = 'b'\n{keys}"
+        );
+        let (_, warnings) = check(&text).unwrap();
+        let has_warning = warnings.iter().any(|warning| warning.code == "W015");
+        assert_eq!(has_warning, is_unused, "{text}");
+    }
+}
