@@ -98,7 +98,7 @@ impl Gateway {
 
 /// Returns the logins per second of a fleet. Each waits ten seconds for an answer, and tries
 /// again a second after a failure.
-async fn storm(cost: Cost, fleet: u32, addresses: u32) -> f64 {
+async fn storm(cost: Cost, addresses: u32) -> f64 {
     let limits = Limits {
         max_handshakes: Count::new(PLACES.into()),
         ..Limits::default()
@@ -111,7 +111,7 @@ async fn storm(cost: Cost, fleet: u32, addresses: u32) -> f64 {
         cost,
     });
     let mut devices = JoinSet::new();
-    for number in 0..fleet {
+    for number in 0..DEVICES {
         let gateway = Arc::clone(&gateway);
         let from = Ipv4Addr::from_bits(0x0a00_0000 + number % addresses).into();
         devices.spawn(async move {
@@ -133,29 +133,27 @@ async fn storm(cost: Cost, fleet: u32, addresses: u32) -> f64 {
 #[tokio::test(start_paused = true)]
 async fn overload_does_not_lower_the_rate_of_password_checks() {
     for addresses in [DEVICES, 1] {
-        let rate = storm(Cost::Hash(100), DEVICES, addresses).await;
+        let rate = storm(Cost::Hash(100), addresses).await;
         assert!(rate > 0.9 * 10.0, "{rate} with {addresses} addresses");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_key_exchanges_keep_their_rate() {
-    // This fleet outlasts the storm, so that the rate does not depend on its last few devices.
-    let fleet = 8 * PLACES;
-    let rate = storm(Cost::SlowDevice(4000), fleet, fleet).await;
+async fn slow_key_exchanges_do_not_evict_each_other() {
+    let rate = storm(Cost::SlowDevice(4000), DEVICES).await;
     assert!(rate > 0.7 * f64::from(PLACES) / 4.0, "{rate}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn authentication_server_gets_only_what_it_can_answer() {
     for millis in [25, 100] {
-        let rate = storm(Cost::BusyServer(millis), DEVICES, DEVICES).await;
+        let rate = storm(Cost::BusyServer(millis), DEVICES).await;
         assert!(rate > 0.8 * 1000.0 / millis as f64, "{rate} at {millis} ms");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn distant_authentication_server_is_not_taken_for_a_busy_one() {
-    let rate = storm(Cost::DistantServer(2000), DEVICES, DEVICES).await;
+    let rate = storm(Cost::DistantServer(2000), DEVICES).await;
     assert!(rate > 150.0, "{rate}");
 }

@@ -14,7 +14,6 @@
 mod budget;
 mod rate;
 mod state;
-mod step;
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
@@ -30,8 +29,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use self::rate::Address;
-use self::state::{MAX_UNPERMITTED, MIN_WAITING, State};
-use self::step::Step;
+use self::state::{INITIAL_PROTECTION, MAX_UNPERMITTED, MIN_WAITING, State};
 use super::limit::LimitReached;
 use super::login::{LoginError, address_group};
 use super::pacer::Pacer;
@@ -39,6 +37,13 @@ use crate::config::Limits;
 
 /// The time without a first byte after which a connection counts as silent.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
+
+/// How long a handshake keeps its place after a key exchange or a successful check. A
+/// microcontroller can need many seconds for its part of TLS.
+const WORK_PROTECTION: Duration = Duration::from_secs(10);
+
+/// How long a handshake keeps its place during the check of its login, which ends sooner.
+const CHECK_PROTECTION: Duration = Duration::from_mins(2);
 
 /// How often waiting handshakes and checks look for a turn that has become due.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(50);
@@ -176,10 +181,6 @@ impl Admission {
         let _timer = self.timer.lock().await;
         loop {
             self.state.lock().grant_turns();
-            // A key exchange that waits for the processor has not stalled.
-            if !self.key_exchanges.is_busy() {
-                self.state.lock().end_standstill();
-            }
             sleep(QUEUE_INTERVAL).await;
         }
     }
@@ -219,7 +220,7 @@ impl Permit {
         self.admission
             .state
             .lock()
-            .set_step(self.number, Step::KeyExchange);
+            .protect(self.number, WORK_PROTECTION);
         self.admission.key_exchanges.run(exchange).await
     }
 
@@ -251,7 +252,7 @@ impl Permit {
         let abandoned = async {
             has_waited = true;
             state.lock().unanswered.insert(self.number);
-            state.lock().set_step(self.number, Step::Check);
+            state.lock().protect(self.number, CHECK_PROTECTION);
             sleep(BUSY_AFTER).await;
             closed.await;
             if state.lock().unanswered.len() < BUSY_CHECKS {
@@ -271,12 +272,12 @@ impl Permit {
             if !matches!(result, Err(LoginError::Unavailable(_))) {
                 state.unanswered.remove(&self.number);
             }
-            let step = if result.is_ok() {
-                Step::Accepted
+            let protection = if result.is_ok() {
+                WORK_PROTECTION
             } else {
-                Step::Initial
+                INITIAL_PROTECTION
             };
-            state.set_step(self.number, step);
+            state.protect(self.number, protection);
         }
         result
     }

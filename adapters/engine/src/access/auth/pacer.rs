@@ -23,11 +23,6 @@ impl Default for Pacer {
 }
 
 impl Pacer {
-    /// Returns whether further work would have to wait.
-    pub(super) fn is_busy(&self) -> bool {
-        self.0.available_permits() == 0
-    }
-
     /// Runs `work`, and lets other tasks run before each poll of it. It takes nothing from the limit
     /// while it waits.
     ///

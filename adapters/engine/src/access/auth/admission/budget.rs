@@ -45,13 +45,6 @@ impl Budget {
         self.ranking.last().copied()
     }
 
-    /// Returns the connections of the addresses that have the most.
-    pub(super) fn candidates(&self) -> impl Iterator<Item = Rank> {
-        let most = self.victim().map_or(0, |(count, _)| count);
-        let sets = self.by_address.values();
-        sets.filter(move |own| own.len() == most).flatten().copied()
-    }
-
     /// Adds or removes a connection.
     pub(super) fn set(&mut self, address: IpAddr, rank: Rank, is_member: bool) {
         let own = self.by_address.entry(address).or_default();

@@ -25,7 +25,6 @@ use tokio_util::sync::CancellationToken;
 use super::AdmitError;
 use super::budget::{Budget, Rank};
 use super::rate::{Address, BURST, Schedule};
-use super::step::Step;
 use crate::access::auth::limit::{LimitReached, default_share};
 use crate::config::{Count, Limits};
 
@@ -38,12 +37,8 @@ pub(super) const MAX_UNPERMITTED_PER_ADDRESS: usize = 32;
 /// The number of connections that can wait for a handshake even if no session is free.
 pub(super) const MIN_WAITING: usize = 64;
 
-/// The time in one step after which a handshake counts as stalled.
-pub(super) const STALLED_AFTER: Duration = Duration::from_millis(500);
-
-/// The least time in which a queue that stands still replaces all stalled handshakes. It is far
-/// above their protection, because slow devices look the same, and most of them must finish.
-const TURNOVER: Duration = Duration::from_secs(40);
+/// How long a handshake keeps its place while it has cost the gateway nothing.
+pub(super) const INITIAL_PROTECTION: Duration = Duration::from_secs(2);
 
 /// The age from which a connection does not count as failed if its login got no answer.
 const MIN_PATIENCE: Duration = Duration::from_millis(900);
@@ -78,16 +73,12 @@ pub(super) struct State {
     pub(super) rate: Schedule,
     /// The rate at which handshakes start while `rate` is near its limit.
     pub(super) starts: Schedule,
-    /// When the latest handshake started.
-    pub(super) last_start: Option<Instant>,
 }
 
 #[derive(Debug)]
 pub(super) struct Connection {
     address: IpAddr,
     stage: Stage,
-    /// The step of `Stage::Handshaking`. Here it fits into padding.
-    step: Step,
     arrived_at: Instant,
     pub(super) evicted: CancellationToken,
 }
@@ -148,7 +139,6 @@ impl State {
         let connection = Connection {
             address,
             stage: Stage::New,
-            step: Step::Initial,
             arrived_at: Instant::now(),
             evicted,
         };
@@ -265,36 +255,11 @@ impl State {
         }
     }
 
-    /// Evicts the handshake that has stalled for the longest time, if the queue stands still.
-    pub(super) fn end_standstill(&mut self) {
-        let interval = TURNOVER / self.limits.max_handshakes.as_u32();
-        let is_moving = self.last_start.is_some_and(|at| at.elapsed() < interval);
-        if is_moving || self.turns.is_empty() || self.has_free_place() || !self.rate_allows_start()
-        {
-            return;
-        }
-        let step = |rank: Rank| self.connections[&rank.number].step;
-        let candidates = self.handshaking.candidates();
-        let slowest = candidates
-            .map(|rank| (rank.time - step(rank).protection(), rank))
-            .min();
-        if let Some((since, victim)) = slowest
-            && step(victim).can_stall()
-            && since.elapsed() >= STALLED_AFTER
-        {
-            self.record_refusal(LimitReached::Handshakes);
-            self.evict(victim);
-            self.grant_turns();
-        }
-    }
-
     fn start_handshake(&mut self, number: u64) {
         if let Some(per_second) = self.start_rate() {
             self.starts.record(per_second, Instant::now());
         }
-        let now = Instant::now();
-        self.last_start = Some(now);
-        let protected_until = now + Step::Initial.protection();
+        let protected_until = Instant::now() + INITIAL_PROTECTION;
         self.set_stage(number, Stage::Handshaking { protected_until });
         if let Some(turn) = self.wakers.remove(&number) {
             // If the client has just left, dropping its permit frees the place.
@@ -302,13 +267,14 @@ impl State {
         }
     }
 
-    /// Records the progress of a handshake, which renews its protection.
-    pub(super) fn set_step(&mut self, number: u64, step: Step) {
-        if let Some(connection) = self.connections.get_mut(&number)
-            && matches!(connection.stage, Stage::Handshaking { .. })
-        {
-            connection.step = step;
-            let protected_until = Instant::now() + step.protection();
+    /// Lets a handshake keep its place for `duration` from now.
+    pub(super) fn protect(&mut self, number: u64, duration: Duration) {
+        let stage = self
+            .connections
+            .get(&number)
+            .map(|connection| connection.stage);
+        if matches!(stage, Some(Stage::Handshaking { .. })) {
+            let protected_until = Instant::now() + duration;
             self.set_stage(number, Stage::Handshaking { protected_until });
         }
     }

@@ -10,8 +10,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
 use super::rate::{BURST, FAILURES_PER_SECOND};
-use super::state::{MAX_UNPERMITTED_PER_ADDRESS, STALLED_AFTER};
-use super::step::{INITIAL_PROTECTION, WORK_PROTECTION};
+use super::state::MAX_UNPERMITTED_PER_ADDRESS;
 use super::*;
 use crate::access::auth::DEFAULT_MAX_SESSIONS;
 use crate::config::Count;
@@ -318,29 +317,4 @@ async fn successful_check_gives_its_turn_back() {
         permit.logged_in(true);
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
-}
-
-#[tokio::test(start_paused = true)]
-async fn stalled_handshakes_give_way_one_at_a_time() {
-    for exchanges_keys in [false, true] {
-        let admission = listener(&Limits::default());
-        let mut stalled = Vec::new();
-        for _ in 0..1024 {
-            let permit = start(&admission, 1).await;
-            if exchanges_keys {
-                permit.exchange_keys(ready(())).await;
-            }
-            stalled.push(permit);
-        }
-        let began = Instant::now();
-        let first = start(&admission, 1).await;
-        assert_eq!(began.elapsed(), STALLED_AFTER);
-        let _second = start(&admission, 1).await;
-        assert_eq!(began.elapsed(), STALLED_AFTER + QUEUE_INTERVAL);
-        assert!(!first.is_evicted());
-        assert_eq!(
-            stalled.iter().filter(|permit| permit.is_evicted()).count(),
-            2
-        );
-    }
 }
