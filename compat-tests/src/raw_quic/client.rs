@@ -28,6 +28,7 @@ impl Default for DialOptions {
     fn default() -> Self {
         let mut transport = TransportConfig::default();
         transport.max_concurrent_uni_streams(VarInt::from_u32(4096));
+        transport.max_idle_timeout(None);
         Self {
             alpn: b"weida/0",
             key: None,

@@ -46,7 +46,8 @@ impl Default for Tuning {
             // another reason, so they must outlast the test.
             hello_timeout_ms: 3_600_000,
             header_timeout_ms: 3_600_000,
-            idle_timeout: Duration::from_secs(30),
+            // A raw peer sends no keep-alives, and its connection has to outlast the test.
+            idle_timeout: Duration::from_secs(600),
             max_header_bytes: 16_384,
             max_header_streams: 64,
             max_subscriptions: 256,
