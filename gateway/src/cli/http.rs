@@ -17,10 +17,8 @@ use weida_net::http::{
 
 use super::CONNECTION_OPTIONS;
 
-/// The time limit of a request that only reads.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit of other requests. A reload responds only when it has finished.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time limit of a request. A reload responds only when it has finished.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest silence of a stream. The gateway sends a line every 10 seconds.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
@@ -168,12 +166,12 @@ fn exchange<T>(
     if let AdminEndpoint::Url(url, _) = endpoint {
         host(url)?;
     }
-    let (request, body, limit) = match method {
-        Method::Get => (Request::get(path), "", READ_TIMEOUT),
-        Method::Delete => (Request::delete(path), "", ACTION_TIMEOUT),
+    let (request, body) = match method {
+        Method::Get => (Request::get(path), ""),
+        Method::Delete => (Request::delete(path), ""),
         Method::Post(body) => {
             let request = Request::post(path).header(CONTENT_TYPE, "application/json");
-            (request, body, ACTION_TIMEOUT)
+            (request, body)
         }
     };
     let mut request = request.header(CONNECTION, "close");
@@ -187,9 +185,10 @@ fn exchange<T>(
             .enable_all()
             .build()?;
         let result = runtime.block_on(async {
-            let deadline = Instant::now() + limit;
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
             let response = timeout_at(deadline, Box::pin(client.send(request))).await;
-            let response = response.map_err(|_| format!("no response within {limit:?}"))??;
+            let response =
+                response.map_err(|_| format!("no response within {REQUEST_TIMEOUT:?}"))??;
             read(response, deadline).await
         });
         // Dropping the runtime would wait for a name lookup that hangs.
