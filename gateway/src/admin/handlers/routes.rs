@@ -328,8 +328,8 @@ pub(in crate::admin) async fn apply_action(
     }
 }
 
-/// Stops reading from the route's source. Queued messages return to their queue or stream, or else
-/// are still delivered. The pause survives reloads and restarts.
+/// Stops the route. New messages wait at their source or in the spool. Queued messages return to
+/// their queue or stream, or else are still delivered. The pause survives reloads and restarts.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404), (status = 507)))]
