@@ -1,5 +1,5 @@
 use weida_engine::adapter::members::GatewayView;
-use weida_testkit::{TIMEOUT, eventually};
+use weida_testkit::{SteppedClock, TIMEOUT, eventually};
 
 use super::*;
 
@@ -95,6 +95,7 @@ async fn initial_packet(runtime: &Runtime) -> Vec<u8> {
 
 #[tokio::test]
 async fn unfinished_handshakes_are_limited_and_do_not_keep_a_gateway_out() {
+    let _clock = SteppedClock::start();
     let identity = Identity::generate().unwrap();
     let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
     let stranger = Runtime::new(RuntimeConfig::default()).unwrap();
