@@ -68,11 +68,8 @@ impl Destination {
         {
             let masked = self.with_stand_ins(envelope, preview.clone());
             let mask = |text: &str| text.replace(STAND_IN, "***");
-            preview.name = mask(
-                masked
-                    .as_ref()
-                    .map_or(STAND_IN, |masked| masked.name.as_str()),
-            );
+            let name = masked.as_ref().map(|masked| masked.name.as_str());
+            preview.name = mask(name.unwrap_or(STAND_IN));
             preview.request = masked.and_then(|masked| masked.request.as_deref().map(mask));
         }
         Ok(preview)
