@@ -401,7 +401,7 @@ const TABLE: &[AlarmKind] = &[
     info(
         "clients_banned",
         "A banned client was rejected in the last minute.",
-        "If the client is yours, correct its login. `weida-gateway bans list` shows the bans.",
+        "If the client is yours, correct its login. `weida-gateway bans` shows the bans.",
     ),
     info(
         "clock_step",
