@@ -35,8 +35,8 @@ fn convert(path: &Path) -> Result<Conversion, ImportError> {
     out.tables.push(("[limits]", limits(&conf.global)?));
     let bridges = bridges::convert(&conf, &mut out)?;
     let groups = listeners::convert(&conf, &bridges, &mut out)?;
-    routes::convert(&groups, &bridges, &mut out);
-    persistence(&conf.global, &mut out)?;
+    let had_sessions = persistence(&conf.global, &mut out)?;
+    routes::convert(&groups, &bridges, had_sessions, &mut out);
     out.notes.extend(conf.unconverted());
     Ok(out)
 }
@@ -54,19 +54,21 @@ fn limits(global: &Scope) -> Result<Table, ImportError> {
     Ok(table)
 }
 
-/// The gateway's store is always on, and syncs without an interval.
-fn persistence(global: &Scope, out: &mut Conversion) -> Result<(), ImportError> {
+/// Returns whether Mosquitto kept its sessions across a restart.
+fn persistence(global: &Scope, out: &mut Conversion) -> Result<bool, ImportError> {
+    // The gateway's store is always on, and syncs without an interval.
     global.accept(&[
         "persistence_location",
         "persistence_file",
         "autosave_interval",
         "autosave_on_changes",
     ]);
-    if let Some(setting) = global.enabled("persistence")? {
+    let persistence = global.enabled("persistence")?;
+    if let Some(setting) = persistence {
         out.notes.push(setting.origin.note(
             "the sessions and retained messages in mosquitto.db are not carried over; the gateway \
              stores new ones in its `data_dir`",
         ));
     }
-    Ok(())
+    Ok(persistence.is_some())
 }

@@ -15,6 +15,8 @@ const SYSTEM_CA_FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 pub(super) struct Bridge {
     /// The name of the `[[broker]]`.
     pub(super) name: String,
+    /// The `connection` line.
+    pub(super) origin: Origin,
     pub(super) topics: Vec<BridgeTopic>,
     /// Whether messages to the remote broker keep their RETAIN flag.
     pub(super) keeps_retain: bool,
@@ -133,6 +135,7 @@ pub(super) fn convert(
         let topics = scope.all(&["topic"]).into_iter().map(BridgeTopic::parse);
         bridges.push(Bridge {
             name,
+            origin: scope.origin.clone(),
             topics: topics.collect::<Result<_, _>>()?,
             keeps_retain: scope.flag("bridge_outgoing_retain")? != Some(false),
         });

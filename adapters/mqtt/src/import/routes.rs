@@ -54,7 +54,13 @@ impl<'a> End<'a> {
     }
 }
 
-pub(super) fn convert(groups: &[Group], bridges: &[Bridge], out: &mut Conversion) {
+/// Writes all routes. `had_sessions` is whether Mosquitto kept its sessions across a restart.
+pub(super) fn convert(
+    groups: &[Group],
+    bridges: &[Bridge],
+    had_sessions: bool,
+    out: &mut Conversion,
+) {
     // A route reads only the clients of the listener that it names, but delivers to the group.
     let listeners = groups.iter().map(|group| {
         let names = group.listeners.iter();
@@ -70,7 +76,7 @@ pub(super) fn convert(groups: &[Group], bridges: &[Bridge], out: &mut Conversion
         let sinks = others.filter_map(|(_, ends)| ends.first().copied());
         for (from, to) in sinks.flat_map(|to| sources.iter().map(move |&from| (from, to))) {
             for route in plan(from, to, out) {
-                write(from, to, &route, out);
+                write(from, to, &route, had_sessions, out);
             }
         }
     }
@@ -154,7 +160,13 @@ fn template(filter: &str) -> String {
     levels.collect::<Vec<_>>().join("/")
 }
 
-fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion) {
+fn write(
+    from: End<'_>,
+    to: End<'_>,
+    route: &PlannedRoute,
+    had_sessions: bool,
+    out: &mut Conversion,
+) {
     let (from_key, from_name) = from.reference();
     let (to_key, to_name) = to.reference();
     let mut source = Table::default();
@@ -171,11 +183,9 @@ fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion)
     if let Some(template) = &route.template {
         sink.text("topic", template);
     }
+    let name = out.unique_name(&format!("{from_name}-to-{to_name}"));
     let mut table = Table::default();
-    table.text(
-        "name",
-        out.unique_name(&format!("{from_name}-to-{to_name}")),
-    );
+    table.text("name", &name);
     table.set("from", source.set("qos", route.qos));
     table.set("to", sink.set("qos", route.qos));
     match (from, to) {
@@ -191,7 +201,17 @@ fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion)
         (End::Group(..), End::Group(..)) => {
             table.set("allow_cycle", true);
         }
-        (End::Bridge(_), End::Group(..)) => {}
+        (End::Bridge(bridge), End::Group(..)) => {
+            // The remote broker sends its queue at once, but the subscriptions for which Mosquitto
+            // would have kept these messages are gone until each device has subscribed again.
+            if had_sessions && route.qos > 0 {
+                table.text("on_unroutable", "retry");
+                out.notes.push(bridge.origin.note(format!(
+                    "route `{name}` keeps each message until it has a subscriber; change its \
+                     `on_unroutable` to \"drop\" once every device has subscribed again"
+                )));
+            }
+        }
     }
     if from.tenant() != to.tenant() {
         table.set("cross_tenant", true);

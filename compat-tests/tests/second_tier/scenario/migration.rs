@@ -208,3 +208,34 @@ async fn converted_gateway_treats_the_same_traffic_as_mosquitto() {
         "{original}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_queued_during_the_switch_over_waits_for_its_device() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let [site, central, admin] = [(); 3].map(|()| free_port());
+    let _central = mosquitto::start(folder, central, ANONYMOUS).await;
+    let site_conf = format!(
+        "persistence true\nallow_anonymous true\nlistener {site} 127.0.0.1\n\
+         connection central\naddress 127.0.0.1:{central}\nremote_clientid site7\n\
+         topic cmd/# in 1\n"
+    );
+    std::fs::write(folder.join("site.conf"), site_conf).unwrap();
+    // The stopped bridge has left its session at the central broker.
+    let queue = format!(
+        "mosquitto_sub -h 127.0.0.1 -p {central} -q 1 -c -i site7 -t 'cmd/#' -E
+        mosquitto_pub -h 127.0.0.1 -p {central} -q 1 -t cmd/valve -m close"
+    );
+    shell(folder, &queue).await;
+
+    let program = bin("weida-gateway").unwrap();
+    let config = shell(folder, &format!("{program:?} import mosquitto site.conf")).await;
+    let config = format!("{config}\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
+    let gateway = Gateway::run(&config).await;
+    gateway
+        .wait_for_page("/api/v1/routes", "no subscriber", TIMEOUT)
+        .await;
+
+    let device = format!("mosquitto_sub -h 127.0.0.1 -p {site} -q 1 -t cmd/valve -C 1");
+    assert_eq!(shell(folder, &device).await.trim(), "close");
+}

@@ -278,6 +278,23 @@ fn bridge_topics_become_routes() {
 }
 
 #[test]
+fn incoming_messages_wait_for_the_subscribers_that_mosquitto_had_stored() {
+    let bridge = "connection up\naddress a.example\ntopic a out 1\ntopic b in 0\ntopic c in 1\n";
+    let stored = format!("persistence true\n{bridge}");
+    let imported = Imported::valid("mosquitto", &[("m.conf", &stored)]);
+    imported.assert_has(
+        "route = [
+            { from.topic = 'a', on_unroutable = false },
+            { from.topic = 'b', on_unroutable = false },
+            { from.topic = 'c', on_unroutable = 'retry' },
+        ]",
+    );
+    imported.assert_notes(&["m.conf:2: route `up-to-mqtt-1883-2` keeps each message"]);
+    Imported::valid("mosquitto", &[("m.conf", bridge)])
+        .assert_has("route = [{}, {}, { from.topic = 'c', on_unroutable = false }]");
+}
+
+#[test]
 fn shared_subscriptions_of_a_bridge_stay_shared() {
     let conf = "connection up\naddress a.example\ntopic $share/g/a/# in 1\n\
                 topic b/# in 1 local/ $share/g/\ntopic c in 1\n";
