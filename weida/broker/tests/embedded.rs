@@ -464,6 +464,18 @@ async fn failing_job_is_dead_lettered_only_while_others_succeed() {
 }
 
 #[cfg(feature = "store")]
+#[test]
+fn failure_to_open_a_disk_store_keeps_its_kind_and_source() {
+    use std::error::Error as _;
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let error = weida_broker::DiskStore::open(file.path().join("jobs")).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::NotADirectory);
+    assert!(error.to_string().contains("jobs"), "{error}");
+    assert!(error.source().is_some());
+}
+
+#[cfg(feature = "store")]
 #[tokio::test]
 async fn disk_store_keeps_messages_subscriptions_and_dead_letters_across_restarts() {
     use weida_broker::DiskStore;

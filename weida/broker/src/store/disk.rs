@@ -2,7 +2,8 @@
 //!
 //! A key is the byte of its [`Table`], then a big-endian sequence number or ID.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,16 +88,35 @@ struct Files {
     next_dead_letter: Mutex<u64>,
 }
 
+/// The reason why [`DiskStore::open`] has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot open the queue's store {}: {source}", folder.display())]
+struct OpenError {
+    folder: PathBuf,
+    source: weida_store::Error,
+}
+
+impl From<OpenError> for io::Error {
+    fn from(error: OpenError) -> Self {
+        if let weida_store::Error::Io(cause) = &error.source {
+            Self::new(cause.kind(), error)
+        } else {
+            Self::other(error)
+        }
+    }
+}
+
 impl DiskStore {
     /// Opens the store in `folder`, and creates both if necessary. This call blocks.
     ///
     /// # Errors
-    /// Fails if the folder cannot be read or written, or if another store has it open.
-    pub fn open(folder: impl AsRef<Path>) -> std::io::Result<Arc<Self>> {
+    /// Fails if the folder cannot be read or written, or if another store has it open. An error of
+    /// the operating system keeps its [`io::ErrorKind`].
+    pub fn open(folder: impl AsRef<Path>) -> io::Result<Arc<Self>> {
         let folder = folder.as_ref();
-        let files = Files::open(folder).map_err(|error| {
-            let folder = folder.display();
-            std::io::Error::other(format!("cannot open the queue's store {folder}: {error}"))
+        let files = Files::open(folder).map_err(|source| OpenError {
+            folder: folder.to_owned(),
+            source,
         })?;
         Ok(Arc::new(Self(Arc::new(files))))
     }
@@ -163,7 +183,7 @@ impl DiskStore {
 }
 
 impl Files {
-    fn open(folder: &Path) -> Result<Self, StoreError> {
+    fn open(folder: &Path) -> Result<Self, weida_store::Error> {
         std::fs::create_dir_all(folder)?;
         let on_damage = |damage: &Damage| {
             if damage.kind.is_loss() {
