@@ -122,15 +122,19 @@ impl ProducerSequence {
 }
 
 /// An error while reading a transfer.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ReadError {
     /// The payload exceeds the size limit.
+    #[error("the payload exceeds the size limit")]
     TooLarge,
     /// The receiver cannot decode the message.
+    #[error("the message cannot be decoded")]
     Malformed,
     /// The sender reset the stream, or the connection ended.
+    #[error("the transfer ended before its payload was complete")]
     Incomplete,
     /// The sender stopped sending in the middle of the payload.
+    #[error("the sender stalled in the middle of the payload")]
     Stalled,
 }
 
