@@ -245,6 +245,15 @@ pub fn proxy_steerable<'a>(
 /// [`ProxyStatistics`]. A REP socket replies to any other command with an empty frame. A SUB socket
 /// must subscribe to the commands.
 ///
+/// ```no_run
+/// # async fn f(context: weida_zmq::Context, clients: weida_zmq::RouterSocket,
+/// # workers: weida_zmq::DealerSocket) -> Result<(), weida_zmq::Error> {
+/// let control = weida_zmq::RepSocket::new(&context)?;
+/// control.bind("inproc://control")?;
+/// weida_zmq::proxy_controlled(&clients, &workers, None, &control).await?;
+/// # Ok(()) }
+/// ```
+///
 /// # Errors
 ///
 /// See [`proxy`]. Returns `Ok(())` after `TERMINATE`.

@@ -76,6 +76,14 @@ impl Runtime {
     /// Creates a runtime with its own Tokio runtime of [`RuntimeConfig::worker_threads`] threads.
     /// The threads stop in the background after the last handle is dropped.
     ///
+    /// ```no_run
+    /// # fn f() -> weida::Result<()> {
+    /// let mut config = weida::RuntimeConfig::default();
+    /// config.worker_threads = 2;
+    /// let runtime = weida::Runtime::owned(config)?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Runtime`](crate::Error::Runtime) if the thread count is zero, and

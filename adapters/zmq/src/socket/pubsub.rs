@@ -155,6 +155,13 @@ impl SubSocket {
 
     /// Undoes one `subscribe`. Returns `false` if `prefix` was not subscribed.
     ///
+    /// ```no_run
+    /// # async fn f(socket: weida_zmq::SubSocket) -> Result<(), weida_zmq::Error> {
+    /// socket.subscribe("ticks.")?;
+    /// assert!(socket.unsubscribe("ticks.")?);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.

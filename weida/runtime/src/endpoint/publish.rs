@@ -139,6 +139,14 @@ impl Publisher {
     /// Every copy carries the content type, producer, trace and extensions of `meta`.
     /// Other fields are ignored.
     ///
+    /// ```no_run
+    /// # fn f(publisher: weida::Publisher) -> weida::Result<()> {
+    /// let meta = weida::TransferMeta::default().with_content_type("text/plain");
+    /// let published = publisher.publish_with("plant.7.temp", &meta, "21.5")?;
+    /// println!("{} copies queued, {} dropped", published.copies, published.dropped);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Publisher::publish`]. Also fails if the metadata exceeds a size limit.

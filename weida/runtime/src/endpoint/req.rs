@@ -98,6 +98,13 @@ impl Requester {
 
     /// Like [`Requester::request`], with metadata.
     ///
+    /// ```no_run
+    /// # async fn f(requester: weida::Requester) -> weida::Result<()> {
+    /// let meta = weida::TransferMeta::default().with_content_type("application/json");
+    /// let reply = requester.request_with(meta, br#"{"valve": 7}"#).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`Requester::request`].

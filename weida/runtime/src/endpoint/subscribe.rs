@@ -113,6 +113,13 @@ impl Subscriber {
     /// Unsubscribes from `filter` at all publishers. Does nothing if it is not subscribed. Messages
     /// in flight may still arrive.
     ///
+    /// ```no_run
+    /// # async fn f(subscriber: weida::Subscriber) -> weida::Result<()> {
+    /// subscriber.subscribe("alarms.#").await?;
+    /// subscriber.unsubscribe("alarms.#").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Protocol`] if the filter is invalid.

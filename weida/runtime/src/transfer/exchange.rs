@@ -176,6 +176,13 @@ impl IncomingRequest {
 
     /// Like [`IncomingRequest::respond`], with metadata.
     ///
+    /// ```no_run
+    /// # async fn f(request: weida::IncomingRequest) -> weida::Result<()> {
+    /// let meta = weida::TransferMeta::default().with_content_type("application/json");
+    /// request.respond_with(meta, br#"{"open": true}"#).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     ///
     /// Same as [`IncomingRequest::reply`].
