@@ -26,7 +26,9 @@ async fn resident_mib(gateway: &Gateway) -> f64 {
 async fn an_outage_slows_the_producer_and_loses_nothing() {
     let mut peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let gateway = Gateway::run(&configuration(&url)).await;
+    let receipt = "ack_on = \"receipt\"";
+    let text = configuration(&url).replace(receipt, &format!("{receipt}\noverflow = \"block\""));
+    let gateway = Gateway::run(&text).await;
     let mut publisher = publisher(gateway.mqtt_port, outage_length() + TIMEOUT * 2).await;
     let flows = eventually(|| peer.distinct() > MESSAGES / 5, TIMEOUT).await;
     assert!(flows, "{} arrived", peer.distinct());
@@ -47,6 +49,7 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
         arrived < MESSAGES,
         "the outage began while messages were flowing"
     );
+    assert_eq!(gateway.sum("route_spooled_bytes").await, 0.0);
     assert!(publisher.is_running(), "the publisher is blocked");
     peer.restart().await;
     let status = publisher.wait(TIMEOUT * 3).await.unwrap();
