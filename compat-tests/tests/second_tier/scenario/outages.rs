@@ -252,7 +252,8 @@ async fn flapping_connection_is_not_mistaken_for_a_loop() {
     let relay = TcpRelay::start(([127, 0, 0, 1], broker.port).into(), 1).await;
     let relay = relay.unwrap();
     let reader = broker.reader("plant/#").await;
-    let back = r#"
+    // The rate limit of the route `out` keeps messages flowing during the cuts.
+    let back = r#"rate_limit = { per_second = 300, burst = 10 }
 [[route]]
 name = "back"
 from = { broker = "b", topic = "plant/#", qos = 1 }
