@@ -1,6 +1,6 @@
 //! Runs the fault tests on one gateway with a route for every pair of source and destination. An
-//! at-least-once pair has two routes: one with `overflow = "block"` and one with
-//! `overflow = "spill"`.
+//! at-least-once pair has two routes: one with `overflow = "spill"`, and one with the default.
+//! The name of the latter ends in `block`, although a route from MQTT spools by default.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
