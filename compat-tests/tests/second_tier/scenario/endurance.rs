@@ -26,8 +26,7 @@ async fn resident_mib(gateway: &Gateway) -> f64 {
 async fn an_outage_slows_the_producer_and_loses_nothing() {
     let mut peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
-    let receipt = "ack_on = \"receipt\"";
-    let text = configuration(&url).replace(receipt, &format!("{receipt}\noverflow = \"block\""));
+    let text = configuration(&url).replace("[[route]]", "[[route]]\noverflow = \"block\"");
     let gateway = Gateway::run(&text).await;
     let mut publisher = publisher(gateway.mqtt_port, outage_length() + TIMEOUT * 2).await;
     let flows = eventually(|| peer.distinct() > MESSAGES / 5, TIMEOUT).await;

@@ -69,6 +69,7 @@ mqtt = {{ version = "5", client_id = "gw" }}
 name = "up"
 from = {{ broker = "b", topic = "plant/#", qos = 2 }}
 to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push" }}
+overflow = "block"
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}

@@ -113,7 +113,10 @@ async fn restart_mid_flow(signal: Signal, threshold: usize) -> usize {
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let folder = tempfile::tempdir().unwrap();
     let port = free_address();
-    let text = configuration(&url).replacen("127.0.0.1:0", &port.to_string(), 1);
+    // With a spool, the publisher could run ahead of the deliveries.
+    let text = configuration(&url)
+        .replacen("127.0.0.1:0", &port.to_string(), 1)
+        .replace("[[route]]", "[[route]]\noverflow = \"block\"");
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     let mut publisher = reconnecting_publisher(gateway.mqtt_port).await;
     let has_started = || peer.distinct() > threshold;

@@ -139,8 +139,8 @@ impl RejectingPeer {
 #[tokio::test(flavor = "multi_thread")]
 async fn poison_message_blocks_nothing_and_is_replayed() {
     let peer = RejectingPeer::start().await;
-    let dead_letter_keys =
-        "ack_on = \"accepted\"\nmax_in_flight = 1\ndead_letter = { max_attempts = 3 }\n";
+    let dead_letter_keys = "ack_on = \"accepted\"\noverflow = \"block\"\nmax_in_flight = 1\n\
+        dead_letter = { max_attempts = 3 }\n";
     let text = configuration(&peer.url)
         .replace("ack_on = \"receipt\"\n", dead_letter_keys)
         .replace("attempt_timeout = \"2s\"", "attempt_timeout = \"500ms\"");
@@ -197,7 +197,7 @@ async fn a_poison_message_goes_to_a_broker_with_its_reason() {
     let port = free_port();
     let _mosquitto = mosquitto(&folder, port).await;
     let peer = RejectingPeer::start().await;
-    let dead_letter_keys = "ack_on = \"accepted\"\nmax_in_flight = 1\n\
+    let dead_letter_keys = "ack_on = \"accepted\"\noverflow = \"block\"\nmax_in_flight = 1\n\
         dead_letter = { to = { broker = \"b\", topic = \"dead/{topic}\" }, max_attempts = 3 }\n";
     let broker = format!(
         "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://127.0.0.1:{port}\"\n\

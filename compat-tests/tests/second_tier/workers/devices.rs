@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use weida_compat_tests::fleet::{self, Balancer, Member};
 use weida_compat_tests::peers::kafka::Kafka;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
-use weida_testkit::{NatsServer, NatsVersion, TIMEOUT, bin};
+use weida_testkit::{NatsServer, NatsVersion, TIMEOUT, bin, eventually_some};
 
 const DEVICES: usize = 30;
 
@@ -182,9 +182,13 @@ impl Application {
     async fn expect_readings(&self) {
         match self {
             Self::Nats(client) => {
-                let subject = "$JS.API.STREAM.INFO.READINGS".to_owned();
-                let stream = request(client, subject, String::new()).await;
-                assert_eq!(stream["state"]["num_subjects"], DEVICES);
+                let has_all = || async {
+                    let subject = "$JS.API.STREAM.INFO.READINGS".to_owned();
+                    let stream = request(client, subject, String::new()).await;
+                    (stream["state"]["num_subjects"] == DEVICES).then_some(())
+                };
+                let arrived = eventually_some(has_all, TIMEOUT).await;
+                assert!(arrived.is_some(), "readings are missing");
             }
             Self::Kafka(client) => {
                 let mut missing =

@@ -104,6 +104,7 @@ name = "readings"
 from = {{ listener = "mqtt", topic = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 rate_limit = {{ per_second = {CAPACITY}, burst = 10 }}
+overflow = "block"
 "##
     ));
     let gateway = Gateway::run(&text).await;
