@@ -26,6 +26,8 @@ use crate::message::headers::HeadersError;
 pub enum Resent {
     /// A value that the route also forwards when it changes.
     Value,
+    /// Like `Value`, but the source may not have sent it before, so every destination needs it.
+    MaybeNew,
     /// A value that another route wrote to the source, and whose changes this route does not see.
     /// It is delivered only to the topic that it came from.
     ToOrigin,
@@ -40,6 +42,7 @@ impl Resent {
             .get(RESENT_HEADER)
             .map(|value| match value {
                 "origin" => Self::ToOrigin,
+                "new" => Self::MaybeNew,
                 _ => Self::Value,
             })
     }
@@ -48,6 +51,7 @@ impl Resent {
     pub fn mark(self, envelope: &mut Envelope) {
         let value = match self {
             Self::Value => "value",
+            Self::MaybeNew => "new",
             Self::ToOrigin => "origin",
         };
         envelope.headers.retain(|name, _| name != RESENT_HEADER);

@@ -22,8 +22,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    REMOVED_FILTER, Reason, Resent, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted,
-    Via,
+    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
 };
 
 use self::filters::SourceFilters;
@@ -377,8 +376,8 @@ impl BrokerRouteSource {
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
         envelope.redeliverable = tag.is_some() && !route.is_request;
         envelope.session = Some(Arc::clone(&shared.session));
-        if self.resync.forwarding(incoming) == Forwarding::Resent {
-            Resent::Value.mark(&mut envelope);
+        if let Forwarding::Resent(resent) = self.resync.forwarding(incoming) {
+            resent.mark(&mut envelope);
         }
         if let Some(via) = &incoming.via {
             envelope.via = via.clone();

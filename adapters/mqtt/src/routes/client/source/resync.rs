@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::task::{Context, Wake as _, Waker};
 
-use weida_engine::{ResyncRequests, RetainPolicy, SourceHandle};
+use weida_engine::{Resent, ResyncRequests, RetainPolicy, SourceHandle};
 
 use super::{BrokerSources, IncomingPublish};
 use crate::codec::{TopicFilter, TopicName};
@@ -16,7 +16,7 @@ use crate::routes::headers::is_routed;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Forwarding {
     Live,
-    Resent,
+    Resent(Resent),
     /// The route has already received the value.
     Skip,
 }
@@ -55,18 +55,18 @@ impl SourceResync {
             || incoming.via.is_some() || is_routed(&incoming.publish.properties.message);
         match incoming.novelty {
             Novelty::Live | Novelty::Changed => Forwarding::Live,
-            Novelty::Unchanged if self.is_running => Forwarding::Resent,
+            Novelty::Unchanged if self.is_running => Forwarding::Resent(Resent::Value),
             Novelty::Unchanged => Forwarding::Skip,
             // As a live message, this would be filtered as an echo, although its origin may have
             // lost it.
             Novelty::New | Novelty::Uncertain if is_routed() => {
                 if self.is_mirror() {
-                    Forwarding::Resent
+                    Forwarding::Resent(Resent::MaybeNew)
                 } else {
                     Forwarding::Live
                 }
             }
-            Novelty::Uncertain if self.requests.is_some() => Forwarding::Resent,
+            Novelty::Uncertain if self.requests.is_some() => Forwarding::Resent(Resent::MaybeNew),
             Novelty::New | Novelty::Uncertain => Forwarding::Live,
         }
     }
