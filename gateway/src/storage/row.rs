@@ -112,12 +112,16 @@ enum MessageClass {
     AtMostOnce,
     /// See [`Envelope::is_live`].
     Live,
+    /// See [`Envelope::waits_for_subscriber`].
+    WaitsForSubscriber,
 }
 
 impl MessageClass {
     const fn of(envelope: &Envelope) -> Self {
         if envelope.at_most_once {
             Self::AtMostOnce
+        } else if envelope.waits_for_subscriber {
+            Self::WaitsForSubscriber
         } else if envelope.is_live {
             Self::Live
         } else {
@@ -251,6 +255,7 @@ impl<'a> MessageRow<'a> {
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
             at_most_once: self.class == MessageClass::AtMostOnce,
             is_live: self.class == MessageClass::Live,
+            waits_for_subscriber: self.class == MessageClass::WaitsForSubscriber,
             // The row remains until the message is delivered, so the store can redeliver it.
             redeliverable: true,
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))

@@ -74,6 +74,9 @@ pub struct Envelope {
     /// Whether the message was spooled only to relieve its source. If it has no subscriber, it is
     /// treated like one that has just arrived.
     pub is_live: bool,
+    /// Whether the message has come from a queue through a path. Like any message of a queue, it
+    /// then waits if the destination has no subscriber for it.
+    pub waits_for_subscriber: bool,
     /// Whether the source redelivers the message until it is acknowledged.
     pub redeliverable: bool,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
@@ -112,6 +115,7 @@ impl Envelope {
             at_most_once: false,
             is_unacknowledged: false,
             is_live: false,
+            waits_for_subscriber: false,
             redeliverable: false,
             accepts_several_replies: false,
             is_part: false,

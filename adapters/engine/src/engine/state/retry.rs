@@ -107,7 +107,12 @@ impl RouteCore {
         let is_spooled =
             entry.row != Row::None && !entry.has_incidental_row && !entry.envelope.is_live;
         let must_deliver = (is_spooled || entry.retried) && !self.is_at_most_once(&entry.envelope);
-        match self.settings.on_unroutable {
+        let policy = if entry.envelope.waits_for_subscriber {
+            Unroutable::Retry
+        } else {
+            self.settings.on_unroutable
+        };
+        match policy {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
             Unroutable::Filter if must_deliver => {
                 self.retry(index, Some((WaitCause::NoSubscriber, reason)), now);
