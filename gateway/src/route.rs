@@ -31,7 +31,7 @@ use weida_engine::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
 use weida_engine::engine::{
-    End, Overflow, Parts, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span,
+    End, Overflow, Parts, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span, Status,
 };
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
@@ -47,7 +47,7 @@ use self::replay::Replay;
 use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
-use crate::config::RouteConfig;
+use crate::config::{RouteConfig, paths};
 use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
@@ -402,6 +402,18 @@ impl RouteHandle {
         fan_out.map_or_else(Vec::new, |fan_out| fan_out.topic_drops())
     }
 
+    /// Returns the number of peers that read the path to which the route writes.
+    pub(crate) fn peers(&self) -> usize {
+        let fan_out = self.fan_out.get().and_then(Weak::upgrade);
+        fan_out.map_or(0, |fan_out| fan_out.peers())
+    }
+
+    /// See [`FanOut::awaited_readers`].
+    pub(crate) fn awaited_readers(&self) -> Vec<RouteId> {
+        let fan_out = self.fan_out.get().and_then(Weak::upgrade);
+        fan_out.map_or_else(Vec::new, |fan_out| fan_out.awaited_readers())
+    }
+
     /// Returns the key of the weida subscriber that last missed a copy, if it is known.
     pub(crate) fn slow_subscriber(&self) -> Option<String> {
         self.fan_out.get()?.upgrade()?.slow_subscriber()
@@ -514,9 +526,35 @@ impl RouteHandle {
     /// Returns the route's state, and the reason it is not delivering.
     #[must_use]
     pub fn state(&self, now: Instant) -> (RouteState, Option<Reason>) {
-        let status = self.engine().status(now);
+        let status = self.status(now);
         (status.state, status.reason)
     }
+
+    /// Returns the status of the engine. A writer that waits for readers of its path names them.
+    pub(crate) fn status(&self, now: Instant) -> Status {
+        let mut status = self.engine().status(now);
+        if status.state == RouteState::Blocked
+            && let Some(path) = &self.config.sink.address
+            && let [reader, others @ ..] = &self.awaited_readers()[..]
+        {
+            let others = match others.len() {
+                0 => String::new(),
+                count => format!(", and for {count} more"),
+            };
+            let reason = format!("waiting for the route `{reader}`, which reads {path}{others}");
+            status.reason = Some(reason.into());
+        }
+        status
+    }
+}
+
+/// Returns `routes` in the order in which a message passes them: the readers of a path come after its
+/// writers.
+pub(crate) fn writers_first(routes: &[Arc<RouteHandle>]) -> Vec<Arc<RouteHandle>> {
+    let configs = routes.iter().map(|route| route.config());
+    let ends = Vec::from_iter(configs.map(|config| (&config.source, &config.sink)));
+    let order = paths::writers_first(&ends).into_iter();
+    order.map(|index| Arc::clone(&routes[index])).collect()
 }
 
 /// Returns whether `queue` is at the weida path `address`, which may have a placeholder for a peer.

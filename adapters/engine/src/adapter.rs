@@ -45,9 +45,9 @@ use std::future::{Future, ready};
 
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
-    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, PayloadEncoder,
-    Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps, Subscriptions,
-    Support, TextTemplate,
+    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
+    PayloadEncoder, Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps,
+    Subscriptions, Support, TextTemplate,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Task,

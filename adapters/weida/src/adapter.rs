@@ -2,6 +2,7 @@
 //! checks across listeners and routes.
 
 mod component;
+mod paths;
 mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,8 +11,8 @@ use weida_core::validate_endpoint_path;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, ProbeResult, RETURN_SUFFIX, Rejections, SinkCaps,
-    SourceCaps, Support, Task, WatchedCounter,
+    Instance, InstanceCaps, OwnPath, ProbeResult, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps,
+    Support, Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
@@ -21,7 +22,7 @@ pub use self::component::Inspector;
 use self::component::WeidaComponent;
 use crate::config::{
     ListenerOptions, SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern,
-    WeidaConfig, check_address, is_inlet,
+    WeidaConfig, check_address, end_node, is_inlet,
 };
 use crate::link::frame::MAX_FILTERS;
 use crate::link::remote::NOT_CONNECTED;
@@ -117,7 +118,8 @@ impl Adapter for WeidaAdapter {
         out: &mut Diagnostics,
     ) -> SourceCaps {
         let pattern = source.pattern();
-        let binds = source.path().is_some();
+        let own_path = source.own_path();
+        let binds = source.path().is_some() || own_path.is_some();
         source.pattern = Some(pattern);
         source.check_topic(cx.section, out);
         source.check_queue_keys(cx.section, out);
@@ -132,7 +134,8 @@ impl Adapter for WeidaAdapter {
         }
         let filters = source.filters();
         let caps = SourceCaps {
-            node: check_address(&mut source.weida, binds, cx, out),
+            node: end_node(check_address(&mut source.weida, binds, cx, out), own_path),
+            own_path,
             has_peer_names: true,
             loop_header: "extension 65",
             address: Some(source.weida.clone()),
@@ -140,6 +143,13 @@ impl Adapter for WeidaAdapter {
             ..SourceCaps::new(&WEIDA)
         };
         match pattern {
+            // The gateway adds what follows from the path's writers.
+            SourcePattern::Subscribe if own_path == Some(OwnPath::Published) => SourceCaps {
+                needs_prompt_acks: true,
+                rejections: Rejections::Unsupported,
+                dead_letter_overflow: DeadLetterOverflow::Block,
+                ..caps
+            },
             SourcePattern::Subscribe => SourceCaps {
                 acks: Support::No("a weida publisher does not wait for acknowledgements"),
                 fan_out: true,
@@ -164,7 +174,7 @@ impl Adapter for WeidaAdapter {
             SourcePattern::Queue => SourceCaps {
                 is_queue: true,
                 dead_letter_overflow: DeadLetterOverflow::Block,
-                initial_status: Some(NOT_CONNECTED),
+                initial_status: (!binds).then_some(NOT_CONNECTED),
                 ..caps
             },
         }
@@ -219,14 +229,9 @@ impl Adapter for WeidaAdapter {
                 ..SinkCaps::new(&WEIDA)
             },
         };
-        let node = sink.check_address(cx, out);
         SinkCaps {
-            // A source at a queue's path feeds the queue, and does not read it.
-            node: if sink.is_queue() {
-                GraphNode::Unknown
-            } else {
-                node
-            },
+            node: end_node(sink.check_address(cx, out), sink.own_path()),
+            own_path: sink.own_path(),
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
             carries_timeout: pattern != SinkPattern::Request,
@@ -238,6 +243,7 @@ impl Adapter for WeidaAdapter {
     fn validate(specs: &mut [Spec], out: &mut Diagnostics) {
         for spec in specs {
             check_shared_paths(spec, out);
+            paths::check(spec, out);
             check_filter_count(spec, out);
             check_queues(spec, out);
             check_delays(spec, out);
@@ -337,8 +343,12 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
     for source in &spec.sources {
         let config = &source.config;
         let route = &source.spec.route.name;
+        // Unlike a gateway's streams at a hub, its own consumers do not replace each other.
+        let is_own_queue = config.writer_pattern() == Some(SinkPattern::Queue);
+        let filters = is_own_queue.then(|| config.filters());
         if config.pattern() == SourcePattern::Queue
-            && let Some(first) = consumed.insert((&config.weida, &config.subscription), route)
+            && let Some(first) =
+                consumed.insert((&config.weida, &config.subscription, filters), route)
         {
             report!(out, error "E034" at source.section.value("weida"),
                 "route `{first}` already consumes this queue, and each message goes to one consumer";
@@ -374,7 +384,14 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
             }
             (None, _) => continue,
         };
-        let help = "choose another path for this route";
+        let reader_keys = match end.pattern {
+            Some(SourcePattern::Pull) => paths::reader_keys(spec, path),
+            _ => None,
+        };
+        let help = reader_keys.map_or_else(
+            || "choose another path for this route".to_owned(),
+            |keys| format!("to read what routes write there, set `{keys}` in `from`"),
+        );
         out.error("E034", end.section.value("weida"), message, help);
     }
 }
@@ -383,8 +400,11 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
 /// limit.
 fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
     let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
-    let sources = spec.sources.iter();
-    for source in sources.filter(|source| source.config.pattern() == SourcePattern::Subscribe) {
+    for source in &spec.sources {
+        if source.config.pattern() != SourcePattern::Subscribe || source.config.own_path().is_some()
+        {
+            continue;
+        }
         let url = &source.config.weida;
         let filters = by_url.entry(url).or_default();
         let was_within_limit = filters.len() <= MAX_FILTERS;

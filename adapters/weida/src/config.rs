@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_broker::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
-use weida_engine::adapter::{ComponentSpec, EndContext, GraphNode};
+use weida_engine::adapter::{ComponentSpec, EndContext, GraphNode, OwnPath};
 use weida_engine::config::{
     Count, Diagnostics, GIB, KIB, ListenerConfig, OneOrMany, SECOND, Section, Size, Time, YEAR,
 };
@@ -44,8 +44,8 @@ pub(crate) struct ListenerOptions {
 /// The keys of a weida source.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 pub(crate) struct SourceConfig {
-    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher,
-    /// queue or hub. A hub replaces `{peer}` in the path with its name for this gateway.
+    /// A path of this gateway, such as `"/orders"`, or the URL of a publisher, queue or hub. A
+    /// hub replaces `{peer}` in the path with its name for this gateway.
     /// `"$sites"` gives a message whenever the state of a site or hub changes.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
@@ -53,24 +53,25 @@ pub(crate) struct SourceConfig {
     pub(crate) topic: Option<OneOrMany<String>>,
     /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
     pub(crate) pattern: Option<SourcePattern>,
-    /// The name of a durable subscription to register at the URL. It belongs to this gateway's key,
-    /// and collects the messages that match `topic` while the gateway is disconnected. Implies
-    /// `pattern = "queue"`.
+    /// The name of a durable subscription to register at the path or URL. It belongs to this
+    /// gateway's key, and collects the messages that match `topic` while the route takes none.
+    /// Implies `pattern = "queue"`.
     pub(crate) subscription: Option<String>,
 }
 
-/// How the gateway receives from weida peers.
+/// How the route receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SourcePattern {
-    /// The gateway subscribes to the publisher at the URL.
+    /// The route gets what other routes publish at the path, or subscribes to the publisher at the
+    /// URL.
     Subscribe,
     /// Peers push messages to the gateway's path.
     Pull,
     /// Peers send requests to the gateway's path, and get the destination's replies. With a URL,
     /// the gateway connects to that hub and takes its requests.
     Reply,
-    /// The gateway consumes the queue at the URL, and acknowledges each message when the route has
+    /// The route consumes the queue at the path or URL, and acknowledges each message when it has
     /// delivered it.
     Queue,
 }
@@ -78,7 +79,7 @@ pub(crate) enum SourcePattern {
 /// The keys of a weida destination.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub(crate) struct SinkConfig {
-    /// A path to serve on every weida listener, such as `"/events"`, or the URL of a peer:
+    /// A path of this gateway, such as `"/events"`, or the URL of a peer:
     /// `"weida://sha256:HEX@HOST:PORT/path"`. The path of a queue or of requests may have one
     /// placeholder for the name of a `[[peer]]`, as in `"/down/{1}"`.
     pub(crate) weida: String,
@@ -108,7 +109,7 @@ pub(crate) struct SinkConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SinkPattern {
-    /// The gateway publishes to the subscribers of its path.
+    /// The gateway publishes to the routes and peers that subscribe to its path.
     Publish,
     /// The gateway pushes to the puller at the URL.
     Push,
@@ -130,10 +131,30 @@ impl SourceConfig {
     pub(crate) fn pattern(&self) -> SourcePattern {
         match self.pattern {
             Some(pattern) => pattern,
-            None if !is_url(&self.weida) => SourcePattern::Pull,
+            None if self.weida == SITE_EVENTS => SourcePattern::Pull,
             None if self.subscription.is_some() => SourcePattern::Queue,
-            None => SourcePattern::Subscribe,
+            None if is_url(&self.weida) => SourcePattern::Subscribe,
+            None => SourcePattern::Pull,
         }
+    }
+
+    /// Returns the kind of the path, if the source reads what other routes write there.
+    pub(crate) fn own_path(&self) -> Option<OwnPath> {
+        match self.pattern() {
+            _ if is_url(&self.weida) => None,
+            SourcePattern::Subscribe => Some(OwnPath::Published),
+            SourcePattern::Queue => Some(OwnPath::Queue),
+            SourcePattern::Pull | SourcePattern::Reply => None,
+        }
+    }
+
+    /// Returns the pattern of the routes whose messages the source gets at its own path.
+    pub(crate) fn writer_pattern(&self) -> Option<SinkPattern> {
+        Some(match self.own_path()? {
+            OwnPath::Published => SinkPattern::Publish,
+            OwnPath::Queue if self.subscription.is_some() => SinkPattern::Subscriptions,
+            OwnPath::Queue => SinkPattern::Queue,
+        })
     }
 
     /// Returns the path that the source binds, if it binds one.
@@ -165,8 +186,8 @@ impl SourceConfig {
         }
         match &self.subscription {
             Some(_) if !is_queue => report!(out, error "E031" at section.key("subscription"),
-                "`subscription` needs the URL of another gateway and `pattern = \"queue\"`";
-                help: "remove `subscription`, or write that URL and remove `pattern`"),
+                "`subscription` needs `pattern = \"queue\"`";
+                help: "remove `subscription` or `pattern`"),
             Some(name) if !is_subscription_name(name) => {
                 report!(out, error "E011" at section.value("subscription"),
                     "{name:?} is not a valid name";
@@ -181,7 +202,8 @@ impl SourceConfig {
         if self.pattern() == SourcePattern::Pull {
             return report!(out, error "E031" at section.key("topic"),
                 "`topic` has no effect: peers choose what they send to a path";
-                help: "remove `topic`, and give each kind of message its own path");
+                help: "remove `topic`; or, to read what routes publish there, add `pattern = \
+                       \"subscribe\"`");
         }
         if topics.is_empty() {
             report!(out, error "E035" at section.value("topic"), "`topic` is empty";
@@ -236,6 +258,15 @@ impl SinkConfig {
             SinkPattern::Push => false,
         };
         binds.then_some(&self.weida)
+    }
+
+    /// Returns the kind of the path, if other routes can read it.
+    pub(crate) fn own_path(&self) -> Option<OwnPath> {
+        match self.pattern() {
+            SinkPattern::Publish => Some(OwnPath::Published),
+            SinkPattern::Queue | SinkPattern::Subscriptions => Some(OwnPath::Queue),
+            SinkPattern::Push | SinkPattern::Request => None,
+        }
     }
 
     pub(crate) fn compresses(&self) -> bool {
@@ -351,10 +382,6 @@ pub(crate) fn check_address(
     } else if let Err(error) = validate_endpoint_path(address) {
         report!(out, error "E032" at location, "{address:?} is not a weida path: {error}";
             help: "write a path that starts with `/`, such as `weida = \"/events\"`");
-    } else if cx.instances.is_empty() {
-        report!(out, error "E033" at location, "no weida listener serves {address}";
-            help: "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and \
-                   `bind = \"127.0.0.1:7443\"`");
     } else {
         return local_node(address);
     }
@@ -363,6 +390,15 @@ pub(crate) fn check_address(
 
 fn local_node(path: &str) -> GraphNode {
     GraphNode::Local(format!("weida {path}"))
+}
+
+/// Returns the node of an end at `node`. A queue is a node of its own, because the route that
+/// receives from peers at its path feeds it, and does not read it.
+pub(crate) fn end_node(node: GraphNode, own_path: Option<OwnPath>) -> GraphNode {
+    match (node, own_path) {
+        (GraphNode::Local(name), Some(OwnPath::Queue)) => GraphNode::Local(name + " queue"),
+        (node, _) => node,
+    }
 }
 
 fn check_url(

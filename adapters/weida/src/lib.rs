@@ -13,6 +13,7 @@
 //! | to: queue, subscriptions | path | stores the messages, and serves them on every listener |
 //! | to: request | path | sends the requests to a site that has connected to reply |
 //! | from: reply | URL | connects to a hub, and takes its requests |
+//! | from: subscribe, queue | path | gives the route what other routes write there |
 //! | from: queue | URL | connects, and consumes |
 //! | from: subscribe | URL | connects; routes with the same URL share the connection |
 //! | from: pull, reply | path | binds the path on every weida listener |

@@ -4,6 +4,7 @@
 mod headers;
 mod linked;
 mod outgoing;
+mod path;
 mod queue;
 
 mod resync;
@@ -18,13 +19,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{ConnectionId, Fingerprint};
-use weida_engine::adapter::{ComponentError, ComponentSpec, HubInfo, Incident};
+use weida_engine::adapter::{ComponentError, ComponentSpec, HubInfo, Incident, OwnPath};
 use weida_engine::config::NamedPeer;
 use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
+use self::path::{PathSink, Paths, QueueReader};
 use self::queue::{ActiveQueues, QueueChanges};
 use self::resync::forward_requests;
 use self::route::WeidaRoute;
@@ -117,6 +120,7 @@ pub(crate) struct ActiveRoutes {
     subscriptions: HashMap<Arc<str>, Subscription>,
     queues: ActiveQueues,
     remotes: Remotes,
+    paths: Paths,
     /// The routes that receive at a path, with that path.
     inbound: HashMap<RouteId, (String, Arc<WeidaRoute>)>,
     subscribers: HashMap<String, Arc<Subscribers>>,
@@ -165,6 +169,7 @@ impl ActiveRoutes {
         };
         self.subscribers
             .retain(|path, _| publish_paths.contains(path));
+        self.paths.retain(&publish_paths, &unchanged);
         self.start_sources(sources, &mut starter);
         if let Some(queues) = queues {
             self.queues
@@ -182,8 +187,9 @@ impl ActiveRoutes {
         self.next_services = Some(self.collect_services(listeners, &peers, &uncompressed));
     }
 
-    /// Offers the applied routes to other gateways.
+    /// Offers the applied routes to other gateways, and to the writers of their paths.
     pub(crate) fn commit(&mut self) {
+        self.paths.commit();
         if let Some(services) = self.next_services.take() {
             self.services.send_replace(services);
         }
@@ -235,7 +241,9 @@ impl ActiveRoutes {
         self.inbound.retain(|id, _| starter.unchanged.contains(id));
         let mut added = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
         for (route, config) in sources {
-            if config.pattern() == SourcePattern::Subscribe {
+            if config.own_path() == Some(OwnPath::Published) {
+                self.paths.add_reader(route, &config);
+            } else if config.pattern() == SourcePattern::Subscribe {
                 let subscribed = Arc::new(SubscribedRoute::new(route, config.filters()));
                 added
                     .entry(config.weida.into())
@@ -271,6 +279,10 @@ impl ActiveRoutes {
         if config.weida == SITE_EVENTS {
             let events = site_events::run(Arc::clone(starter.sites), route.source());
             tasks.push(Box::pin(stop.run_until_cancelled_owned(events).map(drop)));
+        } else if config.own_path() == Some(OwnPath::Queue) {
+            let turn = self.paths.consumer_turn(route.id());
+            let reader = QueueReader::new(route, config, context, self.services.subscribe());
+            tasks.push(Box::pin(reader.run(turn, stop)));
         } else if let Some(path) = config.path() {
             for listener in starter.listeners {
                 tasks.extend(source_task(
@@ -355,6 +367,8 @@ impl ActiveRoutes {
                 .filter_map(|listener| listener.publisher(path, route.stats()))
                 .collect(),
             gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
+            has_readers: route.spec().sink.has_readers,
+            awaited_readers: Mutex::default(),
         });
         starter
             .table
@@ -362,12 +376,18 @@ impl ActiveRoutes {
         let completer = sink.completer();
         let requested = Arc::new(Notify::new());
         publishers.gateways.add_route(&requested);
-        let publish = PublishSink {
-            route,
-            publishers,
-            sink,
-        }
-        .run(starter.context.stop_sinks.clone());
+        let stop = starter.context.stop_sinks.clone();
+        let publish: BoxFuture<'static, ()> = if publishers.has_readers {
+            let sink = PathSink::new(route, publishers, sink, self.paths.readers(path));
+            Box::pin(sink.run(Arc::clone(&requested), stop))
+        } else {
+            let sink = PublishSink {
+                route,
+                publishers,
+                sink,
+            };
+            Box::pin(sink.run(stop))
+        };
         starter.tasks.push(Box::pin(async move {
             tokio::select! {
                 biased;

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
-use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers};
+use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers, Retirement};
 use weida_engine::config::files::read_small;
 use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
 
@@ -30,6 +30,7 @@ pub(crate) struct RuntimeContext {
     /// Signals a new configuration.
     pub(crate) reloaded: Arc<Notify>,
     pub(crate) phases: Arc<DrainPhases>,
+    pub(crate) retirement: Arc<Retirement>,
     /// Stops the sources.
     pub(crate) stop_sources: CancellationToken,
     /// Stops the sinks and the outgoing connections.
@@ -53,6 +54,7 @@ impl RuntimeContext {
         )?;
         Ok(Self {
             peers: cx.shared(),
+            retirement: cx.shared(),
             ..context
         })
     }
@@ -78,6 +80,7 @@ impl RuntimeContext {
             identity,
             link,
             peers: Arc::default(),
+            retirement: Arc::default(),
             client_trust: TrustSource::external(trust.clone()),
             trust: TrustSource::external(trust),
             reloaded: Arc::default(),

@@ -707,6 +707,10 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
             true
         }
 
+        fn peers(&self) -> usize {
+            1
+        }
+
         fn topic_drops(&self) -> Vec<TopicDrops> {
             let drops = |topic: &str, declined| TopicDrops {
                 topic: topic.into(),

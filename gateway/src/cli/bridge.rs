@@ -457,7 +457,7 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
     let guarantees: Vec<_> = config
         .routes
         .iter()
-        .map(|route| guarantee::describe(route, &config.store))
+        .map(|route| guarantee::describe(route, &config))
         .collect();
     // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.
     let mut hangup = match signal(SignalKind::hangup()) {

@@ -99,7 +99,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Exit {
                     let mut lines: Vec<_> = config
                         .routes
                         .iter()
-                        .map(|route| guarantee::describe(route, &config.store))
+                        .map(|route| guarantee::describe(route, config))
                         .collect();
                     lines.push(format!(
                         "{}: valid; {}",

@@ -169,7 +169,7 @@ pub(super) fn check_broker(
     // Only the weida protocol tells a sender that its message is on disk.
     let is_weida = |end: &AnyEnd| end.adapter.end_key.is_some();
     let reports_stored = |route: &&RouteConfig| {
-        route.from.as_ref().is_some_and(is_weida)
+        (route.is_from_peer() && route.source.own_path.is_none())
             || (is_weida(&route.to) && route.spec.sink.acks_from_store)
     };
     if let Ok(Err(help)) = log.map(|log| log.check_syncs())

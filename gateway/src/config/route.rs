@@ -12,6 +12,7 @@ mod ends;
 mod expressions;
 mod guarantee;
 mod otherwise;
+pub(crate) mod paths;
 mod replies;
 mod settings;
 mod table;
@@ -22,7 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use weida_engine::adapter::{
-    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, RouteEnd, RouteSpec,
+    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, OwnPath, RouteEnd,
+    RouteSpec,
 };
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::report;
@@ -59,7 +61,7 @@ pub(super) fn load(
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
     let mut loader = derive::RouteLoader::new(scope);
     let sections = scope.root.sections("route");
-    let routes = sections.iter().filter_map(|table| loader.route(table, out));
+    let routes = loader.routes(&sections, out).into_iter();
     let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|(_, options)| options.enabled);
     let return_routes = routes
         .iter()
@@ -241,13 +243,19 @@ impl RouteConfig {
         }
     }
 
-    /// Returns whether the source is a weida peer.
+    /// Returns whether the source is a weida peer or path.
     #[must_use]
     pub fn is_from_peer(&self) -> bool {
         self.from.iter().any(|from| from.adapter.end_key.is_some())
     }
 
-    /// Returns whether the destination is a weida peer.
+    /// Returns whether the route subscribes to a path at which other routes publish.
+    #[must_use]
+    pub fn is_reader(&self) -> bool {
+        self.source.own_path == Some(OwnPath::Published)
+    }
+
+    /// Returns whether the destination is a weida peer or path.
     #[must_use]
     pub fn is_to_peer(&self) -> bool {
         self.to.adapter.end_key.is_some()
@@ -269,10 +277,12 @@ impl RouteConfig {
     pub fn pattern(&self) -> Pattern {
         match (self.is_from_peer(), self.route.is_request) {
             (true, true) => Pattern::Reply,
-            (true, false) if self.source.fan_out => Pattern::Subscribe,
+            (true, false) if self.source.fan_out || self.is_reader() => Pattern::Subscribe,
             (true, false) => Pattern::Pull,
             (false, true) => Pattern::Request,
-            (false, false) if self.sink.completes_immediately => Pattern::Publish,
+            (false, false) if self.sink.completes_immediately || self.sink.has_readers => {
+                Pattern::Publish
+            }
             (false, false) => Pattern::Push,
         }
     }

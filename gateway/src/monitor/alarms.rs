@@ -2,6 +2,7 @@
 //! they are raised and cleared.
 
 mod causes;
+mod readers;
 mod routes;
 mod table;
 mod timers;
@@ -119,6 +120,7 @@ impl Alarms {
             current.extend(routes::waits(route, now));
             current.extend(routes::losses(route, &mut self.counts, now));
         }
+        readers::name_the_cause(&mut current, &state.routes(), now);
         for component in state.components().iter() {
             incidents.extend(component.handle.incidents());
         }

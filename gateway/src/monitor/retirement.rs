@@ -8,6 +8,7 @@ use weida_engine::adapter::Retirement;
 
 use super::GatewayState;
 use crate::route::registry::RouteRegistry;
+use crate::route::writers_first;
 
 /// The progress of a retirement.
 #[derive(Debug, Serialize, ToSchema)]
@@ -85,7 +86,7 @@ impl GatewayState {
         for orphan in registry.owned_state(false) {
             add(format!("route {}", orphan.route), orphan.orphan_alarm());
         }
-        for route in registry.active().all().iter().chain(&registry.draining()) {
+        for route in writers_first(&[registry.active().all(), &registry.draining()].concat()) {
             let subject = format!("route {}", route.name());
             let messages = route.engine().undelivered();
             if messages > 0 {

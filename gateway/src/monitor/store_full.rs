@@ -76,7 +76,9 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     // At a broker, a route that spills has a session of its own.
     let is_separate = from.section.has("broker")
         && [route.settings.overflow, other.settings.overflow].contains(&Overflow::Spill);
-    route.source.needs_prompt_acks && from.instance == other_from.instance && !is_separate
+    let has_same_source =
+        from.instance == other_from.instance && route.source.address == other.source.address;
+    route.source.needs_prompt_acks && has_same_source && !is_separate
 }
 
 pub(super) const fn remedy(limit: StoreLimit) -> &'static str {

@@ -3,7 +3,7 @@
 //! | Step | Until | Action |
 //! | --- | --- | --- |
 //! | 1 | `drain_delay` | The gateway reports that it is not ready, but keeps serving. |
-//! | 2 | half of the remaining time | Routes to brokers and clients stop reading, and deliver their buffered messages. |
+//! | 2 | half of the remaining time | Routes to brokers, clients and other routes stop reading, and deliver their buffered messages. |
 //! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
 //! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
 //!
@@ -24,7 +24,7 @@ use weida_engine::adapter::{DrainPhases, RoleKind};
 
 use super::Topology;
 use crate::monitor::GatewayState;
-use crate::route::RouteHandle;
+use crate::route::{RouteHandle, writers_first};
 
 /// The time that is reserved for disconnecting clients and peers.
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);
@@ -116,14 +116,18 @@ impl Shutdown {
         let soft_deadline = deadline - DISCONNECT_TIME.min(timeout / 2);
 
         let routes = [&state.routes()[..], &self.removed_routes].concat();
-        let (from_peers, others): (Vec<_>, Vec<_>) = routes
-            .iter()
+        let routes = writers_first(&routes);
+        let (readers, rest): (Vec<_>, Vec<_>) =
+            routes.iter().partition(|route| route.config().is_reader());
+        let (from_peers, others): (Vec<_>, Vec<_>) = rest
+            .into_iter()
             .partition(|route| route.config().is_from_peer());
         // A route with no weida end must be empty before the components stop, because its source
-        // and destination stop at the same time. Dead-letter routes stay open for the routes that
-        // feed them.
+        // and destination stop at the same time. So must a route whose path leads to other routes.
+        // Dead-letter routes stay open for the routes that feed them.
         let has_no_weida_end = |route: &&&Arc<RouteHandle>| {
-            !route.config().is_to_peer() && !route.config().carries_dead_letters()
+            let config = route.config();
+            (!config.is_to_peer() || config.sink.has_readers) && !config.carries_dead_letters()
         };
         let non_weida_routes: Vec<_> = others.iter().filter(has_no_weida_end).collect();
         routes.iter().for_each(|route| route.engine().drain());
@@ -138,6 +142,7 @@ impl Shutdown {
             for route in &non_weida_routes {
                 route.engine().finished().await;
             }
+            wait_for_routes(&readers).await;
         })
         .await;
 
@@ -154,6 +159,8 @@ impl Shutdown {
                 }
             }
         }
+        // A reader whose destination has stopped spools what it still gets.
+        let others = [others, readers].concat();
         wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
         let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
         tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);

@@ -358,6 +358,10 @@ impl TestSink {
         }
     }
 
+    pub(crate) fn request_resync(&self) {
+        self.0.request_resync();
+    }
+
     pub(crate) fn try_next(&mut self) -> Option<TestDelivery> {
         self.next().now_or_never()
     }

@@ -135,7 +135,7 @@ fn check_prints_the_guarantee_of_each_route() {
         "route push: at-least-once (the source is acknowledged after the destination accepts the \
          message); ordered per key",
         "route publish: at-most-once (weida subscribers do not acknowledge); ordered per topic, \
-         except to a weida peer that is not a gateway",
+         except at a receiver built on the published `weida` crate",
         "route ask: at-least-once (the source is acknowledged after the reply arrives); \
          requests are not ordered",
     ] {

@@ -10,6 +10,7 @@ mod flow;
 mod guarantees;
 mod loading;
 mod nats;
+mod paths;
 mod queues;
 mod reference;
 mod reference_pages;

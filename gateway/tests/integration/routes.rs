@@ -10,5 +10,6 @@ mod draining;
 mod fidelity;
 mod inbound;
 mod outbound;
+mod paths;
 mod reports;
 mod subscribed;

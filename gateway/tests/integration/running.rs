@@ -6,6 +6,7 @@ mod expressions;
 mod http;
 mod logs;
 mod operators;
+mod paths;
 mod probe;
 mod queues;
 mod renames;

@@ -66,7 +66,7 @@ pub enum Exchange {
 ///
 /// If one route's sink and another route's source have the same node, the second route may receive
 /// the messages that the first one sends.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GraphNode {
     /// The broker of this name.
     Broker(String),
@@ -83,6 +83,15 @@ impl GraphNode {
     pub fn is_same_node(&self, other: &Self) -> bool {
         *self != Self::Unknown && self == other
     }
+}
+
+/// The kind of a path of this gateway's own runtime, at which routes meet without a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnPath {
+    /// Each reader gets every message, and the writer waits until all of them have released it.
+    Published,
+    /// The messages wait in a queue or in durable subscriptions.
+    Queue,
 }
 
 /// The name of the place at a broker to which a sink writes a message, or from which a source has
@@ -218,6 +227,8 @@ pub struct SourceCaps {
     pub reply_prefixes: Vec<String>,
     /// The broker or endpoint that the source reads from.
     pub node: GraphNode,
+    /// Set if the source reads what other routes write to that node.
+    pub own_path: Option<OwnPath>,
     /// The address to display for a source that is configured by address, without a `[[broker]]` or
     /// `[[listener]]` table.
     pub address: Option<String>,
@@ -271,6 +282,7 @@ impl SourceCaps {
             namespace_header: None,
             reply_prefixes: Vec::new(),
             node: GraphNode::Unknown,
+            own_path: None,
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
@@ -432,6 +444,11 @@ pub struct SinkCaps {
     pub namespace: Option<Box<str>>,
     /// The broker or endpoint that the sink writes to.
     pub node: GraphNode,
+    /// Set if other routes can read that node without a connection.
+    pub own_path: Option<OwnPath>,
+    /// Whether the node is a [published](OwnPath::Published) path that routes read. The gateway sets
+    /// this, not the adapter.
+    pub has_readers: bool,
     /// Where the sink writes, if its [`node`](Self::node) is a broker.
     pub place: Place,
     /// The address to display for a sink that is configured by address, without a `[[broker]]` or
@@ -485,6 +502,8 @@ impl SinkCaps {
             rejects_cycles: false,
             namespace: None,
             node: GraphNode::Unknown,
+            own_path: None,
+            has_readers: false,
             place: Place::Topic,
             address: None,
             initial_status: None,
@@ -492,6 +511,14 @@ impl SinkCaps {
             carries_timeout: false,
             losses: Vec::new(),
         }
+    }
+
+    /// Returns whether `source` reads the [own path](OwnPath) to which this sink writes.
+    #[must_use]
+    pub fn is_read_by(&self, source: &SourceCaps) -> bool {
+        self.own_path.is_some()
+            && self.own_path == source.own_path
+            && self.node.is_same_node(&source.node)
     }
 
     /// Returns the defaults for a sink without confirmations. Diagnostics show `reason`.

@@ -15,6 +15,15 @@ pub trait FanOut: Send + Sync + fmt::Debug {
     /// Returns the number of per-subscriber copies that were dropped, by topic.
     fn topic_drops(&self) -> Vec<TopicDrops>;
 
+    /// Returns the number of peers that subscribe or consume.
+    fn peers(&self) -> usize;
+
+    /// Returns the names of the routes that read the path, and for which a message has waited for
+    /// some seconds.
+    fn awaited_readers(&self) -> Vec<RouteId> {
+        Vec::new()
+    }
+
     /// Returns the key of the subscriber that last missed a copy, if it is known.
     fn slow_subscriber(&self) -> Option<String> {
         None

@@ -15,4 +15,4 @@ pub(super) mod services;
 pub(super) mod sink;
 pub(super) mod source;
 pub(super) mod subscribers;
-mod target;
+pub(super) mod target;

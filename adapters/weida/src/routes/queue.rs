@@ -11,6 +11,7 @@ mod stalled;
 mod store;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::Fingerprint;
 use weida_broker::{QueueKind, QueueLimits, SubscriptionInfo};
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, Incident, QueueControl, QueueStorage, Queues,
+    ComponentError, ComponentSpec, FanOut, Incident, QueueControl, QueueStorage, Queues, TopicDrops,
 };
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
@@ -60,6 +61,8 @@ pub(super) struct QueueLease {
     pub(super) progress_at: Mutex<Instant>,
     /// When the queue was last seen with a consumer.
     connected_at: Mutex<Option<Instant>>,
+    /// Each route that is consuming the queue holds a clone.
+    pub(super) own_consumers: Arc<()>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
@@ -97,7 +100,29 @@ impl QueueLease {
     }
 }
 
-/// A queue as other gateways reach it.
+impl FanOut for QueueLease {
+    fn has_subscribers(&self) -> bool {
+        true
+    }
+
+    fn topic_drops(&self) -> Vec<TopicDrops> {
+        Vec::new()
+    }
+
+    fn peers(&self) -> usize {
+        let own = Arc::strong_count(&self.own_consumers) - 1;
+        let consumers = usize::try_from(self.queue.stats().consumers);
+        consumers.unwrap_or(usize::MAX).saturating_sub(own)
+    }
+}
+
+impl fmt::Debug for QueueLease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("QueueLease").field(&self.store.path).finish()
+    }
+}
+
+/// A queue as other gateways and routes reach it.
 #[derive(Clone)]
 pub(super) struct ServedQueue {
     pub(super) lease: Arc<QueueLease>,
@@ -350,6 +375,9 @@ impl ActiveQueues {
                 }
             }
             for (route, _) in &config.routes {
+                if config.site.is_none() {
+                    table.set_fan_out(route.id(), Arc::<QueueLease>::downgrade(&lease));
+                }
                 by_route
                     .entry(route.id().clone())
                     .or_default()
@@ -472,6 +500,7 @@ impl ActiveQueues {
             subscription_tokens: Mutex::default(),
             refused: Mutex::default(),
             connected_at: Mutex::default(),
+            own_consumers: Arc::default(),
             progress_at: Mutex::new(Instant::now()),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),

@@ -6,12 +6,13 @@ mod request;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::Publisher;
-use weida_engine::adapter::{FanOut, RouteSpec, TopicDrops};
+use weida_engine::adapter::{FanOut, TopicDrops};
 use weida_engine::engine::Unroutable;
-use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
+use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, RouteId, SinkHandle};
 
 pub(crate) use self::push::PushSink;
 pub(crate) use self::request::RequestSink;
@@ -35,9 +36,21 @@ pub(crate) struct Publishers {
     /// One for each weida listener.
     pub(crate) plain: Vec<Arc<Publisher>>,
     pub(crate) gateways: Arc<Subscribers>,
+    /// Whether routes read the path too.
+    pub(crate) has_readers: bool,
+    /// See [`FanOut::awaited_readers`].
+    pub(crate) awaited_readers: Mutex<Vec<RouteId>>,
 }
 
 impl Publishers {
+    /// Returns whether a peer has subscribed to a topic.
+    pub(super) fn has_peers(&self) -> bool {
+        self.plain
+            .iter()
+            .any(|publisher| publisher.filter_count() > 0)
+            || self.gateways.has_filters()
+    }
+
     /// Returns whether there are subscribers, and none has room for a payload of this size.
     fn is_full(&self, bytes: usize) -> bool {
         let subscribed = self
@@ -51,14 +64,14 @@ impl Publishers {
         states.peek().is_some() && states.all(|is_full| is_full)
     }
 
-    fn publish(
+    /// Queues a message for the peers that subscribe to `topic`.
+    pub(super) fn publish(
         &self,
-        spec: &RouteSpec,
         encoder: &mut MetadataEncoder<'_>,
         delivery: &Delivery,
+        topic: String,
     ) -> Result<Outcome, SendFailure> {
         let envelope = &delivery.envelope;
-        let topic = destination_topic(spec, envelope)?;
         let (mut copies, mut dropped) = self.gateways.publish(delivery, &topic);
         if self
             .plain
@@ -104,10 +117,16 @@ impl Publishers {
 
 impl FanOut for Publishers {
     fn has_subscribers(&self) -> bool {
-        self.plain
-            .iter()
-            .any(|publisher| publisher.filter_count() > 0)
-            || self.gateways.has_filters()
+        self.has_readers || self.has_peers()
+    }
+
+    fn peers(&self) -> usize {
+        let plain = self.plain.iter().map(|plain| plain.subscriber_count());
+        plain.sum::<usize>() + self.gateways.count()
+    }
+
+    fn awaited_readers(&self) -> Vec<RouteId> {
+        self.awaited_readers.lock().clone()
     }
 
     fn slow_subscriber(&self) -> Option<String> {
@@ -127,7 +146,7 @@ impl FanOut for Publishers {
     }
 }
 
-/// Publishes a route's messages at one path of every weida listener.
+/// Publishes a route's messages at a path that no route reads, on every weida listener.
 pub(crate) struct PublishSink {
     pub(crate) route: Arc<WeidaRoute>,
     pub(crate) publishers: Arc<Publishers>,
@@ -166,10 +185,9 @@ impl PublishSink {
                     is_stalled = absorbs_bursts
                         && self.publishers.is_full(bytes)
                         && (is_stalled || !self.publishers.wait_for_room(bytes).await);
-                    match self
-                        .publishers
-                        .publish(self.route.spec(), &mut encoder, &delivery)
-                    {
+                    let published = destination_topic(self.route.spec(), &delivery.envelope)
+                        .and_then(|topic| self.publishers.publish(&mut encoder, &delivery, topic));
+                    match published {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {
                                 0 => Outcome::Published { copies: 0, dropped },

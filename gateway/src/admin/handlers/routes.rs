@@ -155,7 +155,7 @@ impl RouteView {
     fn new(state: &GatewayState, route: &RouteHandle, now: Instant) -> Self {
         let counters = route.engine().counters();
         let stats = route.stats();
-        let status = route.engine().status(now);
+        let status = route.status(now);
         let dropped = counters.dropped.iter().filter(|(_, count)| *count > 0);
         let rate = state.monitor().rate(route.id());
         let dead_letters = route.dead_letters();

@@ -1,20 +1,51 @@
 //! Formats what `check` prints for each route: its guarantee, and where its messages wait.
 
-use weida_engine::adapter::RouteSpec;
+use std::collections::{BTreeMap, BTreeSet};
+
+use weida_engine::adapter::{OwnPath, RouteSpec};
 use weida_engine::engine::{Ordering, Overflow};
 use weida_engine::{AckOn, DeliveryClass};
 
-use crate::config::{RouteConfig, StoreEngine, StoreSettings};
+use crate::config::{Config, RouteConfig, StoreEngine, StoreSettings, paths};
 use crate::monitor::approximate_size;
 use crate::storage::log::spool_capacity;
 
-/// Describes a route's guarantee and, on a second line, what an outage of its destination does.
-pub(in crate::cli) fn describe(config: &RouteConfig, store: &StoreSettings) -> String {
-    format!(
-        "{}\n  during an outage, {}",
-        guarantee(config),
-        outage(config, store)
-    )
+/// Describes a route's guarantee and, on a last line, what an outage of its destination does. For a
+/// route that reads a path, the lines between have the guarantees from the outer sources.
+pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
+    let mut lines = vec![guarantee(route)];
+    lines.extend(through_path(route, &config.routes));
+    lines.push(format!(
+        "during an outage, {}",
+        outage(route, &config.store)
+    ));
+    lines.join("\n  ")
+}
+
+/// Returns one line for each guarantee that `reader` gives to the messages of some outer sources.
+fn through_path(reader: &RouteConfig, all: &[RouteConfig]) -> Vec<String> {
+    let Some(path) = reader.source.own_path.and(reader.source.address.as_ref()) else {
+        return Vec::new();
+    };
+    let mut sources = BTreeMap::<String, BTreeSet<String>>::new();
+    for (entry, limit) in paths::outer_guarantees(reader, all) {
+        let delivery = match (limit, entry.source.acks.reason()) {
+            (Some(reason), _) => format!("at-most-once ({reason})"),
+            (None, Some(reason)) => format!("at-least-once after a message has arrived ({reason})"),
+            (None, None) => "at-least-once".to_owned(),
+        };
+        let end = match (&entry.from, &entry.source.address) {
+            (Some(from), Some(address)) => format!("{} {address}", from.adapter.protocol),
+            (Some(from), None) => format!("{} {}", from.adapter.role.as_str(), from.instance),
+            (None, _) => format!("route {}", entry.route.name),
+        };
+        sources.entry(delivery).or_default().insert(end);
+    }
+    let line = |(delivery, ends)| {
+        let ends = Vec::from_iter::<BTreeSet<String>>(ends).join(", ");
+        format!("from {ends} through {path}: {delivery}")
+    };
+    sources.into_iter().map(line).collect()
 }
 
 fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
@@ -25,6 +56,11 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     if spec.sink.fan_out {
         return "a subscriber that is away misses messages".to_owned();
     }
+    if spec.sink.has_readers {
+        return "messages wait in each route that reads the path; a peer that is away misses them"
+            .to_owned();
+    }
+    let is_reader = spec.source.own_path == Some(OwnPath::Published);
     let spool = || {
         let place = match store.engine {
             StoreEngine::Log => "on disk",
@@ -40,6 +76,10 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
         Overflow::Block if settings.spools_by_default => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
+        Overflow::Block if is_reader && settings.keeps_until_sent => {
+            "then the path's writers and its other readers wait too"
+        }
+        Overflow::Block if is_reader => "further ones are dropped",
         Overflow::Block if settings.source_is_queue => {
             return "messages wait at the source, up to its own limits".to_owned();
         }
@@ -97,12 +137,14 @@ fn guarantee(config: &RouteConfig) -> String {
 
 fn is_spooled_when_late(spec: &RouteSpec) -> bool {
     let settings = &spec.settings;
-    settings.spools_by_default || (settings.overflow == Overflow::Spill && !settings.store_first)
+    let spills = settings.overflow == Overflow::Spill && !settings.store_first;
+    !spec.sink.has_readers && (settings.spools_by_default || spills)
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {
     match spec.route.ack_on {
         _ if spec.settings.store_first => "the message is in the gateway's spool",
+        _ if spec.sink.has_readers => "each reader has delivered or spooled the message",
         AckOn::Sent => "the message is sent",
         AckOn::Receipt => "the destination confirms the message",
         AckOn::Accepted => "the destination accepts the message",
@@ -134,18 +176,19 @@ fn ordering(config: &RouteConfig) -> String {
 /// Returns the case in which the destination does not keep messages in order.
 fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
     let spec = &config.spec;
-    // Each weida message is a stream of its own, and streams can overtake each other. A queue's
-    // consumer restores the order.
+    // Each weida message is a stream of its own, and streams can overtake each other. This runtime's
+    // receivers restore the order, and so does every consumer of a queue.
     if !config.is_to_peer() || spec.sink.acks_from_store {
         return None;
     }
     let awaits_peer_report =
         spec.sink.peer_reports && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
     match (awaits_peer_report, spec.settings.ordering) {
-        (false, _) => Some("to a weida peer that is not a gateway"),
-        (true, Ordering::None) => {
-            Some("to a weida peer that is not a gateway (set `ordering = \"per-key\"` for that)")
-        }
+        (false, _) => Some("at a receiver built on the published `weida` crate"),
+        (true, Ordering::None) => Some(
+            "at a receiver built on the published `weida` crate (only that needs `ordering = \
+             \"per-key\"`, which costs a round trip per message)",
+        ),
         (true, Ordering::PerKey | Ordering::Total) => None,
     }
 }

@@ -224,7 +224,7 @@ impl<'a> Dialog<'a> {
             .map(|warning| warning.message.clone())
             .collect();
         if let Some(route) = config.routes.last() {
-            terminal::note(guarantee::describe(route, &config.store));
+            terminal::note(guarantee::describe(route, &config));
         }
         Ok(true)
     }

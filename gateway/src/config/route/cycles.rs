@@ -4,7 +4,7 @@
 //! Cycles through a broker are normal for a two-way bridge, and loop detection breaks them at run
 //! time.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use weida_engine::adapter::GraphNode;
@@ -12,7 +12,7 @@ use weida_engine::config::Diagnostics;
 use weida_engine::{Template, TopicSyntax, report};
 
 use super::derive::replace_wildcards;
-use super::{RouteConfig, RouteOptions};
+use super::{RouteConfig, RouteOptions, paths};
 
 /// One level of a topic pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,22 +33,20 @@ struct Edge<'a> {
     writes: Vec<TopicPattern>,
 }
 
-/// Sets `is_two_way` of every route that has a counterpart in the opposite direction.
+/// Sets `is_two_way` of every route that has a counterpart in the opposite direction, also where
+/// either direction leads through paths.
 pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
-    let mut links: Vec<(GraphNode, GraphNode)> = Vec::new();
-    for route in routes.iter() {
-        let link = (route.source.node.clone(), route.sink.node.clone());
-        if !links.contains(&link) {
-            links.push(link);
-        }
-    }
-    for route in routes {
-        let source = &route.source.node;
-        let sink = &route.sink.node;
-        if links
-            .iter()
-            .any(|(from, to)| from.is_same_node(sink) && to.is_same_node(source))
-        {
+    let of_routes = Vec::from_iter(routes.iter().map(|route| paths::connections(route, routes)));
+    let all: BTreeSet<_> = of_routes
+        .iter()
+        .flatten()
+        .map(|(from, to)| (from, to))
+        .collect();
+    for (route, connections) in routes.iter_mut().zip(&of_routes) {
+        let has_reverse = |(from, to): &(GraphNode, GraphNode)| {
+            ![from, to].contains(&&GraphNode::Unknown) && all.contains(&(to, from))
+        };
+        if connections.iter().any(has_reverse) {
             Arc::make_mut(&mut route.spec).is_two_way = true;
         }
     }

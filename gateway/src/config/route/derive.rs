@@ -1,11 +1,11 @@
 //! Turns a `[[route]]` table into a [`RouteConfig`].
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use weida_engine::adapter::{
-    AnyEnd, DeadLetterOverflow, EndScope, Exchange, ListenerAddresses, LossPolicy, RouteSpec,
-    SourceCaps,
+    AnyEnd, DeadLetterOverflow, EndScope, Exchange, GraphNode, ListenerAddresses, LossPolicy,
+    OwnPath, RouteSpec, SourceCaps,
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_engine::engine::{End, Ordering, Unroutable};
@@ -20,7 +20,7 @@ use weida_engine::{
 use super::guarantee::RouteDraft;
 use super::{
     Buffer, DEAD_LETTER_SUFFIX, DeadLetterOptions, DeadLetterTo, RouteConfig, RouteOptions,
-    RouteScope, ends, expressions,
+    RouteScope, ends, expressions, paths,
 };
 use crate::config::names::{check_spelling, unique_name};
 
@@ -29,6 +29,8 @@ pub(super) struct RouteLoader<'a> {
     pub(super) scope: RouteScope<'a>,
     listeners: Vec<ListenerAddresses>,
     pub(super) names: HashSet<String>,
+    /// The published paths that enabled routes read.
+    read_paths: Vec<GraphNode>,
 }
 
 impl<'a> RouteLoader<'a> {
@@ -44,6 +46,7 @@ impl<'a> RouteLoader<'a> {
             scope,
             listeners: listeners.collect(),
             names: HashSet::new(),
+            read_paths: Vec::new(),
         }
     }
 
@@ -59,11 +62,39 @@ impl<'a> RouteLoader<'a> {
         }
     }
 
-    pub(super) fn route(
+    /// Returns the routes of `sections` that have no errors, in the same order.
+    pub(super) fn routes(
         &mut self,
-        section: &Section,
+        sections: &[Section],
         out: &mut Diagnostics,
-    ) -> Option<(RouteConfig, RouteOptions)> {
+    ) -> Vec<(RouteConfig, RouteOptions)> {
+        let drafts = Vec::from_iter(sections.iter().filter_map(|table| self.draft(table, out)));
+        for (_, draft) in &drafts {
+            if draft.options.enabled && draft.source.own_path == Some(OwnPath::Published) {
+                self.read_paths.push(draft.source.node.clone());
+            }
+        }
+        // The plan of a path's reader follows from the plans of its writers.
+        let ends = Vec::from_iter(drafts.iter().map(|(_, draft)| (&draft.source, &draft.sink)));
+        let order = paths::writers_first(&ends);
+        let mut drafts = Vec::from_iter(drafts.into_iter().map(Some));
+        let mut routes = BTreeMap::<usize, (RouteConfig, RouteOptions)>::new();
+        for index in order {
+            let Some((name, draft)) = drafts[index].take() else {
+                continue;
+            };
+            let enabled = routes.values().filter(|(_, options)| options.enabled);
+            let writers = enabled.map(|(route, _)| route);
+            let writers =
+                Vec::from_iter(writers.filter(|route| route.sink.is_read_by(&draft.source)));
+            let route = self.build_route_config(&name, draft, None, &writers, out);
+            routes.extend(route.map(|route| (index, route)));
+        }
+        routes.into_values().collect()
+    }
+
+    /// Reads a route's name and keys, and lets the adapters describe its ends.
+    fn draft(&mut self, section: &Section, out: &mut Diagnostics) -> Option<(String, RouteDraft)> {
         let section = section.clone();
         let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
@@ -135,7 +166,7 @@ impl<'a> RouteLoader<'a> {
             to,
             sink,
         };
-        self.build_route_config(&name?, draft, None, out)
+        Some((name?, draft))
     }
 
     /// Builds the route that carries the dead letters of `route`, if they go to a destination.
@@ -206,17 +237,39 @@ impl<'a> RouteLoader<'a> {
             to,
             sink,
         };
-        self.build_route_config(&name, draft, Some(route.route.id.clone()), out)
+        self.build_route_config(&name, draft, Some(route.route.id.clone()), &[], out)
     }
 
+    /// Adds what follows from the other routes at the paths of `draft`.
+    fn join_paths(&self, name: &str, draft: &mut RouteDraft, writers: &[&RouteConfig]) {
+        paths::add_writers(&mut draft.source, writers);
+        // A destination may treat the messages of a fan-out differently. It has reported its errors.
+        if draft.source.fan_out && !writers.is_empty() {
+            let mut scope = self.end_scope(draft.options.id.as_deref().unwrap_or(name));
+            scope.source = Some(&draft.source);
+            let instances = self.scope.instances;
+            draft.sink = draft
+                .to
+                .sink_caps(instances, scope, &mut Diagnostics::default());
+        }
+        let is_published = draft.sink.own_path == Some(OwnPath::Published);
+        let mut read_paths = self.read_paths.iter();
+        if is_published && read_paths.any(|path| path.is_same_node(&draft.sink.node)) {
+            paths::add_readers(&mut draft.sink);
+        }
+    }
+
+    /// Resolves the plan of a route. `writers` are the routes that write to the path that it reads.
     pub(super) fn build_route_config(
         &self,
         name: &str,
-        draft: RouteDraft,
+        mut draft: RouteDraft,
         dead_letters_of: Option<RouteId>,
+        writers: &[&RouteConfig],
         out: &mut Diagnostics,
     ) -> Option<(RouteConfig, RouteOptions)> {
-        let tenant = self.tenant(&draft, out);
+        self.join_paths(name, &mut draft, writers);
+        let tenant = self.tenant(&draft, writers, out);
         let section = &draft.section;
         let options = &draft.options;
         let to = &draft.to;
@@ -261,9 +314,11 @@ impl<'a> RouteLoader<'a> {
         expressions::check_interval_of_query(&draft, &query_values, out);
         let names = series.iter().chain([&topic]);
         expressions::check_value_in_names(&draft, names, ordering_key.as_ref(), out);
-        let max_message_bytes = options
-            .max_message_bytes
-            .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);
+        // By default, a reader takes every message that a writer does.
+        let written_limits = writers.iter().map(|writer| writer.route.max_message_bytes);
+        let default_limit =
+            written_limits.fold(settings.limits.max_message_bytes.get(), usize::max);
+        let max_message_bytes = options.max_message_bytes.map_or(default_limit, Size::get);
         let pipeline = expressions::compile_route(
             &draft,
             &destination,
@@ -312,7 +367,9 @@ impl<'a> RouteLoader<'a> {
             topic_mapping: options.topic_mapping,
             add_client_headers: options.add_client_headers.unwrap_or_else(|| {
                 let is_from_client = |from: &AnyEnd| from.section.has("listener");
-                to.adapter.end_key.is_some() && draft.from.as_ref().is_some_and(is_from_client)
+                let has_clients = draft.from.as_ref().is_some_and(is_from_client)
+                    || writers.iter().any(|writer| writer.route.add_client_headers);
+                to.adapter.end_key.is_some() && has_clients
             }),
             retain: options.retain,
             max_message_bytes,
@@ -365,8 +422,13 @@ impl<'a> RouteLoader<'a> {
     }
 
     /// Returns the route's `tenant`, or else the tenant of its listeners. Reports an error if the
-    /// route connects two tenants without `cross_tenant`.
-    fn tenant(&self, draft: &RouteDraft, out: &mut Diagnostics) -> Option<Arc<str>> {
+    /// route connects two tenants without `cross_tenant`, also through its path's `writers`.
+    fn tenant(
+        &self,
+        draft: &RouteDraft,
+        writers: &[&RouteConfig],
+        out: &mut Diagnostics,
+    ) -> Option<Arc<str>> {
         let tenant_of_end = |end: &AnyEnd| {
             let mut instances = self.scope.instances.iter();
             let instance = instances
@@ -380,7 +442,13 @@ impl<'a> RouteLoader<'a> {
             .filter_map(tenant_of_end);
         let mut tenants = draft.options.tenant.as_deref().into_iter().chain(ends);
         let first = tenants.next()?;
-        if let Some(other) = tenants.find(|other| *other != first && !draft.options.cross_tenant) {
+        let of_writers = writers
+            .iter()
+            .filter_map(|writer| writer.route.tenant.as_deref());
+        if let Some(other) = tenants
+            .chain(of_writers)
+            .find(|other| *other != first && !draft.options.cross_tenant)
+        {
             report!(out, error "E049" at draft.section.location(),
                 "this route connects the tenants `{first}` and `{other}`";
                 help: "add `cross_tenant = true` to the route if that is intended");

@@ -81,7 +81,7 @@ impl RouteLoader<'_> {
             to,
             sink,
         };
-        let config = self.build_route_config(&name, draft, None, &mut problems);
+        let config = self.build_route_config(&name, draft, None, &[], &mut problems);
         if !self.names.insert(name.clone()) {
             report!(out, error "E010" at route.section.key("name"),
                 "the route for the opposite direction is named `{name}`, like another route";

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use weida_engine::adapter::{AnyEnd, NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
+use weida_engine::adapter::{AnyEnd, NativeDeadLetters, OwnPath, Rejections, SinkCaps, SourceCaps};
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::engine::{Ordering, Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass, Level, LossDescription, report};
@@ -159,11 +159,13 @@ impl RouteDraft {
     /// Returns whether the route spools late messages although the file has no `overflow`.
     pub(super) fn spools_by_default(&self) -> bool {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
-        let is_confirmed = self.source.acks.is_yes() && self.sink.confirms >= Level::Receipt;
+        let suits_sink = self.sink.confirms >= Level::Receipt && self.spool_obstacle().is_none();
+        // Whatever its destination, a reader that waits holds up the other readers of its path.
+        let is_reader = self.source.own_path == Some(OwnPath::Published);
         self.source.needs_prompt_acks
-            && is_confirmed
+            && self.source.acks.is_yes()
+            && (suits_sink || is_reader)
             && self.options.overflow.is_none()
-            && self.spool_obstacle().is_none()
             && !self.accepts_loss()
             // Only the consumer can reach this level.
             && self.ack_on() != AckOn::Processed
@@ -210,6 +212,9 @@ impl RouteDraft {
         }
         if self.sink.fan_out {
             let detail = "a subscriber that is disconnected or slow misses messages";
+            add("fan-out", detail);
+        } else if self.sink.has_readers {
+            let detail = "a peer that is disconnected or slow misses messages, unlike a route";
             add("fan-out", detail);
         }
         if !self.is_fan_out() && !self.is_reliable() {

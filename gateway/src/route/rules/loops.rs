@@ -107,6 +107,8 @@ pub(super) struct LoopGuard {
     max_hops: usize,
     /// Whether the destination is a weida peer, behind which the message may travel on.
     is_hop: bool,
+    /// Whether the destination is a path that other routes read.
+    has_readers: bool,
     /// Whether marks include the origin hash. False if no other route could use it.
     records_origin: bool,
     /// Whether another route runs in the opposite direction.
@@ -158,6 +160,7 @@ impl LoopGuard {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.max_hops,
             is_hop: config.sink.peer_reports,
+            has_readers: config.sink.has_readers,
             records_origin,
             is_two_way: config.is_two_way,
             exchange_header: config.source.namespace_header,
@@ -311,8 +314,8 @@ impl LoopGuard {
             return None;
         }
         // A value that came from another gateway has its mark too. Only that gateway can tell
-        // whether the value is back at its origin.
-        let may_return_later = self.is_hop && envelope.via.len() > 1;
+        // whether the value is back at its origin. Behind a path, each reader decides that.
+        let may_return_later = self.has_readers || (self.is_hop && envelope.via.len() > 1);
         if resent == Some(Resent::ToOrigin) && !may_return_later {
             return Some("the resent value did not come from this destination");
         }

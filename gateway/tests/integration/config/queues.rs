@@ -51,6 +51,7 @@ fn conflicting_or_unused_keys_are_rejected() {
     let remote = ("weida = 'HUB', pattern = 'queue'", MQTT);
     let subscriptions = "weida = '/jobs', pattern = 'subscriptions'";
     let expiring = format!("{QUEUE}, subscription_expiry = '1h'");
+    let pulled = "weida = '/in', pattern = 'pull', subscription = 'a'";
     for (routes, code) in [
         (&[(MQTT, QUEUE), (MQTT, subscriptions)][..], "E034"),
         (&[(MQTT, QUEUE), (MQTT, "weida = '/jobs'")], "E034"),
@@ -58,10 +59,9 @@ fn conflicting_or_unused_keys_are_rejected() {
         (&[("weida = '/jobs'", QUEUE); 2], "E034"),
         (&[remote; 2], "E034"),
         (&[(MQTT, "weida = 'HUB', pattern = 'queue'")], "E032"),
-        (&[(QUEUE, MQTT)], "E032"),
         (&[(MQTT, &expiring)], "E031"),
         (&[(MQTT, "weida = '/out', max_messages = 1")], "E031"),
-        (&[("weida = '/in', subscription = 'a'", MQTT)], "E031"),
+        (&[(pulled, MQTT)], "E031"),
         (&[("weida = 'HUB', subscription = ''", MQTT)], "E011"),
         (
             &[(

@@ -87,6 +87,10 @@ impl Subscribers {
         }
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.list.lock().len()
+    }
+
     pub(crate) fn has_filters(&self) -> bool {
         self.list
             .lock()

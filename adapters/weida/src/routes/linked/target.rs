@@ -26,9 +26,9 @@ const OFFER_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_UNCOMMITTED_BYTES: usize = 1 << 20;
 
 /// A route, across the reloads that keep its engine.
-pub(super) struct RouteTarget {
-    pub(super) route: Arc<WeidaRoute>,
-    pub(super) source: SourceHandle,
+pub(in crate::routes) struct RouteTarget {
+    pub(in crate::routes) route: Arc<WeidaRoute>,
+    pub(in crate::routes) source: SourceHandle,
     /// Replaces `source` when that has no backlog, which later messages could overtake.
     next: Option<SourceHandle>,
     /// Replaced handles that still have results to report.
@@ -40,7 +40,7 @@ pub(super) struct RouteTarget {
 }
 
 impl RouteTarget {
-    pub(super) fn new(route: Arc<WeidaRoute>) -> Self {
+    pub(in crate::routes) fn new(route: Arc<WeidaRoute>) -> Self {
         Self {
             source: route.source(),
             streams: route.stream_token(),
@@ -51,12 +51,27 @@ impl RouteTarget {
         }
     }
 
-    pub(super) fn update(&mut self, route: Arc<WeidaRoute>) {
+    pub(in crate::routes) fn update(&mut self, route: Arc<WeidaRoute>) {
         if !Arc::ptr_eq(&self.route, &route) {
             self.next = Some(route.source());
             self.streams = route.stream_token();
             self.route = route;
         }
+    }
+
+    /// Returns the handle for the next message.
+    pub(in crate::routes) fn next_source(&mut self) -> &mut SourceHandle {
+        if self.source.backlog() == 0
+            && let Some(next) = self.next.take()
+        {
+            self.retired.push(std::mem::replace(&mut self.source, next));
+        }
+        &mut self.source
+    }
+
+    /// Returns whether the route has admitted every message, and reported every tag.
+    pub(in crate::routes) fn is_idle(&self) -> bool {
+        self.source.backlog() == 0 && self.source.outstanding() == 0 && self.retired.is_empty()
     }
 
     /// Takes back the messages that their sender still has, unless they are in flight.
@@ -75,11 +90,7 @@ impl Drop for RouteTarget {
 
 impl Target for RouteTarget {
     fn push(&mut self, tag: Option<u64>, mut envelope: Envelope) {
-        if self.source.backlog() == 0
-            && let Some(next) = self.next.take()
-        {
-            self.retired.push(std::mem::replace(&mut self.source, next));
-        }
+        self.next_source();
         self.route.admit(&mut envelope);
         self.route.push(&mut self.source, tag, envelope);
     }

@@ -1,0 +1,93 @@
+//! Lets routes read the paths of their own gateway, without a listener or a connection. See
+//! `docs/guides/paths.md`.
+//!
+//! ```text
+//! writer ─> PathSink ─┬─> reader        writer ─> queue ─┬─> QueueReader ─> reader
+//!                     ├─> reader                         └─> peers
+//!                     └─> peers
+//! ```
+//!
+//! A published path stores nothing. The sink of each writer pushes a copy of the envelope into every
+//! reader, and completes the delivery when all of them have acknowledged it. Whether a message waits
+//! in memory or on disk is up to each reader's engine.
+
+mod copy;
+mod feed;
+mod queue;
+mod sink;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{Mutex, watch};
+use weida_core::Filter;
+use weida_engine::RouteId;
+
+pub(super) use self::queue::QueueReader;
+pub(super) use self::sink::PathSink;
+use crate::config::SourceConfig;
+use crate::routes::route::WeidaRoute;
+
+/// One configuration of a route that subscribes to a path.
+pub(super) struct Reader {
+    route: Arc<WeidaRoute>,
+    path: String,
+    filters: Vec<Filter>,
+}
+
+type Readers = Vec<Arc<Reader>>;
+
+/// The routes that read the gateway's paths.
+#[derive(Default)]
+pub(super) struct Paths {
+    readers: Readers,
+    /// The readers that the writers of each published path see.
+    published: HashMap<String, watch::Sender<Readers>>,
+    consumer_turns: HashMap<RouteId, Weak<Mutex<()>>>,
+}
+
+impl Paths {
+    /// Forgets the paths and the readers that the next configuration removes or replaces.
+    ///
+    /// The removed writers of a path that is no longer published keep its last readers. Without
+    /// readers they would filter out their backlog while they drain.
+    pub(super) fn retain(&mut self, published: &[String], unchanged: &HashSet<RouteId>) {
+        self.published.retain(|path, _| published.contains(path));
+        self.readers
+            .retain(|reader| unchanged.contains(reader.route.id()));
+        self.consumer_turns
+            .retain(|_, turn| turn.strong_count() > 0);
+    }
+
+    pub(super) fn add_reader(&mut self, route: Arc<WeidaRoute>, config: &SourceConfig) {
+        self.readers.push(Arc::new(Reader {
+            route,
+            path: config.weida.clone(),
+            filters: config.filters(),
+        }));
+    }
+
+    /// Returns the readers of `path`, which change at each [`commit`](Self::commit).
+    pub(super) fn readers(&mut self, path: &str) -> watch::Receiver<Readers> {
+        let readers = self.published.entry(path.to_owned()).or_default();
+        readers.subscribe()
+    }
+
+    /// Shows the new readers to the writers. Call this when the routes are active: before that, a
+    /// reader would take messages without its `when` and its other expressions.
+    pub(super) fn commit(&self) {
+        for (path, readers) in &self.published {
+            let of_path = self.readers.iter().filter(|reader| reader.path == *path);
+            readers.send_replace(of_path.cloned().collect());
+        }
+    }
+
+    /// Returns the lock that a route holds while it consumes a queue. With it, the route's next
+    /// configuration does not overtake the messages that the previous one returns.
+    pub(super) fn consumer_turn(&mut self, route: &RouteId) -> Arc<Mutex<()>> {
+        let known = self.consumer_turns.entry(route.clone()).or_default();
+        let turn = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&turn);
+        turn
+    }
+}

@@ -1,0 +1,210 @@
+//! The source of a route that consumes a queue or a durable subscription of its own gateway.
+//!
+//! To the queue, the route is a consumer like the stream of another gateway. While the route is
+//! suspended it returns its messages, so that another consumer can take them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use slab::Slab;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use weida_broker::{ConsumeError, LocalConsumer, LocalDelivery};
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Envelope, SourceHandle};
+
+use super::copy::Copier;
+use crate::config::SourceConfig;
+use crate::errors::rejection_code;
+use crate::routes::linked::services::{Service, Services};
+use crate::routes::queue::ServedQueue;
+use crate::routes::resync::next_request;
+use crate::routes::route::WeidaRoute;
+use crate::routes::source::has_capacity;
+use crate::runtime::RuntimeContext;
+
+/// The most messages on their way from the queue to the route.
+const HANDOFF: usize = 8;
+/// How long the route waits after the queue has refused or dismissed it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The owner of the gateway's own subscriptions, which therefore outlast a change of its key. No
+/// `[[peer]]` can have this name.
+const OWNER_NAME: &str = "$gateway";
+
+/// Feeds a route from a queue of the gateway.
+pub(in crate::routes) struct QueueReader {
+    route: Arc<WeidaRoute>,
+    path: String,
+    consumer: LocalConsumer,
+    services: watch::Receiver<Services>,
+    /// Cancelled when the gateway retires.
+    retiring: CancellationToken,
+    source: SourceHandle,
+    copier: Copier,
+    /// The way to each unacknowledged message's result, by its tag.
+    results: Slab<oneshot::Sender<Result<(), u64>>>,
+    acks: Vec<Ack>,
+}
+
+impl QueueReader {
+    pub(in crate::routes) fn new(
+        route: Arc<WeidaRoute>,
+        config: &SourceConfig,
+        context: &RuntimeContext,
+        services: watch::Receiver<Services>,
+    ) -> Self {
+        let mut consumer = LocalConsumer::default();
+        consumer.filter = config.filters()[0].as_str().to_owned();
+        consumer.prefetch = route.settings().max_in_flight as u64;
+        if config.subscription.is_some() {
+            consumer.peer = Some(context.key);
+            consumer.peer_name = Some(OWNER_NAME.to_owned());
+            consumer.subscription.clone_from(&config.subscription);
+        }
+        Self {
+            path: config.weida.clone(),
+            consumer,
+            services,
+            retiring: context.retirement.token(),
+            source: route.source(),
+            copier: Copier::new(route.spec()),
+            results: Slab::new(),
+            acks: Vec::new(),
+            route,
+        }
+    }
+
+    /// Runs until `stop` is cancelled, and the queue has the results of all messages. It starts when
+    /// it can lock `turn`.
+    pub(in crate::routes) async fn run(mut self, turn: Arc<Mutex<()>>, stop: CancellationToken) {
+        let Some(_turn) = stop.run_until_cancelled(turn.lock()).await else {
+            return;
+        };
+        while let Some(Some(served)) = stop.run_until_cancelled(self.find_queue()).await {
+            match self.consume(&served, &stop).await {
+                Ok(()) => drop(stop.run_until_cancelled(self.wait_until_resumed()).await),
+                Err(error) => {
+                    let reason = format!("cannot consume {}: {error}", self.path);
+                    self.source
+                        .set_state(ConnectionState::Failed(reason.into()));
+                    stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
+                }
+            }
+        }
+    }
+
+    /// Waits until a route fills a queue at the path. Returns `None` if the component has stopped.
+    async fn find_queue(&mut self) -> Option<ServedQueue> {
+        loop {
+            if let Some(served) = self.current_queue() {
+                return Some(served);
+            }
+            let reason = format!("no route fills a queue at {}", self.path);
+            self.source
+                .set_state(ConnectionState::Reconnecting(reason.into()));
+            self.services.changed().await.ok()?;
+        }
+    }
+
+    fn current_queue(&mut self) -> Option<ServedQueue> {
+        match self.services.borrow_and_update().paths.get(&self.path) {
+            Some(Service::Queue(served)) => Some(served.clone()),
+            _ => None,
+        }
+    }
+
+    /// A retirement suspends all sources, but it ends only when the gateway's own queues are empty.
+    fn is_suspended(&self) -> bool {
+        self.source.is_suspended() && !self.retiring.is_cancelled()
+    }
+
+    async fn wait_until_resumed(&mut self) {
+        while self.is_suspended() {
+            let changed = self.source.acks(&mut self.acks);
+            self.retiring.run_until_cancelled(changed).await;
+        }
+    }
+
+    /// Consumes until the route or the queue can no longer, and then returns the route's messages.
+    async fn consume(
+        &mut self,
+        served: &ServedQueue,
+        stop: &CancellationToken,
+    ) -> Result<(), ConsumeError> {
+        let (handoff, deliveries) = mpsc::channel(HANDOFF);
+        let attached = served.lease.queue.consume(self.consumer.clone(), handoff);
+        let Some(sending) = stop.run_until_cancelled(attached).await.transpose()? else {
+            return Ok(());
+        };
+        let _counted = Arc::clone(&served.lease.own_consumers);
+        self.source.set_state(ConnectionState::Connected);
+        let receiving = async {
+            stop.run_until_cancelled(self.receive(served, deliveries))
+                .await;
+            self.source.recall();
+            while !self.results.is_empty() {
+                self.source.acks(&mut self.acks).await;
+                self.report();
+            }
+        };
+        tokio::join!(biased; sending, receiving);
+        Ok(())
+    }
+
+    async fn receive(
+        &mut self,
+        served: &ServedQueue,
+        mut deliveries: mpsc::Receiver<LocalDelivery<Envelope>>,
+    ) {
+        let peer = self.consumer.peer;
+        let name = self.consumer.subscription.clone();
+        let mut served = served.for_consumer(peer, name.as_deref());
+        let mut resync = Some(self.source.resync_requests());
+        let mut batch = Vec::new();
+        while !self.is_suspended() {
+            let has_room = has_capacity(&self.source);
+            tokio::select! {
+                biased;
+                () = self.source.acks(&mut self.acks) => self.report(),
+                Ok(()) = self.services.changed() => match self.current_queue() {
+                    Some(next) if Arc::ptr_eq(&next.lease, &served.lease) => {
+                        served = next.for_consumer(peer, name.as_deref());
+                    }
+                    Some(_) | None => return,
+                },
+                count = next_request(&mut resync) => {
+                    // While the token stays the same, the destination has what the queue has sent.
+                    let dropped = self.source.counters().dropped.total();
+                    served.request_resync(self.route.stats().token((count, dropped)));
+                }
+                count = deliveries.recv_many(&mut batch, HANDOFF), if has_room => {
+                    // An operator has deleted the subscription, or the store cannot be read.
+                    if count == 0 {
+                        return sleep(RETRY_DELAY).await;
+                    }
+                    batch.drain(..).for_each(|delivery| self.push(delivery));
+                }
+            }
+        }
+    }
+
+    fn push(&mut self, delivery: LocalDelivery<Envelope>) {
+        let mut copy = self.copier.copy(&delivery.message, &delivery.message.topic);
+        copy.redeliverable = true;
+        let tag = self.results.insert(delivery.result) as AckTag;
+        self.source.push(Some(tag), copy);
+    }
+
+    fn report(&mut self) {
+        for ack in self.acks.drain(..) {
+            let result = self.results.remove(ack.tag as usize);
+            // This fails if the queue has dismissed the consumer, and has taken the message back.
+            let _: Result<(), _> = match ack.action {
+                AckAction::Acknowledge => result.send(Ok(())),
+                AckAction::Reject => result.send(Err(rejection_code(&ack.outcome))),
+                // Dropping the result returns the message without counting an attempt.
+                AckAction::Requeue => Ok(()),
+            };
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! The sink of a route that publishes at a path which other routes read.
+//!
+//! | A message that is | is complete when | A reader without room |
+//! | --- | --- | --- |
+//! | at-least-once | every matching reader has acknowledged it | makes the writer wait |
+//! | at-most-once | it has been pushed | drops it, unless no reader or peer could take it |
+
+use std::collections::{HashSet, VecDeque};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use slab::Slab;
+use smallvec::SmallVec;
+use tokio::sync::{Notify, watch};
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use weida_engine::engine::Unroutable;
+use weida_engine::{
+    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Outcome, Resent, SinkHandle,
+    Topic, WEIDA,
+};
+
+use super::Readers;
+use super::feed::{Backlog, Feed};
+use crate::errors::SendFailure;
+use crate::routes::headers::MetadataEncoder;
+use crate::routes::route::WeidaRoute;
+use crate::routes::sink::Publishers;
+use crate::routes::topic::destination_topic;
+
+/// Maximum number of deliveries that the sink takes from its route at once.
+const BATCH: usize = 64;
+/// The interval at which the sink looks for stalled readers, while it waits for any.
+const TICK: Duration = Duration::from_secs(1);
+/// A reader that holds a message for this many ticks is named as the cause of the writer's wait. One
+/// that spools takes about a second.
+const AWAITED_TICKS: u64 = 3;
+/// How many ticks a closed sink waits for its readers. The route sends the messages again after that.
+const CLOSE_TICKS: u64 = 10;
+
+const NO_SUBSCRIBER: Outcome = Outcome::Published {
+    copies: 0,
+    dropped: 0,
+};
+
+/// What the readers have done with a message. The highest result of any reader counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Release {
+    /// Its readers were removed before they released it.
+    Untaken,
+    Expired,
+    Taken,
+    /// A reader has restarted or closed, and needs it again.
+    Returned,
+}
+
+impl Release {
+    fn of(ack: &Ack, feed: &Feed) -> Self {
+        match ack.action {
+            AckAction::Reject if ack.outcome == Outcome::Expired => Self::Expired,
+            // A reader rejects a message only because of a rule that the operator has written.
+            AckAction::Acknowledge | AckAction::Reject => Self::Taken,
+            AckAction::Requeue if feed.is_removed => Self::Untaken,
+            AckAction::Requeue => Self::Returned,
+        }
+    }
+
+    const fn outcome(self) -> Outcome {
+        match self {
+            Self::Taken => Outcome::Accepted,
+            Self::Expired => Outcome::Expired,
+            Self::Untaken | Self::Returned => Outcome::Unavailable,
+        }
+    }
+}
+
+/// A delivery that readers have not acknowledged yet. Its index is its tag at each of them.
+struct Pending {
+    id: DeliveryId,
+    /// The [keys](Feed::key) of those readers.
+    readers: SmallVec<[u64; 4]>,
+    release: Release,
+    pushed_at_tick: u64,
+}
+
+/// Gives a route's messages to the readers and the peers of its path.
+pub(in crate::routes) struct PathSink {
+    route: Arc<WeidaRoute>,
+    publishers: Arc<Publishers>,
+    sink: SinkHandle,
+    readers: watch::Receiver<Readers>,
+    feeds: Vec<Feed>,
+    /// The deliveries that were taken from the route, but not offered yet.
+    batch: VecDeque<Delivery>,
+    /// The keys of which a message in `batch` is retried. Later ones must not overtake it.
+    blocked_keys: Vec<(u64, Outcome)>,
+    pending: Slab<Pending>,
+    acks: Vec<Ack>,
+    outcomes: Vec<(DeliveryId, Outcome)>,
+    ticks: u64,
+    closed_at_tick: Option<u64>,
+}
+
+impl PathSink {
+    pub(in crate::routes) fn new(
+        route: Arc<WeidaRoute>,
+        publishers: Arc<Publishers>,
+        sink: SinkHandle,
+        readers: watch::Receiver<Readers>,
+    ) -> Self {
+        Self {
+            route,
+            publishers,
+            sink,
+            readers,
+            feeds: Vec::new(),
+            batch: VecDeque::new(),
+            blocked_keys: Vec::new(),
+            pending: Slab::new(),
+            acks: Vec::new(),
+            outcomes: Vec::new(),
+            ticks: 0,
+            closed_at_tick: None,
+        }
+    }
+
+    /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
+    /// Signals `resync` when a reader asks for the source's state.
+    pub(in crate::routes) async fn run(mut self, resync: Arc<Notify>, stop: CancellationToken) {
+        self.sink.set_state(ConnectionState::Connected);
+        // Each reader has its own `max_in_flight`, and needs a second to begin spooling.
+        self.sink.set_has_own_window(true);
+        self.update_feeds();
+        let route = Arc::clone(&self.route);
+        let completer = self.sink.completer();
+        let mut encoder = MetadataEncoder::new(route.spec());
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reloads = self.readers.clone();
+        let mut stopped = pin!(stop.cancelled());
+        let mut found_state = pin!(completer.stateful_source().fuse());
+        let mut resync_if_stateful = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut stopped => return,
+                () = &mut found_state => resync_if_stateful = Some(&*resync),
+                Ok(()) = reloads.changed() => self.update_feeds(),
+                () = self.deliver(&mut encoder, &mut ticks, resync_if_stateful) => return,
+            }
+        }
+    }
+
+    /// Follows a reload, which has added, changed or removed readers.
+    fn update_feeds(&mut self) {
+        let readers = self.readers.borrow_and_update().clone();
+        for feed in &mut self.feeds {
+            feed.is_removed = true;
+        }
+        for reader in &readers {
+            let mut feeds = self.feeds.iter_mut();
+            match feeds.find(|feed| feed.reader.route.has_engine_of(&reader.route)) {
+                Some(feed) => feed.update(reader),
+                None => self.feeds.push(Feed::new(reader)),
+            }
+        }
+        self.feeds
+            .retain(|feed| !(feed.is_removed && feed.is_idle()));
+        self.sink.retry_now();
+    }
+
+    /// Delivers messages until the sink has ended. This method is cancel safe.
+    async fn deliver(
+        &mut self,
+        encoder: &mut MetadataEncoder<'_>,
+        ticks: &mut Interval,
+        resync: Option<&Notify>,
+    ) {
+        while !self.has_ended() {
+            let offered = poll_fn(|cx| {
+                let offered = self.poll_step(cx, encoder, ticks);
+                if let (Poll::Pending, Some(resync)) = (offered, resync) {
+                    self.forward_resync_requests(cx, resync);
+                }
+                offered
+            });
+            if offered.await == BATCH {
+                // The tasks that write to peers must run, or their queues overflow.
+                yield_now().await;
+            } else {
+                consume_budget().await;
+            }
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        self.closed_at_tick
+            .is_some_and(|closed| !self.is_waiting() || self.ticks > closed + CLOSE_TICKS)
+    }
+
+    fn is_waiting(&self) -> bool {
+        !self.batch.is_empty() || !self.feeds.iter().all(Feed::is_idle)
+    }
+
+    fn forward_resync_requests(&mut self, cx: &mut Context<'_>, resync: &Notify) {
+        for feed in &mut self.feeds {
+            while feed.poll_resync(cx).is_ready() {
+                resync.notify_one();
+            }
+        }
+    }
+
+    /// Does what can be done now. Returns the number of messages that it has offered, unless it has
+    /// made no progress at all.
+    fn poll_step(
+        &mut self,
+        cx: &mut Context<'_>,
+        encoder: &mut MetadataEncoder<'_>,
+        ticks: &mut Interval,
+    ) -> Poll<usize> {
+        let mut has_progress = self.poll_batch(cx).is_ready();
+        // A message that arrives after a reload must reach the new readers.
+        if self.readers.has_changed().unwrap_or(false) {
+            self.update_feeds();
+        }
+        let offered = self.offer_batch(encoder);
+        has_progress |= self.poll_feeds(cx).is_ready();
+        self.sink.complete(self.outcomes.drain(..));
+        if self.is_waiting() {
+            if ticks.poll_tick(cx).is_ready() {
+                self.tick();
+                has_progress = true;
+            }
+        } else {
+            self.publishers.awaited_readers.lock().clear();
+        }
+        if has_progress || offered > 0 {
+            Poll::Ready(offered)
+        } else {
+            Poll::Pending
+        }
+    }
+
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.closed_at_tick.is_some() {
+            return Poll::Pending;
+        }
+        let taken = if self.batch.is_empty() {
+            self.blocked_keys.clear();
+            // Both conversions keep the allocation.
+            let mut batch = Vec::from(std::mem::take(&mut self.batch));
+            let taken = self.sink.poll_recv_many(cx, &mut batch, BATCH);
+            self.batch = batch.into();
+            taken
+        } else {
+            self.sink.poll_recv_many(cx, &mut Vec::new(), 0)
+        };
+        if taken == Poll::Ready(None) {
+            self.closed_at_tick = Some(self.ticks);
+        }
+        taken.map(drop)
+    }
+
+    /// Returns whether the next message has to wait, because otherwise it might be dropped.
+    fn must_wait(&self) -> bool {
+        let feeds = || self.feeds.iter().filter(|feed| !feed.is_removed);
+        let is_full = |feed: &Feed| feed.backlog != Backlog::HasRoom;
+        // The fastest reader sets the pace, as a direct route does. A stalled one must not keep the
+        // messages behind from its spool.
+        let follows_fastest = feeds().all(is_full)
+            && feeds().any(|feed| feed.backlog != Backlog::Stalled)
+            && !self.publishers.has_peers();
+        follows_fastest || feeds().any(|feed| is_full(feed) && feed.keeps_received())
+    }
+
+    /// Offers messages until a reader's backlog fills, and returns how many.
+    fn offer_batch(&mut self, encoder: &mut MetadataEncoder<'_>) -> usize {
+        if self.batch.is_empty() || self.must_wait() {
+            return 0;
+        }
+        let mut peers = self.publishers.has_peers().then_some(encoder);
+        let mut offered = 0;
+        while let Some(delivery) = self.batch.pop_front() {
+            offered += 1;
+            match self.offer(&delivery, peers.as_deref_mut()) {
+                Ok(Some(outcome)) => self.outcomes.push((delivery.id, outcome)),
+                Ok(None) => {}
+                Err(failure) => {
+                    let path = self.route.spec().sink.address.as_deref();
+                    failure.complete(&self.sink, delivery.id, path.unwrap_or_default());
+                }
+            }
+            if self.feeds.iter().any(Feed::has_just_filled) {
+                break;
+            }
+        }
+        offered
+    }
+
+    /// Gives a message to the readers, and to the peers if there is an encoder for them. Returns its
+    /// outcome, or `None` if readers have to acknowledge it first.
+    fn offer(
+        &mut self,
+        delivery: &Delivery,
+        peers: Option<&mut MetadataEncoder<'_>>,
+    ) -> Result<Option<Outcome>, SendFailure> {
+        let mut blocked_keys = self.blocked_keys.iter();
+        if let Some((_, outcome)) = blocked_keys.find(|(key, _)| *key == delivery.key) {
+            return Ok(Some(outcome.clone()));
+        }
+        let spec = self.route.spec();
+        let message = &*delivery.envelope;
+        let name = destination_topic(spec, message)?;
+        let topic = Topic::new(&WEIDA, name.as_str());
+        let resent = Resent::of(message);
+        let published = match peers {
+            Some(encoder) if resent != Some(Resent::ToOrigin) => {
+                self.publishers.publish(encoder, delivery, name)
+            }
+            Some(_) | None => Ok(NO_SUBSCRIBER),
+        };
+        let settings = &spec.settings;
+        let is_at_most_once = message.at_most_once || !settings.keeps_until_sent;
+        let is_from_queue = spec.source.is_queue && !spec.source.is_temporary;
+        let waits = is_from_queue || message.waits_for_subscriber;
+        let tag = self.pending.vacant_key() as AckTag;
+        let mut readers = SmallVec::new();
+        for feed in &mut self.feeds {
+            if !feed.wants(&topic, resent) {
+                continue;
+            }
+            readers.push(feed.key());
+            if is_at_most_once {
+                feed.push_at_most_once(message, &topic);
+            } else {
+                feed.push(tag, message, &topic, waits);
+            }
+        }
+        if readers.is_empty() {
+            return Ok(Some(self.outcome_at_peers(delivery, published?, resent)));
+        }
+        if is_at_most_once {
+            return Ok(Some(Outcome::Accepted));
+        }
+        let has_reached_peer = matches!(published, Ok(Outcome::Published { copies: 1.., .. }));
+        self.pending.insert(Pending {
+            id: delivery.id,
+            readers,
+            release: if has_reached_peer {
+                Release::Taken
+            } else {
+                Release::Untaken
+            },
+            pushed_at_tick: self.ticks,
+        });
+        Ok(None)
+    }
+
+    /// Returns the outcome of a message that no reader wants.
+    fn outcome_at_peers(
+        &mut self,
+        delivery: &Delivery,
+        published: Outcome,
+        resent: Option<Resent>,
+    ) -> Outcome {
+        let Outcome::Published { copies: 0, dropped } = published else {
+            return published;
+        };
+        let retries = self.route.spec().settings.on_unroutable == Unroutable::Retry
+            || delivery.envelope.waits_for_subscriber;
+        // The route would retry a copy that a slow peer has missed, which is counted already.
+        if resent.is_some() || (dropped > 0 && !retries) {
+            return Outcome::Filtered;
+        }
+        let outcome = match dropped {
+            0 => NO_SUBSCRIBER,
+            _ => Outcome::Unavailable,
+        };
+        if retries {
+            self.blocked_keys.push((delivery.key, outcome.clone()));
+        }
+        outcome
+    }
+
+    /// Hands the pushed messages to the readers, and collects the outcomes of those that all of their
+    /// readers have acknowledged.
+    fn poll_feeds(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut progress = Poll::Pending;
+        for feed in &mut self.feeds {
+            if feed.poll_acks(cx, &mut self.acks).is_ready() {
+                progress = Poll::Ready(());
+            }
+            for ack in self.acks.drain(..) {
+                let index = ack.tag as usize;
+                let pending = &mut self.pending[index];
+                pending.release = pending.release.max(Release::of(&ack, feed));
+                pending.readers.retain(|key| *key != feed.key());
+                if pending.readers.is_empty() {
+                    self.outcomes.push((pending.id, pending.release.outcome()));
+                    self.pending.remove(index);
+                }
+            }
+        }
+        self.feeds
+            .retain(|feed| !(feed.is_removed && feed.is_idle()));
+        progress
+    }
+
+    /// Finds the readers that make the writer wait.
+    fn tick(&mut self) {
+        self.ticks += 1;
+        let pending = self.pending.iter().map(|(_, pending)| pending);
+        let late = pending.filter(|pending| pending.pushed_at_tick + AWAITED_TICKS <= self.ticks);
+        let late: HashSet<u64> = late.flat_map(|late| late.readers.iter().copied()).collect();
+        let mut awaited = Vec::new();
+        for feed in &mut self.feeds {
+            feed.tick();
+            let has_no_room = feed.backlog == Backlog::Stalled && feed.keeps_received();
+            if late.contains(&feed.key()) || has_no_room {
+                awaited.push(feed.reader.route.name().clone());
+            }
+        }
+        *self.publishers.awaited_readers.lock() = awaited;
+    }
+}

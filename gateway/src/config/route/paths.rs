@@ -1,0 +1,187 @@
+//! Joins the routes that meet at a path of the gateway. See `docs/guides/paths.md`.
+//!
+//! A *writer* has the path as its destination, and a *reader* as its source. The adapter describes
+//! each end by itself. This module adds what follows from the other side: readers make a writer's
+//! destination reliable, and a reader's source is as good as those of its writers.
+
+use weida_engine::adapter::{
+    DeadLetterOverflow, GraphNode, OwnPath, SinkCaps, SourceCaps, Support,
+};
+use weida_engine::{DeliveryClass, Level};
+
+use super::RouteConfig;
+
+/// Describes the destination of a route that publishes at a path which routes read.
+pub(super) fn add_readers(sink: &mut SinkCaps) {
+    sink.has_readers = true;
+    sink.fan_out = false;
+    sink.completes_immediately = false;
+    sink.reliable = Support::Yes;
+    sink.spool = Support::Yes;
+    sink.confirms = Level::Accepted;
+    sink.max_ack = (
+        Level::Accepted,
+        "a route that reads the path confirms a message when it has delivered or spooled it",
+    );
+}
+
+/// Describes the source of a reader as that of a direct route from the sources of its `writers`.
+///
+/// Where they differ, the reader gets the stronger guarantee. The path then marks each message of a
+/// weaker source as at-most-once, and each message of a queue as one that waits for a subscriber.
+pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
+    let Some(first) = writers.first() else {
+        return;
+    };
+    let any = |test: fn(&RouteConfig) -> bool| writers.iter().any(|writer| test(writer));
+    let all = |test: fn(&RouteConfig) -> bool| writers.iter().all(|writer| test(writer));
+    source.has_user_names = any(|writer| writer.source.has_user_names);
+    source.has_peer_names = any(|writer| writer.source.has_peer_names);
+    // A queue is a source in its own right.
+    if source.own_path != Some(OwnPath::Published) {
+        return;
+    }
+    let limit = Support::No(
+        first
+            .delivery_limit
+            .unwrap_or("its writers are at-most-once"),
+    );
+    if !any(|writer| writer.settings.keeps_until_sent) {
+        source.acks = limit;
+        source.backpressure = any(|writer| writer.source.backpressure);
+        source.fan_out = all(|writer| writer.source.fan_out);
+    } else if all(|writer| writer.route.delivery == DeliveryClass::AtMostOnce) {
+        source.redelivers = limit;
+    }
+    source.is_queue = all(|writer| writer.source.is_queue && !writer.source.is_temporary);
+    source.acks_in_order = any(|writer| writer.source.acks_in_order);
+    source.topics_are_paths = all(|writer| writer.source.topics_are_paths);
+    // A reader cannot refuse a message, which other readers may have taken. So it evicts dead letters
+    // where a direct route would for a spooled message, and otherwise waits.
+    if all(evicts_dead_letters) {
+        source.dead_letter_overflow = DeadLetterOverflow::EvictLargestTopic;
+    }
+    let unit = first.source.ordering_unit;
+    if writers
+        .iter()
+        .all(|writer| writer.source.ordering_unit == unit)
+    {
+        source.ordering_unit = unit;
+    }
+    let mut sources = writers.iter().map(|writer| &writer.source);
+    source.out_of_order_reason = sources.find_map(|source| source.out_of_order_reason);
+}
+
+fn evicts_dead_letters(writer: &RouteConfig) -> bool {
+    writer.source.needs_prompt_acks
+        && writer.source.dead_letter_overflow != DeadLetterOverflow::Block
+}
+
+/// Returns the indices of routes with these ends, so that each reader comes after its writers. In a
+/// cycle, one reader has to come before a writer.
+pub(crate) fn writers_first(ends: &[(&SourceCaps, &SinkCaps)]) -> Vec<usize> {
+    let (mut readers, mut order): (Vec<_>, Vec<_>) =
+        (0..ends.len()).partition(|index| ends[*index].0.own_path.is_some());
+    while !readers.is_empty() {
+        let is_next = |reader: &usize| {
+            let mut others = readers.iter().filter(|other| *other != reader);
+            !others.any(|other| ends[*other].1.is_read_by(ends[*reader].0))
+        };
+        let next = readers.iter().position(is_next).unwrap_or(0);
+        order.push(readers.remove(next));
+    }
+    order
+}
+
+/// Returns the routes that bring the messages of `route` into the gateway. That is `route` itself,
+/// unless it reads a path.
+fn entries<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteConfig> {
+    let is_outer = |route: &RouteConfig| route.source.own_path.is_none();
+    follow(route, all, is_outer, |reader, writer| {
+        writer.sink.is_read_by(&reader.source)
+    })
+}
+
+/// Returns the routes that bring messages to `reader`, each with the reason why its messages are only
+/// at-most-once on that way, if they are.
+pub(crate) fn outer_guarantees<'a>(
+    reader: &'a RouteConfig,
+    all: &'a [RouteConfig],
+) -> Vec<(&'a RouteConfig, Option<&'static str>)> {
+    let limit = |route: &RouteConfig| {
+        let is_limited = route.route.delivery == DeliveryClass::AtMostOnce;
+        is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
+    };
+    let is_outer = |route: &RouteConfig| route.source.own_path.is_none();
+    let is_reliable_step = |reader: &RouteConfig, writer: &RouteConfig| {
+        limit(reader).is_none() && writer.sink.is_read_by(&reader.source)
+    };
+    let reliable = follow(reader, all, is_outer, is_reliable_step);
+    let guarantee = |entry: &'a RouteConfig| {
+        let is_reliable = reliable.iter().any(|other| std::ptr::eq(*other, entry));
+        let between = (!is_reliable).then_some("a route between is at-most-once");
+        (entry, limit(entry).or_else(|| limit(reader)).or(between))
+    };
+    entries(reader, all).into_iter().map(guarantee).collect()
+}
+
+/// Returns the routes that take the messages of `route` out of the gateway.
+fn exits<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteConfig> {
+    let is_outer = |route: &RouteConfig| route.sink.own_path.is_none();
+    follow(route, all, is_outer, |writer, reader| {
+        writer.sink.is_read_by(&reader.source)
+    })
+}
+
+/// Takes every step from `start` that `is_next` allows, and returns the outer routes that it reaches.
+fn follow<'a>(
+    start: &'a RouteConfig,
+    all: &'a [RouteConfig],
+    is_outer: impl Fn(&RouteConfig) -> bool,
+    is_next: impl Fn(&RouteConfig, &RouteConfig) -> bool,
+) -> Vec<&'a RouteConfig> {
+    if is_outer(start) {
+        return vec![start];
+    }
+    let mut is_seen = vec![false; all.len()];
+    let mut outer = Vec::new();
+    let mut inner = vec![start];
+    while let Some(route) = inner.pop() {
+        for (next, is_seen) in all.iter().zip(&mut is_seen) {
+            if *is_seen || !is_next(route, next) {
+                continue;
+            }
+            *is_seen = true;
+            if is_outer(next) {
+                outer.push(next);
+            } else {
+                inner.push(next);
+            }
+        }
+    }
+    outer
+}
+
+/// Returns each pair of a source and a destination that `route` connects, by itself or together with
+/// other routes.
+pub(super) fn connections(route: &RouteConfig, all: &[RouteConfig]) -> Vec<(GraphNode, GraphNode)> {
+    let mut sources = vec![&route.source.node];
+    sources.extend(
+        entries(route, all)
+            .into_iter()
+            .map(|entry| &entry.source.node),
+    );
+    let mut sinks = vec![&route.sink.node];
+    sinks.extend(exits(route, all).into_iter().map(|exit| &exit.sink.node));
+    let mut pairs = Vec::new();
+    for source in distinct(sources) {
+        pairs.extend(distinct(sinks.clone()).map(|sink| (source.clone(), sink.clone())));
+    }
+    pairs
+}
+
+fn distinct(mut nodes: Vec<&GraphNode>) -> impl Iterator<Item = &GraphNode> {
+    nodes.sort();
+    nodes.dedup();
+    nodes.into_iter()
+}

@@ -1,0 +1,134 @@
+//! The plans of routes that meet at a path.
+
+use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
+use weida_engine::engine::Unroutable;
+
+use crate::common::config::{assert_valid, codes, load_with, repository_path};
+
+const BROKERS: &str = "
+broker = [
+    { name = 'a', url = 'mqtt://a' },
+    { name = 'b', url = 'mqtt://b' },
+    { name = 'nats', url = 'nats://nats' },
+    { name = 'rabbit', url = 'amqp://rabbit' },
+]";
+const A: &str = "broker = 'a', topic = 'plant/#'";
+const B: &str = "broker = 'b', topic = 'plant/#'";
+const TO_A: &str = "broker = 'a'";
+const TO_B: &str = "broker = 'b'";
+const SUBJECT: &str = "broker = 'nats', subject = 'plant.>'";
+const QUEUE: &str = "broker = 'rabbit', queue = 'orders'";
+const WRITE: &str = "weida = '/p'";
+const READ: &str = "weida = '/p', pattern = 'subscribe'";
+const WRITE_NEXT: &str = "weida = '/q'";
+const READ_NEXT: &str = "weida = '/q', pattern = 'subscribe'";
+
+/// Returns a configuration without a listener, with one route for each `from` and `to`.
+fn with_routes(routes: &[(&str, &str)]) -> String {
+    let tables = routes.iter().enumerate().map(|(index, (from, to))| {
+        format!("[[route]]\nname = 'r{index}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
+    });
+    format!("{BROKERS}\n{}", tables.collect::<String>())
+}
+
+#[test]
+fn examples_of_the_guide_are_valid() {
+    let page = std::fs::read_to_string(repository_path("docs/guides/paths.md")).expect("the page");
+    let mut text = String::new();
+    // Each example extends the ones before it.
+    for block in page.split("```toml\n").skip(1) {
+        text += block.split_once("```").expect("the end of the block").0;
+        assert_valid(load_with(&text, &[]));
+    }
+}
+
+#[test]
+fn reader_has_the_plan_of_a_direct_route_but_spools() {
+    for source in [A, SUBJECT, QUEUE] {
+        // The readers come first, and are two paths away from the source.
+        let routes = [
+            (READ_NEXT, TO_B),
+            (READ, WRITE_NEXT),
+            (source, WRITE),
+            (source, TO_B),
+        ];
+        let config = assert_valid(load_with(&with_routes(&routes), &[]));
+        let [reader, direct] = [0, 3].map(|index| &config.routes[index].settings);
+        assert_eq!(reader.at_most_once, direct.at_most_once, "{source}");
+        assert_eq!(reader.on_unroutable, direct.on_unroutable, "{source}");
+        assert_eq!(reader.overflow, direct.overflow, "{source}");
+        assert_eq!(reader.dead_letter, direct.dead_letter, "{source}");
+        assert_eq!(reader.spools_by_default, source != SUBJECT, "{source}");
+    }
+}
+
+#[test]
+fn reader_of_several_sources_has_the_strongest_guarantee() {
+    let routes = [(SUBJECT, WRITE), (QUEUE, WRITE), (READ, TO_B)];
+    let config = assert_valid(load_with(&with_routes(&routes), &[]));
+    let classes = Vec::from_iter(config.routes.iter().map(|route| route.route.delivery));
+    assert_eq!(classes, [AtMostOnce, AtLeastOnce, AtLeastOnce]);
+    assert_eq!(config.routes[2].settings.on_unroutable, Unroutable::Filter);
+}
+
+#[test]
+fn reader_takes_the_largest_message_of_its_writers() {
+    let text = with_routes(&[(READ, TO_B), (A, WRITE)]) + "max_message_bytes = '4MiB'";
+    let config = assert_valid(load_with(&text, &[]));
+    assert_eq!(config.routes[0].route.max_message_bytes, 4 << 20);
+}
+
+#[test]
+fn bridge_through_two_paths_is_two_way() {
+    let routes = [(A, WRITE), (READ, TO_B), (B, WRITE_NEXT), (READ_NEXT, TO_A)];
+    for (count, is_two_way) in [(2, false), (4, true)] {
+        let config = assert_valid(load_with(&with_routes(&routes[..count]), &[]));
+        let mut plans = config.routes.iter();
+        assert!(plans.all(|route| route.is_two_way == is_two_way), "{count}");
+    }
+}
+
+#[test]
+fn mistakes_at_a_path_are_reported() {
+    let queue = "weida = '/p', pattern = 'queue'";
+    let next_queue = "weida = '/q', pattern = 'queue'";
+    for (routes, expected) in [
+        (&[(A, WRITE)][..], &["W031"][..]),
+        (&[(READ, TO_B)], &["W031"]),
+        (&[(A, queue)], &["W031"]),
+        (&[(A, WRITE), (WRITE, TO_B)], &["E034"]),
+        (&[(A, WRITE), (queue, TO_B)], &["E034"]),
+        (&[(A, queue), (READ, TO_B)], &["E034"]),
+        (
+            &[(A, queue), ("weida = '/p', subscription = 's'", TO_B)],
+            &["E034"],
+        ),
+        (&[(A, queue), (queue, TO_B), (queue, QUEUE)], &["E034"]),
+        (&[(A, WRITE), (READ, WRITE)], &["E039"]),
+        (
+            &[(A, WRITE), (READ, WRITE_NEXT), (READ_NEXT, WRITE)],
+            &["E039"],
+        ),
+        (
+            &[(A, WRITE), (READ, next_queue), (next_queue, WRITE)],
+            &["E039"],
+        ),
+    ] {
+        let found = codes(load_with(&with_routes(routes), &[]));
+        assert_eq!(found, expected, "{routes:?}");
+    }
+}
+
+#[test]
+fn disabled_route_is_no_reader() {
+    let text = with_routes(&[(A, WRITE), (READ, TO_B)]) + "enabled = false";
+    let (config, _) = load_with(&text, &[]).expect("only a warning");
+    assert_eq!(config.routes[0].route.delivery, AtMostOnce);
+}
+
+#[test]
+fn path_does_not_join_two_tenants() {
+    let text = with_routes(&[(A, WRITE), (READ, TO_B)]);
+    let text = text.replace("'r0'", "'r0'\ntenant = 'one'") + "tenant = 'other'";
+    assert!(codes(load_with(&text, &[])).contains(&"E049"));
+}

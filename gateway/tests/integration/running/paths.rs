@@ -1,0 +1,189 @@
+//! Routes that meet at a path, in a gateway with a store and without a weida listener.
+
+use serde_json::json;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, puback, publish};
+use weida_testkit::{Gateway, Signal, TIMEOUT, eventually_some, free_port};
+
+const TOPIC: &str = "plant/7/temp";
+
+/// Returns a configuration with an MQTT listener, and a writer from there to `path`.
+fn config(path: &str, rest: &str) -> String {
+    format!(
+        "gateway.data_dir = 'data'
+         admin.bind = '127.0.0.1:0'
+         acl = [{{ principals = ['anonymous'], publish = ['#'], subscribe = ['#'] }}]
+         [[listener]]
+         name = 'mqtt'
+         protocol = 'mqtt'
+         bind = '127.0.0.1:{}'
+         auth = ['anonymous']
+         [[route]]
+         name = 'in'
+         from = {{ listener = 'mqtt', topic = 'plant/#' }}
+         to = {{ weida = '/plant', pattern = '{path}' }}
+         {rest}",
+        free_port()
+    )
+}
+
+/// Returns a route that publishes what it reads at the listener, below its own name.
+fn reader(name: &str, keys: &str) -> String {
+    format!(
+        "[[route]]\nname = '{name}'\nfrom = {{ weida = '/plant', {keys} }}
+         to = {{ listener = 'mqtt', topic = '{name}/{{topic}}' }}\n"
+    )
+}
+
+async fn subscriber(gateway: &Gateway, filter: &str) -> Client {
+    let mut client = Client::connect(gateway.mqtt_port, filter).await;
+    client.subscribe(filter).await;
+    client
+}
+
+/// Publishes these numbers, and waits for their acknowledgements.
+async fn send(gateway: &Gateway, numbers: std::ops::Range<u16>) {
+    let mut device = Client::connect(gateway.mqtt_port, "device").await;
+    for number in numbers {
+        let packet = publish(TOPIC, number + 1, number.to_string().as_bytes());
+        device.send(&packet).await;
+        device.expect_bytes(&puback(number + 1)).await;
+    }
+}
+
+async fn expect(client: &mut Client, topic: &str, numbers: std::ops::Range<u16>) {
+    for number in numbers {
+        assert_eq!(client.acknowledge_next(topic).await, number.to_string());
+    }
+}
+
+async fn wait_for_field(gateway: &Gateway, path: &str, field: &str, expected: serde_json::Value) {
+    let has_value = || async { (gateway.get(path).await[field] == expected).then_some(()) };
+    let found = eventually_some(has_value, TIMEOUT).await;
+    assert!(found.is_some(), "{field}: {}", gateway.get(path).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_reader_spools_and_holds_up_nobody() {
+    let subscribe = "pattern = 'subscribe'";
+    let readers =
+        reader("live", subscribe) + &reader("late", subscribe) + "on_unroutable = 'retry'";
+    let mut gateway = Gateway::run(&config("publish", &readers)).await;
+    let mut live = subscriber(&gateway, "live/#").await;
+    gateway.stdout_of("routes pause late");
+    tokio::join!(
+        send(&gateway, 0..20),
+        expect(&mut live, "live/plant/7/temp", 0..20)
+    );
+    wait_for_field(&gateway, "routes/late", "queued", json!(20)).await;
+    let paths = &gateway.get("status").await["paths"];
+    let path = json!({
+        "path": "/plant", "kind": "publish", "writers": ["in"], "readers": ["live", "late"],
+        "peers": 0,
+    });
+    assert_eq!(*paths, json!([path]));
+    assert!(
+        gateway
+            .stdout_of("status")
+            .contains("/plant  publish  in       live, late  0")
+    );
+
+    gateway.signal(Signal::Kill);
+    gateway.wait_for_exit(TIMEOUT).await;
+    gateway.restart().await;
+    let mut late = subscriber(&gateway, "late/#").await;
+    gateway.stdout_of("routes resume late");
+    expect(&mut late, "late/plant/7/temp", 0..20).await;
+    gateway.assert_counters_balance().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_consumes_a_queue_across_a_pause_a_reload_and_a_retirement() {
+    let gateway = Gateway::run(&config("queue", &reader("out", "pattern = 'queue'"))).await;
+    send(&gateway, 0..10).await;
+    gateway.stdout_of("routes pause out");
+    send(&gateway, 10..20).await;
+    gateway
+        .reload_with("name = 'out'", "name = 'out'\nmax_in_flight = 3")
+        .await;
+    let mut worker = subscriber(&gateway, "out/#").await;
+    gateway.request("POST", "retire").await;
+    gateway.stdout_of("routes resume out");
+    expect(&mut worker, "out/plant/7/temp", 0..20).await;
+    wait_for_field(&gateway, "retire", "state", json!("retired")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn durable_subscription_collects_messages_while_its_route_is_disabled() {
+    let readers = reader("a", "subscription = 'a'") + &reader("b", "subscription = 'b'");
+    let mut gateway = Gateway::run(&config("subscriptions", &readers)).await;
+    gateway
+        .wait_for_page("/api/v1/queues", "\"b\"", TIMEOUT)
+        .await;
+    gateway
+        .wait_for_page("/api/v1/queues", "\"a\"", TIMEOUT)
+        .await;
+    gateway
+        .reload_with("name = 'b'", "name = 'b'\nenabled = false")
+        .await;
+    let mut a = subscriber(&gateway, "a/#").await;
+    tokio::join!(
+        send(&gateway, 0..10),
+        expect(&mut a, "a/plant/7/temp", 0..10)
+    );
+    gateway.stop().await;
+    gateway.edit("enabled = false", "");
+    gateway.restart().await;
+    let mut b = subscriber(&gateway, "b/#").await;
+    expect(&mut b, "b/plant/7/temp", 0..10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_way_bridge_through_two_paths_has_no_echo() {
+    let brokers = [
+        Gateway::run(&base_config("")).await,
+        Gateway::run(&base_config("")).await,
+    ];
+    let side = |name: &str, broker: &Gateway, other: &str| {
+        format!(
+            "[[broker]]\nname = '{name}'\nurl = 'mqtt://{}'
+             [[route]]\nname = 'from-{name}'
+             from = {{ broker = '{name}', topic = 'plant/#' }}\nto = {{ weida = '/{name}' }}
+             [[route]]\nname = 'to-{name}'
+             from = {{ weida = '/{other}', pattern = 'subscribe' }}\nto = {{ broker = '{name}' }}\n",
+            broker.mqtt_address()
+        )
+    };
+    let sides = side("a", &brokers[0], "b") + &side("b", &brokers[1], "a");
+    let process = "gateway.data_dir = 'data'\nadmin.bind = '127.0.0.1:0'\n";
+    let _bridge = Gateway::run(&format!("{process}{sides}")).await;
+    let mut at_a = subscriber(&brokers[0], "plant/#").await;
+    let mut at_b = subscriber(&brokers[1], "plant/#").await;
+    // An echo would arrive before the next message from the other side.
+    for (round, broker) in (0..4).zip(brokers.iter().cycle()) {
+        let numbers = 5 * round..5 * (round + 1);
+        tokio::join!(
+            send(broker, numbers.clone()),
+            expect(&mut at_a, TOPIC, numbers.clone()),
+            expect(&mut at_b, TOPIC, numbers),
+        );
+    }
+}
+
+#[test]
+fn check_prints_the_guarantee_from_each_outer_source() {
+    let nats = "[[broker]]\nname = 'nats'\nurl = 'nats://localhost'
+        [[route]]\nname = 'live'\nfrom = { broker = 'nats', subject = 'plant.>' }
+        to = { weida = '/plant' }\n";
+    let routes = nats.to_owned() + &reader("out", "pattern = 'subscribe'");
+    let gateway = Gateway::builder().config(&config("publish", &routes));
+    let printed = gateway.stdout_of("check");
+    let (_, reader) = printed.split_once("route out: ").unwrap();
+    for line in [
+        "\n  from listener mqtt through /plant: at-least-once\n",
+        "\n  from broker nats through /plant: at-most-once (",
+        "\n  during an outage, messages wait in the spool",
+    ] {
+        assert!(reader.contains(line), "{printed}");
+    }
+}
