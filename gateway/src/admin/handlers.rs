@@ -7,6 +7,7 @@ pub(super) mod dry_run;
 pub(super) mod events;
 pub(super) mod history;
 pub(super) mod listeners;
+mod paths;
 pub(super) mod peers;
 pub(super) mod probes;
 pub(super) mod process;

@@ -18,6 +18,7 @@ use weida_engine::config::Diagnostic;
 
 use super::brokers::{BrokerInfo, broker_infos};
 use super::listeners::BoundView;
+use super::paths::PathView;
 use super::routes::RouteView;
 use crate::admin::access::Caller;
 use crate::admin::problem::Problem;
@@ -74,6 +75,7 @@ pub(crate) struct Status {
     listeners: Vec<BoundView>,
     brokers: Vec<BrokerInfo>,
     routes: Vec<RouteView>,
+    paths: Vec<PathView>,
     /// The number of sites.
     site_count: usize,
     /// The number of sites that are online.
@@ -113,6 +115,7 @@ impl Status {
             listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
             brokers: broker_infos(state),
             routes: RouteView::all(state, now),
+            paths: PathView::all(state),
             site_count: sites.len(),
             sites_online: sites.iter().filter(|site| site.online).count(),
             sites: sites.into_iter().take(MAX_SITES).cloned().collect(),

@@ -1,4 +1,4 @@
-//! The tables of `status`: routes, connections and sites.
+//! The tables of `status`: routes, paths, connections and sites.
 
 use serde_json::Value;
 
@@ -15,6 +15,9 @@ pub(in crate::cli) const ROUTE_HEADER: [&str; 7] = [
     "RATE",
     "OTHER",
 ];
+const PATH_HEADER: [&str; 5] = ["PATH", "KIND", "WRITERS", "READERS", "PEERS"];
+/// The most writers or readers that the row of a path names.
+const MAX_NAMES: usize = 3;
 const CONNECTION_HEADER: [&str; 4] = ["CONNECTION", "STATE", "KIND", "ADDRESS"];
 const SITE_HEADER: [&str; 5] = ["SITE", "STATE", "LINK", "BACKLOG THERE", "BACKLOG HERE"];
 const HEALTH_HEADER: [&str; 6] = [
@@ -35,6 +38,7 @@ pub(super) fn all(screen: Screen, status: &Value) -> Vec<String> {
         .chain(items("listeners").map(|listener| listener_row(listener, status)));
     let tables = [
         table(screen, ROUTE_HEADER, items("routes").map(route_row)),
+        table(screen, PATH_HEADER, items("paths").map(path_row)),
         table(screen, CONNECTION_HEADER, connections),
         table(screen, SITE_HEADER, items("sites").map(site_row)),
         table(screen, HEALTH_HEADER, items("sites").filter_map(health_row)),
@@ -93,6 +97,24 @@ fn other_counts(route: &Value) -> String {
         parts.push(format!("spool {}", approximate_size(bytes)));
     }
     parts.join(", ")
+}
+
+fn path_row(path: &Value) -> [String; 5] {
+    let names = |key: &str| {
+        let all = as_array(&path[key]);
+        let named = Vec::from_iter(all.iter().take(MAX_NAMES).map(sanitize)).join(", ");
+        match all.len().saturating_sub(MAX_NAMES) {
+            0 => named,
+            more => format!("{named} and {more} more"),
+        }
+    };
+    [
+        sanitize(&path["path"]),
+        sanitize(&path["kind"]),
+        names("writers"),
+        names("readers"),
+        path["peers"].to_string(),
+    ]
 }
 
 fn broker_row(broker: &Value) -> [String; 4] {

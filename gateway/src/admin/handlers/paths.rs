@@ -1,0 +1,59 @@
+//! The paths at which routes and peers meet.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+use weida_engine::adapter::OwnPath;
+
+use crate::monitor::GatewayState;
+
+/// A path of the gateway's weida runtime that routes write to.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct PathView {
+    path: String,
+    /// `publish`, or `queue` for a queue or durable subscriptions.
+    kind: &'static str,
+    /// The routes that write to the path.
+    writers: Vec<String>,
+    /// The routes that read it.
+    readers: Vec<String>,
+    /// The number of peers that subscribe to it or consume it.
+    peers: usize,
+}
+
+impl PathView {
+    /// Returns the paths in alphabetical order.
+    pub(super) fn all(state: &GatewayState) -> Vec<Self> {
+        let routes = state.routes();
+        let mut paths = BTreeMap::new();
+        for route in routes.iter() {
+            let config = route.config();
+            let name = route.name().as_str();
+            if let Some((kind, path)) = config.sink.own_path.zip(config.sink.address.as_ref()) {
+                let view = paths.entry(path).or_insert_with(|| Self::new(path, kind));
+                view.writers.push(name.to_owned());
+                // All writers of a path have the same peers.
+                view.peers = view.peers.max(route.peers());
+            }
+            if let Some((kind, path)) = config.source.own_path.zip(config.source.address.as_ref()) {
+                let view = paths.entry(path).or_insert_with(|| Self::new(path, kind));
+                view.readers.push(name.to_owned());
+            }
+        }
+        paths.into_values().collect()
+    }
+
+    fn new(path: &str, kind: OwnPath) -> Self {
+        Self {
+            path: path.to_owned(),
+            kind: match kind {
+                OwnPath::Published => "publish",
+                OwnPath::Queue => "queue",
+            },
+            writers: Vec::new(),
+            readers: Vec::new(),
+            peers: 0,
+        }
+    }
+}
