@@ -1,5 +1,6 @@
 // Draws routes from left to right: source, route, destination. Routes with the same source and
-// destination form a group. While there are many routes, each group takes a single line.
+// destination form a group. While there are many routes, each group takes a single line. A path
+// that routes read is drawn once, between its writers and its readers.
 
 import { h, s, compact, count, plural, rate } from "./dom.js";
 import {
@@ -54,8 +55,9 @@ const NAME_KEYS = [
 const endName = (end) =>
   [end?.[NAME_KEYS.find((key) => end?.[key] !== undefined)] ?? []].flat().join(", ");
 
-/** Describes one end of a route. All weida endpoints of this gateway count as one end. */
+/** Describes one end of a route. The endpoints at which peers send to this gateway count as one end. */
 export function routeEnd(route, side) {
+  if (route.paths?.[side]) return describePath(route.paths[side]);
   const node = findNode(route.edge?.[side]);
   if (!node) {
     // A disabled route is not part of the topology.
@@ -65,6 +67,13 @@ export function routeEnd(route, side) {
     return known ? describeNode(known) : describeNode({ kind: "weida", label: end.weida ?? "/" });
   }
   return describeNode(node);
+}
+
+function describePath(path) {
+  const kind = path.kind === "queue" ? "weida queue" : "weida path";
+  // A path with a placeholder stands for one queue per site.
+  const text = path.path.includes("{") ? `${kind}s` : `${kind}, ${plural(path.peers, "peer")}`;
+  return { id: `path:${path.path}`, name: path.path, protocol: "weida", text, kind, path };
 }
 
 function describeNode({ id, kind, label, protocol, state }) {
@@ -233,7 +242,7 @@ function drawLine(line, row, endRow) {
   };
   const wire = (side) => {
     const name = line.routes.length === 1 ? endName(line.routes[0].definition[side]) : "";
-    const label = name.replace(/^[a-z+]+:\/\/[^/]+/, "");
+    const label = name === lineEnd(line, side).name ? "" : name.replace(/^[a-z+]+:\/\/[^/]+/, "");
     const text = label && h("code", { title: label }, label);
     return h("span", { class: `wire ${side} ${look(side)}` }, text);
   };
@@ -265,24 +274,88 @@ function drawLine(line, row, endRow) {
   );
 }
 
-/** Draws lines between their sources and destinations, each of which appears once per side. */
-function diagram(lines) {
+/** Returns the lines, with their sources and destinations, each of which appears once per side. */
+function wiring(lines, sides = ["from", "to"]) {
   const nodes = arrange(lines);
   const row = (side, line) => nodes[side].flat().indexOf(line);
-  const boxes = (side) => nodes[side].map((node) => nodeBox(node, side, row(side, node[0])));
+  const boxes = (side) =>
+    sides.includes(side) && nodes[side].map((node) => nodeBox(node, side, row(side, node[0])));
+  const drawn = nodes.from.flat().map((line, index) => drawLine(line, index, row("to", line)));
+  return [boxes("from"), drawn, boxes("to")].flat();
+}
+
+const captions = (texts) =>
+  h(
+    "div",
+    { class: "captions", "aria-hidden": "true" },
+    texts.map((text) => h("small", {}, text)),
+  );
+
+function diagram(lines) {
   const hasGroups = lines.some((line) => line.routes.length > 1);
   return h(
     "div",
     { class: hasGroups ? "diagram grouped" : "diagram", "data-key": "diagram" },
+    captions(["Source", "Route", "Destination"]),
+    wiring(lines),
+  );
+}
+
+/** Draws the peers of a path in `row`, like one more reader. */
+function peersLine(path, isMoving, row) {
+  const style = { "grid-row": gridRows(row) };
+  return h(
+    "div",
+    { class: `line ${isMoving ? "flowing" : "idle"}`, "data-key": "peers" },
+    h("span", { class: isMoving ? "wire peers moving" : "wire peers", style }),
+    h(
+      "a",
+      { class: "node to weida", style, href: "#connections" },
+      h("strong", {}, plural(path.peers, "peer")),
+      h("small", {}, "weida over QUIC"),
+    ),
+  );
+}
+
+/** Draws a path between the lines that write to it and those that read it. */
+function star(path, lines) {
+  const at = (side) => lines.filter((line) => lineEnd(line, side).path === path);
+  const [writers, readers] = [at("to"), at("from")];
+  const { id, name, kind } = describePath(path);
+  const isMoving = writers.some((line) => line.routes.some((route) => route.delivered_per_second > 0));
+  const counts = [
+    plural(path.writers.length, "writer"),
+    plural(path.readers.length, "reader"),
+    plural(path.peers, "peer"),
+  ];
+  return h(
+    "div",
+    { class: "star", "data-key": id },
+    captions(["Source", "Path", "Destination"]),
+    h("div", { class: "diagram writers" }, wiring(writers, ["from"])),
     h(
       "div",
-      { class: "captions", "aria-hidden": "true" },
-      ["Source", "Route", "Destination"].map((text) => h("small", {}, text)),
+      { class: "node path weida", "data-node": id },
+      h("strong", { title: name }, name),
+      h("small", {}, kind),
+      h("small", {}, counts.map((text) => h("span", {}, text))),
     ),
-    boxes("from"),
-    nodes.from.flat().map((line, index) => drawLine(line, index, row("to", line))),
-    boxes("to"),
+    h(
+      "div",
+      { class: "diagram readers" },
+      wiring(readers, ["to"]),
+      path.peers > 0 && peersLine(path, isMoving, readers.length),
+    ),
   );
+}
+
+/** Draws each path that routes read, and below them the other lines. */
+function diagrams(lines) {
+  const pathsOf = (line) =>
+    ["from", "to"].map((side) => lineEnd(line, side).path).filter((path) => path?.readers.length > 0);
+  const direct = lines.filter((line) => pathsOf(line).length === 0);
+  const stars = [...new Set(lines.flatMap(pathsOf))].map((path) => star(path, lines));
+  return [...stars, direct.length > 0 && diagram(direct)];
 }
 
 /** Draws each of the routes on a line of its own. */
@@ -354,10 +427,10 @@ export function routesPanel() {
       ROUTES_PER_PAGE,
     );
     const back = opened && button("select", "group", "← All groups", { "data-key": "back" });
-    return panel("Routes", [back, controls], routeDiagram(shown), pager);
+    return panel("Routes", [back, controls], diagrams(shown.map(routeLine)), pager);
   }
   const [shown, pager] = paged("groups", groups, GROUPS_PER_PAGE);
   const line = (group) =>
     group.routes.length === 1 ? routeLine(group.routes[0]) : groupLine(group);
-  return panel("Routes", controls, diagram(shown.map(line)), pager);
+  return panel("Routes", controls, diagrams(shown.map(line)), pager);
 }

@@ -98,7 +98,13 @@ export async function refresh() {
   if (number < refreshes.finished) return;
   refreshes.finished = number;
   const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
-  for (const route of status.routes) route.edge = edges.get(route.name);
+  const pathsOf = (role) =>
+    new Map(status.paths.flatMap((path) => path[role].map((name) => [name, path])));
+  const [read, written] = [pathsOf("readers"), pathsOf("writers")];
+  for (const route of status.routes) {
+    route.edge = edges.get(route.name);
+    route.paths = { from: read.get(route.name), to: written.get(route.name) };
+  }
   nodesById = new Map(topology.nodes.map((node) => [node.id, node]));
   store.status = status;
   store.topology = topology;
