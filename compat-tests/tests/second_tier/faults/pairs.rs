@@ -1,6 +1,7 @@
 //! Runs the fault tests on one gateway with a route for every pair of source and destination. An
 //! at-least-once pair has two routes: one with `overflow = "spill"`, and one with the default.
 //! The name of the latter ends in `block`, although a route from MQTT spools by default.
+//! Each source and each destination also has a flow through a weida path, whose name ends in `path`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -154,6 +155,8 @@ struct Route {
     from: String,
     to: String,
     spills: bool,
+    /// Whether this stands for two routes, which meet at a path.
+    has_path: bool,
     has_wide_filter: bool,
     tuning: &'static str,
     /// How often the route has been renamed. Its ID, its flow and its ends keep `name`.
@@ -185,11 +188,19 @@ impl EditableRoutes {
                 0 => String::new(),
                 number => format!("_{number}"),
             };
-            let table = format!(
-                "[[route]]\nname = 'NAME{suffix}'\nid = 'NAME'\nfrom = {{ {from} }}\n\
-                 to = {{ {to} }}\n{overflow}\n{tuning}\n"
-            );
-            config += &table.replace("NAME", name);
+            let table = |role: &str, from: &str, to: &str| {
+                format!(
+                    "[[route]]\nname = 'NAME{role}{suffix}'\nid = 'NAME{role}'\n\
+                     from = {{ {from} }}\nto = {{ {to} }}\n{overflow}\n{tuning}\n"
+                )
+            };
+            let tables = if route.has_path {
+                table("", &from, "weida = '/via/NAME'")
+                    + &table("_reader", "weida = '/via/NAME', pattern = 'subscribe'", to)
+            } else {
+                table("", &from, to)
+            };
+            config += &tables.replace("NAME", name);
         }
         config
     }
@@ -318,6 +329,16 @@ fn is_qos_0_pair(source: &str, destination: &str) -> bool {
     QOS_0_SOURCES.contains(&source) && keeps_messages && has_broker && (has_turn || is_long())
 }
 
+/// Returns whether a pair also meets at a path. Unless `WEIDA_LONG` is set, the sources take turns at
+/// the destinations.
+fn has_turn_at_path(source: &str, destination: &str) -> bool {
+    let is_main = |name: &&str| !FURTHER_BROKERS.contains(name);
+    let sources = SOURCES.iter().map(|(name, _)| *name).filter(is_main);
+    let destinations = DESTINATIONS.iter().map(|(name, _)| *name);
+    let mut turns = sources.cycle().zip(destinations);
+    is_long() || turns.any(|turn| turn == (source, destination))
+}
+
 fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
     let further = selection == Selection::FurtherBrokers;
     let mut routes = Vec::new();
@@ -348,6 +369,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 from: from.clone(),
                 to: to.replace("HUB", hub).replace("PEER", peer),
                 spills: kind == "spill",
+                has_path: kind == "path",
                 has_wide_filter: false,
                 tuning: "",
                 renames: 0,
@@ -357,6 +379,9 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
             if selection == Selection::Qos0 {
                 routes.push(route("spill"));
                 continue;
+            }
+            if selection == Selection::Main && has_turn_at_path(source, destination) {
+                routes.push(route("path"));
             }
             let first = route("block");
             if !first.is_at_most_once() {
