@@ -310,13 +310,20 @@ async function main() {
   const demoPage = await browser.newPage();
   demoPage.setDefaultTimeout(TIMEOUT_MS);
   await demoPage.goto(demo);
-  await demoPage.getByLabel("Search").fill("mqtt-to-amqp");
-  await demoPage.locator("[data-route=mqtt-to-amqp]").click();
+  const path = demoPage.locator('[data-node="path:/plant"]', { hasText: /2 writers.*2 readers.*1 peer/ });
+  await path.waitFor();
+  const star = [demoPage.locator("[data-route=amqp-to-weida]"), path, demoPage.locator("[data-route=plant-to-zmq]")];
+  const columns = await Promise.all(star.map(left));
+  assert.deepEqual(columns, columns.toSorted((a, b) => a - b));
+  passed("a path is drawn once, between its writers and its readers");
+
+  await demoPage.getByLabel("Search").fill("plant-to-mqtt");
+  await demoPage.locator("[data-route=plant-to-mqtt]").click();
   await demoPage.getByRole("button", { name: "Start tap" }).click();
   await demoPage.locator(".records summary").first().waitFor();
   await demoPage.getByRole("button", { name: "Pause" }).click();
   await demoPage.getByRole("button", { name: "Resume" }).click();
-  await demoPage.getByText("Resumed route mqtt-to-amqp.").waitFor();
+  await demoPage.getByText("Resumed route plant-to-mqtt.").waitFor();
   passed("the demo's buttons work without a token");
   await browser.close();
 }

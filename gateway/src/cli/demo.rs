@@ -1,8 +1,11 @@
 //! `quickstart --demo`: built-in clients that keep messages moving through the running gateway.
 //!
-//! A flow is one route with a sender in front of it and a receiver behind it. Both are ordinary
-//! network clients, and both reconnect when they are disconnected. A flow fails when its receiver
-//! gets nothing for [`STALL_TIMEOUT`] while the route is not paused.
+//! The demo is a star: MQTT and AMQP 1.0 clients write to one path, and a ZeroMQ subscriber, an MQTT
+//! subscriber and a weida peer each read all of it.
+//!
+//! A flow is one topic on its way from a sender to a receiver. Both are ordinary network clients, and
+//! both reconnect when they are disconnected. A flow fails when its receiver gets nothing on that
+//! topic for [`STALL_TIMEOUT`] while none of its routes is paused.
 
 mod amqp;
 mod clients;
@@ -43,6 +46,8 @@ struct Endpoints {
     mqtt: SocketAddr,
     /// A `weida://` URL with the gateway's fingerprint.
     weida: String,
+    /// The path at which the gateway publishes.
+    path: &'static str,
     /// Present in a demo configuration only, as is `zmq`.
     amqp: Option<SocketAddr>,
     zmq: Option<SocketAddr>,
@@ -72,7 +77,8 @@ struct Demo {
 }
 
 struct Flow {
-    route: &'static str,
+    /// The routes that its messages pass. The last one names the flow.
+    routes: &'static [&'static str],
     sender: Sender,
     topic: &'static str,
     /// Time between two messages.
@@ -97,56 +103,48 @@ impl Demo {
         let mqtt = endpoints.mqtt;
         let amqp = endpoints.amqp?;
         let weida = &endpoints.weida;
-        let flow = |route, sender, topic, millis, receiver| Flow {
-            route,
+        let flow = |routes, sender, topic, millis, receiver| Flow {
+            routes,
             sender,
             topic,
             interval: Duration::from_millis(millis),
             receiver,
             progress: Progress::default(),
         };
-        // Each topic matches exactly one route, so pausing a route does not hold up another flow.
         let mut flows = vec![
             flow(
-                "mqtt-to-weida",
+                &["mqtt-to-weida"],
                 Sender::Mqtt(mqtt),
                 "plant/demo/temp",
                 50,
-                Receiver::Weida(format!("{weida}/mqtt")),
+                Receiver::Weida(format!("{weida}{}", endpoints.path)),
             ),
             flow(
-                "weida-to-mqtt",
+                &["mqtt-to-weida", "plant-to-zmq"],
+                Sender::Mqtt(mqtt),
+                "plant/demo/speed",
+                100,
+                Receiver::Zmq(endpoints.zmq?),
+            ),
+            flow(
+                &["amqp-to-weida", "plant-to-mqtt"],
+                Sender::Amqp(amqp, "/plant"),
+                "plant.demo.load",
+                100,
+                Receiver::Mqtt(mqtt, "copy/#"),
+            ),
+            flow(
+                &["weida-to-mqtt"],
                 Sender::Weida(format!("{weida}/to-mqtt")),
                 "valves.7.set",
                 200,
                 Receiver::Mqtt(mqtt, "valves/#"),
             ),
-            flow(
-                "mqtt-to-amqp",
-                Sender::Mqtt(mqtt),
-                "jobs/press-7",
-                200,
-                Receiver::Amqp(amqp, "/jobs"),
-            ),
-            flow(
-                "amqp-to-mqtt",
-                Sender::Amqp(amqp, "/to-mqtt"),
-                "heaters.7.set",
-                250,
-                Receiver::Mqtt(mqtt, "heaters/#"),
-            ),
-            flow(
-                "mqtt-to-zmq",
-                Sender::Mqtt(mqtt),
-                "prices/copper",
-                100,
-                Receiver::Zmq(endpoints.zmq?),
-            ),
         ];
         flows.extend(endpoints.nats.map(|server| {
             let receiver = Receiver::Nats(server, "demo.from-mqtt");
             let sender = Sender::Mqtt(mqtt);
-            flow("mqtt-to-nats", sender, "demo/from-mqtt", 100, receiver)
+            flow(&["mqtt-to-nats"], sender, "demo/from-mqtt", 100, receiver)
         }));
         Some(Self { state, flows })
     }
@@ -185,7 +183,7 @@ impl Demo {
             let counts = self.flows.iter().map(|flow| {
                 let paused = flow.is_paused(&self.state).then_some(" (paused)");
                 let received = flow.progress.received.get();
-                format!("{} {received}{}", flow.route, paused.unwrap_or_default())
+                format!("{} {received}{}", flow.name(), paused.unwrap_or_default())
             });
             let counts = counts.collect::<Vec<_>>().join(", ");
             terminal::out(format!("delivered: {counts}"));
@@ -203,7 +201,7 @@ impl Flow {
             }
         };
         FlowError {
-            route: self.route,
+            route: self.name(),
             reason,
         }
     }
@@ -228,14 +226,14 @@ impl Flow {
                 return error;
             }
             if self.progress.error.replace(Some(error.clone())).is_none() {
-                terminal::note(format!("demo flow {}: {error}; reconnecting", self.route));
+                terminal::note(format!("demo flow {}: {error}; reconnecting", self.name()));
             }
             sleep(RECONNECT_DELAY).await;
         }
     }
 
     async fn send(&self, state: &GatewayState) -> Result<Infallible, ClientError> {
-        let mut connection = self.sender.connect(self.route).await?;
+        let mut connection = self.sender.connect(self.name()).await?;
         loop {
             if self.can_deliver(state) {
                 connection.send(self.topic, PAYLOAD).await?;
@@ -246,7 +244,7 @@ impl Flow {
 
     async fn receive(&self, state: &GatewayState) -> Result<Infallible, ClientError> {
         let progress = &self.progress;
-        let mut subscription = self.receiver.subscribe(self.route).await?;
+        let mut subscription = self.receiver.subscribe(self.name()).await?;
         progress.subscribed.set(true);
         let error = loop {
             let silence = wait_until_stalled(RECEIVE_TIMEOUT, &progress.received, || {
@@ -261,6 +259,9 @@ impl Flow {
                 // after it.
                 () = silence, if progress.received.get() > 0 => break ClientError::Timeout,
             };
+            if !self.owns(&message) {
+                continue;
+            }
             progress.first.get_or_init(|| message);
             progress.received.set(progress.received.get() + 1);
             progress.error.take();
@@ -269,51 +270,54 @@ impl Flow {
         Err(error)
     }
 
+    fn name(&self) -> &'static str {
+        self.routes[self.routes.len() - 1]
+    }
+
+    /// Returns whether a message has the flow's topic, in any syntax and behind any prefix.
+    fn owns(&self, message: &Message) -> bool {
+        let dotted = |topic: &str| topic.replace('/', ".");
+        dotted(&message.topic).ends_with(&dotted(self.topic))
+    }
+
     /// Returns whether a message sent now would reach the receiver. An undeliverable message would
     /// appear as a drop on the dashboard.
     fn can_deliver(&self, state: &GatewayState) -> bool {
-        let Some(route) = self.route_handle(state) else {
-            return false;
-        };
         // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway can report that
         // they are active.
-        let has_subscriber = match self.receiver {
-            Receiver::Weida(_) => route.has_subscribers(),
+        let has_subscriber = |route: &RouteHandle| match self.receiver {
+            Receiver::Weida(_) => route.peers() > 0,
             Receiver::Zmq(_) => {
                 let mut sessions = state.sessions().into_iter();
                 sessions.any(|session| session.protocol == "zmq" && session.filters > 0)
             }
-            Receiver::Mqtt(..) | Receiver::Amqp(..) | Receiver::Nats(..) => true,
+            Receiver::Mqtt(..) | Receiver::Nats(..) => true,
         };
-        let (route_state, _reason) = route.state(Instant::now());
-        // A route to MQTT is also blocked while a message of the user waits for a subscriber. That
-        // does not hold up the flow's own topic.
-        let waits_for_user =
-            route_state == RouteState::Blocked && matches!(self.receiver, Receiver::Mqtt(..));
-        (matches!(route_state, RouteState::Flowing | RouteState::Idle) || waits_for_user)
-            && has_subscriber
+        let is_ready = |route: Arc<RouteHandle>| {
+            let (route_state, _reason) = route.state(Instant::now());
+            // A route to MQTT is also blocked while a message of the user waits for a subscriber.
+            // That does not hold up the flow's own topic.
+            let waits_for_user =
+                route_state == RouteState::Blocked && matches!(self.receiver, Receiver::Mqtt(..));
+            (matches!(route_state, RouteState::Flowing | RouteState::Idle) || waits_for_user)
+                && has_subscriber(&route)
+        };
+        let mut routes = self.routes.iter();
+        routes.all(|name| find_route(state, name).is_some_and(is_ready))
             && self.progress.subscribed.get()
             && !state.is_draining()
     }
 
     fn is_paused(&self, state: &GatewayState) -> bool {
-        let route = self.route_handle(state);
-        route.is_some_and(|route| route.engine().is_paused())
-    }
-
-    fn route_handle(&self, state: &GatewayState) -> Option<Arc<RouteHandle>> {
-        let routes = state.routes();
-        let mut routes = routes.iter();
-        routes
-            .find(|route| route.name().as_str() == self.route)
-            .cloned()
+        let mut routes = self
+            .routes
+            .iter()
+            .filter_map(|name| find_route(state, name));
+        routes.any(|route| route.engine().is_paused())
     }
 
     fn stall_reason(&self, state: &GatewayState) -> String {
-        let route = match self
-            .route_handle(state)
-            .map(|route| route.state(Instant::now()))
-        {
+        let route = match find_route(state, self.name()).map(|route| route.state(Instant::now())) {
             None => "the route is not configured".to_owned(),
             Some((route_state, None)) => format!("the route is {}", route_state.as_str()),
             Some((route_state, Some(reason))) => {
@@ -332,6 +336,12 @@ impl Flow {
             message,
         })
     }
+}
+
+fn find_route(state: &GatewayState, name: &str) -> Option<Arc<RouteHandle>> {
+    let routes = state.routes();
+    let mut routes = routes.iter();
+    routes.find(|route| route.name().as_str() == name).cloned()
 }
 
 /// Returns when `received` has not changed for `limit`. Paused time does not count.
@@ -375,8 +385,10 @@ impl fmt::Display for Sample<'_> {
         let to = flow.receiver.protocol();
         write!(
             f,
-            "{:<13}   {from:<8} {:<15}  ->  {to:<8} {}",
-            flow.route, flow.topic, message.topic
+            "{from:<8} {:<16}  ->  {to:<6} {:<20}  ({})",
+            flow.topic,
+            message.topic,
+            flow.routes.join(", ")
         )
     }
 }

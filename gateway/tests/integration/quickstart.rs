@@ -47,13 +47,12 @@ async fn demo_sends_a_message_each_way_and_stops_cleanly() {
         .collect();
     assert_eq!(
         flows,
-        // To and from weida, to and from AMQP 1.0, to ZeroMQ.
+        // Through the path to a peer, to ZeroMQ and to MQTT, and directly from a peer.
         [
             ("plant/demo/temp", "plant.demo.temp", "21.5"),
+            ("plant/demo/speed", "plant.demo.speed", "21.5"),
+            ("plant.demo.load", "copy/plant/demo/load", "21.5"),
             ("valves.7.set", "valves/7/set", "21.5"),
-            ("jobs/press-7", "jobs.press-7", "21.5"),
-            ("heaters.7.set", "heaters/7/set", "21.5"),
-            ("prices/copper", "prices.copper", "21.5"),
         ]
     );
 
@@ -300,7 +299,7 @@ async fn failing_log_output_does_not_stop_the_gateway() {
     let arguments = quickstart(folder.path(), &["--json", "--demo", "--log", "trace"]);
     let mut gateway = Quickstart::start_with(&full.arguments(arguments));
     let line = gateway.json().await;
-    assert_eq!(line["demo"].as_array().unwrap().len(), 5);
+    assert_eq!(line["demo"].as_array().unwrap().len(), 4);
     let admin = line["admin"].as_str().unwrap();
     assert_eq!(status(admin, "--ready").await, Some(0));
     assert_eq!(gateway.stop().await.code(), Some(0));

@@ -1,7 +1,7 @@
 //! Receives MQTT temperature readings through a gateway and sends a command when one is too high.
 //!
 //! ```text
-//! weida-gateway quickstart --demo
+//! weida-gateway quickstart
 //! cargo run -p weida@0.2.0 --example thermostat -- 'weida://sha256:...@127.0.0.1:7443'
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints its result")]

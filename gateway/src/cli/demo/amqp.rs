@@ -1,4 +1,4 @@
-//! A minimal AMQP 1.0 client for the demo: one connection with one link.
+//! A minimal AMQP 1.0 client for the demo: one connection with one sending link.
 
 use std::convert::Infallible;
 use std::io;
@@ -10,14 +10,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, DecodeError, Decoded, DeliveryState, Disposition, Flow, FrameError, Message,
-    Open, Performative, ProtocolHeader, Role, Section, Source, Target, Transfer, decode_frame,
-    encode_empty,
+    Attach, Begin, DecodeError, Decoded, Flow, FrameError, Message, Open, Performative,
+    ProtocolHeader, Role, Section, Source, Target, Transfer, decode_frame, encode_empty,
 };
 
 const HANDLE: u32 = 0;
-/// The link credit that a receiver grants, and the session window.
-const CREDIT: u32 = 100;
+/// The session window.
+const WINDOW: u32 = 100;
 /// The largest frame that is read.
 const FRAME_BYTES: usize = 1 << 20;
 /// The heartbeat interval, unless the server asks for a shorter one.
@@ -36,7 +35,6 @@ pub(super) struct Link {
     delivery_count: u32,
     /// How many more messages a sender may send.
     credit: u32,
-    next_incoming: u32,
 }
 
 /// A connection error.
@@ -66,26 +64,6 @@ impl Link {
         Self::connect(server, id, attach).await
     }
 
-    /// Attaches a link that receives from `address`.
-    pub(super) async fn receiver(
-        server: SocketAddr,
-        id: &str,
-        address: &str,
-    ) -> Result<Self, Error> {
-        let source = Source {
-            address: Some(address.into()),
-            ..Source::default()
-        };
-        let attach = Attach {
-            source: Some(source),
-            target: Some(Target::node(None)),
-            ..Attach::new("demo-from", HANDLE, Role::Receiver)
-        };
-        let mut link = Self::connect(server, id, attach).await?;
-        link.grant_credit().await?;
-        Ok(link)
-    }
-
     async fn connect(server: SocketAddr, id: &str, attach: Attach) -> Result<Self, Error> {
         let mut link = Self {
             stream: TcpStream::connect(server).await?,
@@ -95,7 +73,6 @@ impl Link {
             heartbeat: DEFAULT_HEARTBEAT_INTERVAL,
             delivery_count: 0,
             credit: 0,
-            next_incoming: 0,
         };
         link.stream
             .write_all(ProtocolHeader::Amqp.as_bytes())
@@ -107,8 +84,8 @@ impl Link {
         let begin = Begin {
             remote_channel: None,
             next_outgoing_id: 0,
-            incoming_window: CREDIT,
-            outgoing_window: CREDIT,
+            incoming_window: WINDOW,
+            outgoing_window: WINDOW,
             handle_max: HANDLE,
         };
         link.write(&Performative::Begin(begin), &[]).await?;
@@ -116,15 +93,14 @@ impl Link {
             .await?;
         loop {
             match link.next().await? {
-                (Performative::Open(open), _) => {
+                Performative::Open(open) => {
                     if let Some(millis @ 1..) = open.idle_timeout_millis {
                         link.heartbeat = DEFAULT_HEARTBEAT_INTERVAL
                             .min(Duration::from_millis(millis.into()) / 2);
                     }
                 }
-                (Performative::Begin(begin), _) => link.next_incoming = begin.next_outgoing_id,
                 // A rejected link lacks its source or target, and a detach follows.
-                (Performative::Attach(attach), _)
+                Performative::Attach(attach)
                     if attach.source.is_some() && attach.target.is_some() =>
                 {
                     return Ok(link);
@@ -158,62 +134,11 @@ impl Link {
         self.write(&Performative::Transfer(transfer), &bytes).await
     }
 
-    /// Receives and accepts the next message.
-    pub(super) async fn recv(&mut self) -> Result<super::Message, Error> {
-        loop {
-            let (Performative::Transfer(transfer), payload) = self.next().await? else {
-                continue;
-            };
-            self.next_incoming = self.next_incoming.wrapping_add(1);
-            self.delivery_count = self.delivery_count.wrapping_add(1);
-            if let (Some(id), false) = (transfer.delivery_id, transfer.settled == Some(true)) {
-                self.accept(id).await?;
-            }
-            if self.delivery_count.is_multiple_of(CREDIT / 2) {
-                self.grant_credit().await?;
-            }
-            let message = Message::decode(&payload)?;
-            let subject = message.properties.subject.unwrap_or_default().into();
-            let body = match message.body.first() {
-                Some(Section::Data(body)) => String::from_utf8_lossy(body).into_owned(),
-                _ => String::new(),
-            };
-            return Ok(super::Message {
-                topic: subject,
-                payload: body,
-            });
-        }
-    }
-
     /// Keeps an otherwise unused connection alive until it fails. Cancel safe.
     pub(super) async fn keep_alive(&mut self) -> Result<Infallible, Error> {
         loop {
             self.next().await?;
         }
-    }
-
-    async fn accept(&mut self, delivery: u32) -> Result<(), Error> {
-        let accepted = Disposition {
-            role: Role::Receiver,
-            first: delivery,
-            last: None,
-            settled: true,
-            state: Some(DeliveryState::Accepted),
-        };
-        self.write(&Performative::Disposition(accepted), &[]).await
-    }
-
-    async fn grant_credit(&mut self) -> Result<(), Error> {
-        let flow = Flow {
-            next_incoming_id: Some(self.next_incoming),
-            incoming_window: CREDIT,
-            outgoing_window: CREDIT,
-            handle: Some(HANDLE),
-            delivery_count: Some(self.delivery_count),
-            link_credit: Some(CREDIT),
-            ..Flow::default()
-        };
-        self.write(&Performative::Flow(flow), &[]).await
     }
 
     async fn write(&mut self, performative: &Performative, payload: &[u8]) -> Result<(), Error> {
@@ -227,21 +152,21 @@ impl Link {
     }
 
     /// Reads the next performative and applies link credit. Cancel safe.
-    async fn next(&mut self) -> Result<(Performative, Bytes), Error> {
+    async fn next(&mut self) -> Result<Performative, Error> {
         loop {
             match decode_frame(&mut self.input, FRAME_BYTES)? {
                 // A heartbeat.
                 Decoded::Frame(frame) if frame.body.is_empty() => {}
                 Decoded::Frame(frame) => {
-                    let (performative, payload) = Performative::decode(&frame.body)?;
+                    let (performative, _payload) = Performative::decode(&frame.body)?;
                     let error = match &performative {
                         Performative::Detach(detach) => &detach.error,
                         Performative::End(error) | Performative::Close(error) => error,
                         Performative::Flow(flow) => {
                             self.update_credit(flow);
-                            return Ok((performative, payload));
+                            return Ok(performative);
                         }
-                        _ => return Ok((performative, payload)),
+                        _ => return Ok(performative),
                     };
                     let error = error.as_ref().map(|error| error.condition.to_string());
                     return Err(error.map_or(Error::Closed, Error::Rejected));

@@ -112,8 +112,6 @@ impl Connection {
 pub(super) enum Receiver {
     /// The MQTT listener and the topic filter to subscribe to.
     Mqtt(SocketAddr, &'static str),
-    /// The AMQP listener and the link's source address.
-    Amqp(SocketAddr, &'static str),
     /// The NATS server and the subject to subscribe to.
     Nats(SocketAddr, &'static str),
     Zmq(SocketAddr),
@@ -123,7 +121,6 @@ pub(super) enum Receiver {
 /// A connected [`Receiver`].
 pub(super) enum Subscription {
     Mqtt(mqtt::Client),
-    Amqp(amqp::Link),
     Nats(SocketAddr, nats::Subscriber),
     Zmq {
         socket: SubSocket,
@@ -139,7 +136,6 @@ impl Receiver {
     pub(super) const fn protocol(&self) -> &'static str {
         match self {
             Self::Mqtt(..) => "MQTT",
-            Self::Amqp(..) => "AMQP 1.0",
             Self::Nats(..) => "NATS",
             Self::Zmq(_) => "ZeroMQ",
             Self::Weida(_) => "weida",
@@ -153,9 +149,6 @@ impl Receiver {
                 let mut client = mqtt::Client::connect(*server, &id).await?;
                 client.subscribe(filter).await?;
                 Subscription::Mqtt(client)
-            }
-            Self::Amqp(server, address) => {
-                Subscription::Amqp(amqp::Link::receiver(*server, &id, address).await?)
             }
             Self::Nats(server, subject) => {
                 let subscriber = nats::Subscriber::connect(*server, subject).await;
@@ -191,7 +184,6 @@ impl Subscription {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Ok(match self {
             Self::Mqtt(client) => client.recv().await?,
-            Self::Amqp(link) => link.recv().await?,
             Self::Nats(server, subscriber) => {
                 let message = subscriber.recv().await;
                 message.map_err(|error| ClientError::Nats(*server, error))?

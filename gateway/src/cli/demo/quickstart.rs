@@ -386,6 +386,7 @@ impl Addresses {
                     started.state.fingerprint_text(),
                     bound("weida")
                 ),
+                path: file::path(found("amqp10").is_some()),
                 amqp: found("amqp10"),
                 zmq: found("zmq"),
                 nats,
@@ -399,6 +400,7 @@ impl Addresses {
         let Endpoints {
             mqtt,
             weida,
+            path,
             amqp,
             zmq,
             ..
@@ -408,7 +410,7 @@ impl Addresses {
             "fingerprint": self.fingerprint,
             "mqtt": mqtt.to_string(),
             "weida": weida,
-            "subscribe": format!("{weida}/mqtt"),
+            "subscribe": format!("{weida}{path}"),
             "push": format!("{weida}/to-mqtt"),
             "amqp": amqp.map(|address| address.to_string()),
             "zeromq": zmq.map(|address| address.to_string()),
@@ -422,6 +424,7 @@ impl Addresses {
         let Endpoints {
             mqtt,
             weida,
+            path,
             amqp,
             zmq,
             nats,
@@ -441,8 +444,8 @@ impl Addresses {
         if let Some(samples) = samples {
             // This filter excludes the demo's own messages.
             filter = "plant.7.#";
-            demo += "\nDemo messages are flowing through these routes. Open the dashboard to \
-                watch them.\n\n";
+            demo += "\nMQTT and AMQP clients write to the path /plant, and three protocols read it. \
+                Open the\ndashboard to watch them. These messages have arrived:\n\n";
             for sample in samples {
                 demo += &format!("  {sample}\n");
             }
@@ -462,7 +465,7 @@ To send your own messages, run each command in its own terminal. They need the M
 clients and the weida command (cargo install --path weida/runtime).
 
   # MQTT to weida
-  weida sub --filter '{filter}' '{weida}/mqtt'
+  weida sub --filter '{filter}' '{weida}{path}'
   mosquitto_pub {client} -t plant/7/temp -m 21.5 -q 1
 
   # weida to MQTT
@@ -486,6 +489,7 @@ mod tests {
             endpoints: Endpoints {
                 mqtt: loopback(1),
                 weida: "weida://sha256:ab@127.0.0.1:2".into(),
+                path: "/mqtt",
                 amqp: Some(loopback(4)),
                 zmq: None,
                 nats: None,

@@ -11,12 +11,13 @@ use crate::common::quickstart::{Api, Quickstart, edit};
 
 const TOKEN: &str = "a-token-for-the-quickstart-tests";
 
+/// While the first ones are paused, the others still have messages.
 const ROUTES: [&str; 5] = [
+    "plant-to-zmq",
+    "amqp-to-weida",
+    "plant-to-mqtt",
     "mqtt-to-weida",
     "weida-to-mqtt",
-    "mqtt-to-amqp",
-    "amqp-to-mqtt",
-    "mqtt-to-zmq",
 ];
 
 /// Starts a demo whose MQTT and AMQP listeners disconnect silent clients after about two seconds.
@@ -101,11 +102,11 @@ async fn demo_recovers_from_a_suspend_and_from_disconnected_clients() {
 async fn stalled_flow_is_an_error_that_names_it() {
     let folder = tempfile::tempdir().unwrap();
     let (mut gateway, _) = Api::start(folder.path(), &["--demo"]).await;
-    edit(folder.path(), &[("prices/#", "other/#")]);
+    edit(folder.path(), &[("copy/{topic}", "other/{topic}")]);
     gateway.signal(Signal::Hup);
     let (code, stderr) = gateway.output().await;
     assert_eq!(code, Some(1), "{stderr}");
-    let error = "error: demo flow mqtt-to-zmq failed: no message arrived";
+    let error = "error: demo flow plant-to-mqtt failed: no message arrived";
     assert!(stderr.contains(error), "{stderr}");
 }
 
@@ -115,7 +116,7 @@ async fn ctrl_c_stops_the_demo_within_two_seconds_with_a_dashboard_open() {
     let (mut gateway, api) = Api::start(folder.path(), &["--demo"]).await;
     let mut events = api.send("GET", "events", &api.same_origin()).await;
     events.read_u8().await.unwrap();
-    api.call("POST", "routes/mqtt-to-amqp:pause").await;
+    api.call("POST", "routes/plant-to-mqtt:pause").await;
     gateway.signal(Signal::Int);
     let exit = timeout(Duration::from_secs(2), gateway.wait()).await;
     assert_eq!(exit.expect("it exits in time").code(), Some(0));

@@ -91,32 +91,31 @@ max_sessions = 16
 "##;
 
 const DEMO_ROUTES: &str = r##"
-# A work queue: each message goes to one of the AMQP receivers attached to /jobs.
+# AMQP messages sent to the address /plant go to the same path. Their subject is the topic.
 [[route]]
-name = "mqtt-to-amqp"
-from = { listener = "mqtt", topic = "jobs/#" }
-to = { listener = "amqp", address = "/jobs" }
-
-# An AMQP message sent to /to-mqtt with subject cmd.7.open is published to cmd/7/open.
-[[route]]
-name = "amqp-to-mqtt"
-from = { listener = "amqp", address = "/to-mqtt" }
-to = { listener = "mqtt" }
+name = "amqp-to-weida"
+from = { listener = "amqp", address = "/plant" }
+to = { weida = "/plant" }
 delivery = "at-most-once"          # admits senders that settle their messages in advance
 
-# ZeroMQ subscribers receive two frames: the topic and the payload.
+# Routes read the path as peers do. ZeroMQ subscribers receive two frames: topic and payload.
 [[route]]
-name = "mqtt-to-zmq"
-from = { listener = "mqtt", topic = "prices/#" }
+name = "plant-to-zmq"
+from = { weida = "/plant", pattern = "subscribe" }
 to = { listener = "zmq" }
+
+# The topic plant.7.temp reaches MQTT subscribers as copy/plant/7/temp.
+[[route]]
+name = "plant-to-mqtt"
+from = { weida = "/plant", pattern = "subscribe" }
+to = { listener = "mqtt", topic = "copy/{topic}" }
 "##;
 
 const DEMO_ACL: &str = r##"
 [[acl]]
 principals = ["anonymous"]
 listener = "amqp"
-publish = ["/to-mqtt"]
-subscribe = ["/jobs"]
+publish = ["/plant"]
 
 [[acl]]
 principals = ["anonymous"]
@@ -141,6 +140,11 @@ to = {{ broker = "nats" }}
     )
 }
 
+/// Returns the path at which the gateway publishes. In the demo, more than MQTT writes to it.
+pub(super) const fn path(is_demo: bool) -> &'static str {
+    if is_demo { "/plant" } else { "/mqtt" }
+}
+
 fn text(options: &Options) -> String {
     let Options {
         mqtt,
@@ -149,6 +153,7 @@ fn text(options: &Options) -> String {
         demo,
         nats,
     } = options;
+    let path = path(*demo);
     let nats = nats.map(to_nats).unwrap_or_default();
     let token = if options.needs_token() {
         format!("token_file = \"{TOKEN_FILE}\"\n")
@@ -195,19 +200,19 @@ require_client_identity = false    # peers need no key, and all of them count as
 {listeners}
 # ---- Routes: each forwards messages from a source to a destination ----------------------------
 
-# The MQTT topic plant/7/temp reaches weida subscribers of /mqtt as plant.7.temp.
+# The MQTT topic plant/7/temp reaches weida subscribers of {path} as plant.7.temp.
 [[route]]
 name = "mqtt-to-weida"
 from = {{ listener = "mqtt", topic = "{filter}" }}
-to = {{ weida = "/mqtt", pattern = "publish" }}
-
+to = {{ weida = "{path}" }}
+{routes}
 # A weida message pushed to /to-mqtt with topic cmd.7.open is published to cmd/7/open.
 # It waits until an MQTT client subscribes. A message without a topic is rejected.
 [[route]]
 name = "weida-to-mqtt"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
 to = {{ listener = "mqtt" }}
-{routes}{nats}
+{nats}
 # ---- Access control: everything that is not allowed is denied ---------------------------------
 
 # These rules give ANONYMOUS clients full access. Replace them before you listen on an address
@@ -222,7 +227,7 @@ subscribe = ["#"]
 principals = ["anonymous"]
 listener = "weida"
 publish = ["/to-mqtt"]
-subscribe = ["/mqtt"]
+subscribe = ["{path}"]
 {acl}
 # ---- Limits and monitoring --------------------------------------------------------------------
 
