@@ -7,7 +7,7 @@ use rumqttc::v5::{AsyncClient, Event, EventLoop, MqttOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_address, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, book, free_address, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_and_refuse_examples_run_to_completion() {
@@ -97,6 +97,33 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
     let example = include_str!("../../../../weida/runtime/examples/receiver.rs");
     let code = &example[example.find("use ").unwrap()..example.find("#[expect").unwrap()];
     assert!(include_str!("../../../../docs/guides/rust-receiver.md").contains(code));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readings_example_reads_the_path_of_the_demo() {
+    let gateway = Gateway::quickstart(&["--demo"]).await;
+    let example = Process::builder(bin("examples/readings").unwrap());
+    let example = example.arg(format!("{}/plant", gateway.weida));
+    let example = example.spawn().await.unwrap();
+    let line = example.wait_for_line("21.5", TIMEOUT).await;
+    assert_eq!(line.unwrap(), "plant/demo/temp: 21.5");
+}
+
+#[test]
+fn rust_of_the_readme_is_that_of_the_examples() {
+    let examples = [
+        include_str!("../../../../weida/runtime/examples/readings.rs"),
+        include_str!("../../../../adapters/zmq/examples/refuse.rs"),
+    ];
+    let mut blocks = book::snippets().unwrap();
+    blocks.retain(|block| block.location.starts_with("README") && block.language == "rust");
+    assert_eq!(blocks.len(), examples.len());
+    for (block, example) in blocks.iter().zip(examples) {
+        let mut lines = example.lines().map(str::trim);
+        for printed in block.text.lines().map(str::trim) {
+            assert!(lines.any(|line| line == printed), "{printed}");
+        }
+    }
 }
 
 /// Starts an example that prints its URL, in the gateway's folder.

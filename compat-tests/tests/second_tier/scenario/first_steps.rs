@@ -84,12 +84,17 @@ async fn start(gateway: &GatewayBuilder, admin: SocketAddr) -> Process {
     process.spawn().await.unwrap()
 }
 
-/// Waits until a counter of the only route reaches `count`, and returns whether it did.
+/// Waits until a counter of the route to the destination reaches `count`, and returns whether it did.
 async fn reaches(admin: SocketAddr, counter: &str, count: u16) -> bool {
     let series = format!("weida_gateway_route_{counter}_total{{");
     let poll = || async {
         let page = http_get(&format!("http://{admin}"), "/metrics").await;
-        let line = page.lines().find(|line| line.starts_with(&series))?;
+        // In the README's file, that is one of several routes.
+        let mut lines = page.lines().filter(|line| line.starts_with(&series));
+        let named = lines
+            .clone()
+            .find(|line| line.contains("route=\"readings\""));
+        let line = named.or_else(|| lines.next())?;
         let value: f64 = line.rsplit(' ').next()?.parse().ok()?;
         (value >= f64::from(count)).then_some(())
     };
