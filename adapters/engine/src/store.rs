@@ -20,10 +20,12 @@ mod batch;
 mod clock;
 mod memory;
 pub mod record;
+mod table;
 
 pub use batch::{Batch, KeyRange, Write};
 pub use clock::{ClockReading, FirstStep, ProvisionalTime, StoreClock};
 pub use memory::MemoryStore;
+pub use table::Table;
 
 /// An ordered key-value store.
 ///

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::time::Instant;
+use weida_engine::store::Table;
 use weida_store::{Damage, DamageKind};
 
 use super::backup::{self, Backup};
@@ -24,14 +25,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const LOST_BANS: &str =
     "only the bans of the backup apply; add later ones again, which the audit log lists";
 
-/// The tables that `status` lists: their names in JSON and text, and their keys' first byte.
-const TABLES: [(&str, &str, u8); 6] = [
-    ("spooled", "spooled messages", b'P'),
-    ("dead_letters", "dead letters", b'D'),
-    ("sessions", "sessions", b'S'),
-    ("session_messages", "session messages", b'Q'),
-    ("retained", "retained messages", b'R'),
-    ("quarantined", "quarantined", b'X'),
+/// The tables that `status` lists: their names in JSON and text.
+const TABLES: [(&str, &str, Table); 6] = [
+    ("spooled", "spooled messages", Table::Spool),
+    ("dead_letters", "dead letters", Table::DeadLetter),
+    ("sessions", "sessions", Table::Session),
+    ("session_messages", "session messages", Table::Queue),
+    ("retained", "retained messages", Table::Retained),
+    ("quarantined", "quarantined", Table::Quarantine),
 ];
 
 #[derive(Debug, Args)]
@@ -106,8 +107,11 @@ pub(super) fn run_on(
 
 fn status(store: &StoreSettings, snapshot: &Snapshot, as_json: bool) -> Exit {
     let usage = snapshot.reader.usage();
-    let rows = |table: u8| {
-        let summary = snapshot.reader.summarize(&[table], Some(&[table + 1]));
+    let rows = |table: Table| {
+        let range = table.all();
+        let summary = snapshot
+            .reader
+            .summarize(&range.start, range.end.as_deref());
         summary.map_or(0, |summary| summary.rows)
     };
     let totals = [

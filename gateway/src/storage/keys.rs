@@ -9,67 +9,20 @@
 //!
 //! `H(route)` is a 16-byte hash of the route's ID.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use weida_engine::store::{KeyRange, key_hash};
+use bytes::Bytes;
+pub(crate) use weida_engine::store::Table;
+use weida_engine::store::key_hash;
 
 /// The hash of a route's ID.
 pub(crate) type RouteHash = [u8; 16];
-
-/// A table, identified by the first byte of its keys.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-#[repr(u8)]
-pub(crate) enum Table {
-    /// Spooled messages.
-    Spool = b'P',
-    /// Dead letters.
-    DeadLetter = b'D',
-    /// The durable subscriptions of queues.
-    Subscription = b'Y',
-    /// Unreadable rows, prefixed to their original keys. Adapters use this table too.
-    Quarantine = b'X',
-}
 
 pub(crate) fn route_hash(route: &str) -> RouteHash {
     key_hash(&[route.as_bytes()])
 }
 
-impl Table {
-    /// Returns the key range of the whole table.
-    pub(crate) fn all(self) -> KeyRange {
-        KeyRange::prefix(vec![self as u8])
-    }
-
-    /// Returns the key of a route's row.
-    pub(crate) fn key(self, route: RouteHash, number: u64) -> Bytes {
-        let mut key = BytesMut::with_capacity(1 + 16 + 8);
-        key.put_u8(self as u8);
-        key.put_slice(&route);
-        key.put_u64(number);
-        key.freeze()
-    }
-
-    /// Returns the key range of a route's rows `from..to`.
-    pub(crate) fn range(self, route: RouteHash, from: u64, to: u64) -> KeyRange {
-        KeyRange {
-            start: self.key(route, from),
-            end: Some(self.key(route, to)),
-        }
-    }
-
-    /// Extracts the route and row number from a key of this table.
-    pub(crate) fn parse(self, key: &[u8]) -> Option<(RouteHash, u64)> {
-        let rest = key.strip_prefix(&[self as u8])?;
-        let (route, rest) = rest.split_first_chunk::<16>()?;
-        Some((*route, u64::from_be_bytes(rest.try_into().ok()?)))
-    }
-}
-
 /// Returns the key under which an unreadable row is quarantined.
 pub(crate) fn quarantine_key(key: &[u8]) -> Bytes {
-    let mut prefixed = BytesMut::with_capacity(key.len() + 1);
-    prefixed.put_u8(Table::Quarantine as u8);
-    prefixed.put_slice(key);
-    prefixed.freeze()
+    Table::Quarantine.join(&[key])
 }
 
 #[cfg(test)]

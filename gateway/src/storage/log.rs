@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use weida_engine::metrics::MetricsScope;
+use weida_engine::store::Table;
 use weida_engine::{Store, StoreError};
 use weida_store::Directory;
 
@@ -99,16 +100,29 @@ const MAX_REFERENCE_BYTES: usize = 48;
 /// The log corrects a flipped bit in such a row, because losing it could cost a whole backlog. A
 /// message keeps the full strength of its checksum, so that no altered payload is delivered.
 const fn is_state(key: &[u8], value: &[u8]) -> bool {
-    match key.first() {
-        // Labels, bans and clocks; spool moves and the state of sources; durable subscriptions.
-        Some(b'!' | b'M' | b'Y') => true,
-        // Durable links, stream positions and the forwarded keys of buckets.
-        Some(b'T' | b'O') => true,
-        // Sessions with their subscriptions, wills, packet IDs and retained values.
-        Some(b'S' | b'C' | b'F' | b'W' | b'I' | b'V') => true,
+    let Some(table) = Table::of(key) else {
+        return false;
+    };
+    match table {
+        Table::Gateway
+        | Table::Meta
+        | Table::Subscription
+        | Table::Terminus
+        | Table::Source
+        | Table::Session
+        | Table::Spare
+        | Table::Filter
+        | Table::Will
+        | Table::Received
+        | Table::Forwarded => true,
         // An entry of a session's queue contains its message or refers to it.
-        Some(b'Q' | b'G') => value.len() <= MAX_REFERENCE_BYTES,
-        _ => false,
+        Table::Queue | Table::Group => value.len() <= MAX_REFERENCE_BYTES,
+        Table::Spool
+        | Table::DeadLetter
+        | Table::Body
+        | Table::Retained
+        | Table::Unsettled
+        | Table::Quarantine => false,
     }
 }
 

@@ -21,13 +21,21 @@ const RESERVE_PERCENT: u64 = 1;
 
 /// Returns the party that a row belongs to. The gateway's own state belongs to none.
 pub(super) fn party_of(key: &[u8]) -> Option<&[u8]> {
-    match key.first()? {
+    match Table::of(key)? {
         // Each spool, queue and dead-letter queue.
-        b'P' | b'D' => key.get(..=size_of::<RouteHash>()),
-        b'Q' | b'G' | b'B' => Some(b"messages of sessions"),
-        b'S' | b'C' | b'F' | b'W' => Some(b"sessions"),
-        b'R' | b'V' => Some(b"retained values"),
-        _ => None,
+        Table::Spool | Table::DeadLetter => key.get(..=size_of::<RouteHash>()),
+        Table::Queue | Table::Group | Table::Body => Some(b"messages of sessions"),
+        Table::Session | Table::Spare | Table::Filter | Table::Will => Some(b"sessions"),
+        Table::Retained | Table::Forwarded => Some(b"retained values"),
+        Table::Terminus => Some(b"durable links"),
+        Table::Unsettled => Some(b"messages of durable links"),
+        // Backlogs cannot drain without these rows.
+        Table::Gateway
+        | Table::Meta
+        | Table::Source
+        | Table::Subscription
+        | Table::Received
+        | Table::Quarantine => None,
     }
 }
 
@@ -160,6 +168,22 @@ impl<'a> Growth<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn messages_of_durable_links_leave_room_for_other_parties() {
+        let mut held = GroupSizes::new(party_of);
+        held.add(&Table::Unsettled.key([1; 16], 0), 96_000);
+        let space = StoreSpace {
+            bytes: 96_000,
+            max_bytes: 100_000,
+            available_disk_bytes: u64::MAX,
+        };
+        for (table, has_room) in [(Table::Unsettled, false), (Table::Queue, true)] {
+            let batch = Batch::new().put(table.key([2; 16], 0), vec![0; 100]);
+            let checked = Growth::at_most(&batch).check_shares(&held, space, 0);
+            assert_eq!(checked.is_ok(), has_room, "{table:?}");
+        }
+    }
 
     #[test]
     fn disk_is_divided_like_the_size_limit() {

@@ -20,10 +20,8 @@ use tracing::{debug, warn};
 use super::context::ComponentContext;
 use crate::engine::route::Route;
 use crate::message::route_id::RouteId;
-use crate::store::{Batch, KeyRange, Store, StoreError, key_hash, record};
+use crate::store::{Batch, KeyRange, Store, StoreError, Table, key_hash, record};
 
-/// The first byte of each [`row_key`].
-const TABLE: u8 = b'O';
 /// The key of the row that holds the [`SourceStates`].
 const KEY: Bytes = Bytes::from_static(b"!sources");
 const VERSION: u8 = 1;
@@ -53,7 +51,7 @@ pub fn row_key(route: &RouteId, source: &[&str]) -> Vec<u8> {
 }
 
 fn route_prefix(route: &str) -> Vec<u8> {
-    let mut prefix = vec![TABLE];
+    let mut prefix = vec![Table::Source as u8];
     prefix.extend(key_hash(&[route.as_bytes()]));
     prefix
 }

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use weida_engine::StoreError;
 use weida_engine::metrics::{self, Counter, Gauge, Histogram, MetricsScope};
-use weida_engine::store::{Batch, Write};
+use weida_engine::store::{Batch, Table, Write};
 use weida_store::Usage;
 
 /// The values of the label `kind`.
 const ERROR_KINDS: [&str; 4] = ["full", "io", "corrupt", "missing"];
-/// The key prefix of quarantined rows.
-const QUARANTINE: &[u8] = b"X";
 
 /// The metrics of one store. They stay 0 with the `memory` engine.
 #[derive(Debug)]
@@ -86,7 +84,7 @@ impl StoreMetrics {
     pub(super) fn record_quarantined(&self, batch: &Batch) {
         for write in batch.writes() {
             if let Write::Put(key, value) = write
-                && key.starts_with(QUARANTINE)
+                && Table::of(key) == Some(Table::Quarantine)
                 && !value.is_empty()
             {
                 self.record_damage(1);

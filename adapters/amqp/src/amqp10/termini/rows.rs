@@ -13,12 +13,12 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weida_engine::message::envelope::{ClaimsRow, SessionRow};
-use weida_engine::store::{KeyRange, StoreClock, key_hash, record};
+use weida_engine::store::{KeyRange, StoreClock, Table, key_hash, record};
 use weida_engine::{
     Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
 };
@@ -27,10 +27,6 @@ use crate::amqp10::codec::Role;
 
 /// The format version of all values. Adding a field does not require a new version.
 const VERSION: u8 = 2;
-
-const TERMINUS: u8 = b'T';
-const MESSAGE: u8 = b'U';
-const QUARANTINE: u8 = b'X';
 
 /// The identity of a link: a hash of its listener, authenticated owner, name and direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -66,11 +62,11 @@ impl LinkKey {
     /// Parses the key of a terminus row.
     pub(super) fn from_row(key: &[u8]) -> Option<Self> {
         let (table, key) = key.split_first()?;
-        (*table == TERMINUS).then_some(Self(key.try_into().ok()?))
+        (*table == Table::Terminus as u8).then_some(Self(key.try_into().ok()?))
     }
 
     pub(super) fn row(self) -> Bytes {
-        build_key(TERMINUS, &[&self.0])
+        Table::Terminus.join(&[&self.0])
     }
 }
 
@@ -85,11 +81,11 @@ impl TerminusId {
     }
 
     pub(super) fn message(self, number: u64) -> Bytes {
-        build_key(MESSAGE, &[&self.0, &number.to_be_bytes()])
+        Table::Unsettled.join(&[&self.0, &number.to_be_bytes()])
     }
 
     pub(super) fn messages(self) -> KeyRange {
-        KeyRange::prefix(build_key(MESSAGE, &[&self.0]))
+        KeyRange::prefix(Table::Unsettled.join(&[&self.0]))
     }
 }
 
@@ -99,23 +95,16 @@ pub(super) fn message_number(key: &[u8]) -> Option<u64> {
 }
 
 pub(super) fn all_termini() -> KeyRange {
-    KeyRange::prefix(vec![TERMINUS])
+    Table::Terminus.all()
 }
 
 pub(super) fn all_messages() -> KeyRange {
-    KeyRange::prefix(vec![MESSAGE])
+    Table::Unsettled.all()
 }
 
 /// Returns the key under which a corrupt row is quarantined.
 pub(super) fn quarantine_key(key: &[u8]) -> Bytes {
-    build_key(QUARANTINE, &[key])
-}
-
-fn build_key(table: u8, parts: &[&[u8]]) -> Bytes {
-    let mut key = BytesMut::with_capacity(32);
-    key.put_u8(table);
-    parts.iter().for_each(|part| key.put_slice(part));
-    key.freeze()
+    Table::Quarantine.join(&[key])
 }
 
 /// Serializes a row, with the format version and a checksum.

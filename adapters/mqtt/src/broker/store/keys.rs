@@ -12,62 +12,17 @@
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use weida_engine::store::{KeyRange, key_hash};
+use bytes::Bytes;
+pub use weida_engine::store::Table;
+use weida_engine::store::key_hash;
 
 pub use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::codec::PacketId;
 
-/// A table of the key space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Table {
-    /// Messages that several copies share.
-    Body = b'B',
-    /// Spare copies of the session and subscription rows, whose loss would cost intact messages.
-    Spare = b'C',
-    /// Subscriptions.
-    Filter = b'F',
-    /// Copies queued for shared subscriptions.
-    Group = b'G',
-    /// QoS 2 messages that a client has not released.
-    Received = b'I',
-    /// Metadata of the whole store.
-    Meta = b'M',
-    /// Copies queued for sessions.
-    Queue = b'Q',
-    /// Retained messages.
-    Retained = b'R',
-    /// Sessions.
-    Session = b'S',
-    /// Wills.
-    Will = b'W',
-    /// Unreadable rows, under their original keys.
-    Quarantine = b'X',
-}
-
-impl Table {
-    /// Returns the key range of the whole table.
-    #[must_use]
-    pub fn all(self) -> KeyRange {
-        KeyRange::prefix(vec![self as u8])
-    }
-
-    fn key(self, parts: &[&[u8]]) -> Bytes {
-        let length: usize = parts.iter().map(|part| part.len()).sum();
-        let mut key = BytesMut::with_capacity(length + 1);
-        key.put_u8(self as u8);
-        for part in parts {
-            key.put_slice(part);
-        }
-        key.freeze()
-    }
-}
-
 /// Returns the key of a session.
 #[must_use]
 pub fn session(session: StoredKey) -> Bytes {
-    Table::Session.key(&[&session.0])
+    Table::Session.join(&[&session.0])
 }
 
 /// Returns the key of the spare copy, if `key` is that of a session or subscription.
@@ -78,23 +33,23 @@ pub fn spare_of(key: &[u8]) -> Option<Bytes> {
     if !has_spare || owner_of(key).is_none() {
         return None;
     }
-    Some(Table::Spare.key(&[rest]))
+    Some(Table::Spare.join(&[rest]))
 }
 
 /// Returns the key of the row that a key of table `C` is the spare copy of.
 pub(super) fn original_of(spare: &[u8]) -> Bytes {
     let rest = spare.get(1..).unwrap_or_default();
     if rest.len() == size_of::<StoredKey>() {
-        Table::Session.key(&[rest])
+        Table::Session.join(&[rest])
     } else {
-        Table::Filter.key(&[rest])
+        Table::Filter.join(&[rest])
     }
 }
 
 /// Returns the key of a subscription.
 #[must_use]
 pub fn filter(session: StoredKey, filter: &[u8]) -> Bytes {
-    Table::Filter.key(&[&session.0, &key_hash(&[filter])])
+    Table::Filter.join(&[&session.0, &key_hash(&[filter])])
 }
 
 /// Returns the key of a queued copy.
@@ -104,25 +59,25 @@ pub fn queued(queue_id: QueueId, seq: u64) -> Bytes {
         QueueId::Session(key) => (Table::Queue, key),
         QueueId::Shared(key) => (Table::Group, key),
     };
-    table.key(&[&key.0, &seq.to_be_bytes()])
+    table.join(&[&key.0, &seq.to_be_bytes()])
 }
 
 /// Returns the key of a message that several copies share.
 #[must_use]
 pub fn body(id: u64) -> Bytes {
-    Table::Body.key(&[&id.to_be_bytes()])
+    Table::Body.join(&[&id.to_be_bytes()])
 }
 
 /// Returns the key of an unreleased incoming QoS 2 identifier.
 #[must_use]
 pub fn received(session: StoredKey, packet_id: PacketId) -> Bytes {
-    Table::Received.key(&[&session.0, &packet_id.get().to_be_bytes()])
+    Table::Received.join(&[&session.0, &packet_id.get().to_be_bytes()])
 }
 
 /// Returns the key of a session's will.
 #[must_use]
 pub fn will(session: StoredKey) -> Bytes {
-    Table::Will.key(&[&session.0])
+    Table::Will.join(&[&session.0])
 }
 
 /// Returns the key of a retained message.
@@ -134,9 +89,9 @@ pub fn retained(group: &str, topic: &[u8]) -> Bytes {
     let group = key_hash(&[group.as_bytes()]);
     match topic.get(..TOPIC_BYTES) {
         Some(prefix) if topic.len() > TOPIC_BYTES => {
-            Table::Retained.key(&[&group, prefix, &key_hash(&[topic])])
+            Table::Retained.join(&[&group, prefix, &key_hash(&[topic])])
         }
-        _ => Table::Retained.key(&[&group, topic]),
+        _ => Table::Retained.join(&[&group, topic]),
     }
 }
 
@@ -145,18 +100,18 @@ const TOPIC_BYTES: usize = 960;
 
 /// Returns the key of the row in which an earlier release kept the clock of its MQTT rows.
 pub(super) fn legacy_clock() -> Bytes {
-    Table::Meta.key(&[b"mqtt-last-seen"])
+    Table::Meta.join(&[b"mqtt-last-seen"])
 }
 
 /// Returns a key without a row. Deleting it shows whether the store can write.
 pub(super) fn probe() -> Bytes {
-    Table::Meta.key(&[b"mqtt-probe"])
+    Table::Meta.join(&[b"mqtt-probe"])
 }
 
 /// Returns the key under which an unreadable row is quarantined.
 #[must_use]
 pub fn quarantined(key: &[u8]) -> Bytes {
-    Table::Quarantine.key(&[key])
+    Table::Quarantine.join(&[key])
 }
 
 /// Extracts the session or shared subscription from a key that starts with one.

@@ -8,13 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-use weida_engine::store::{key_hash, record};
+use weida_engine::store::{Table, key_hash, record};
 use weida_engine::{Store, StoreError};
 
 use crate::codec::Publish;
 
-/// The store table of [`HeldValuesRow`].
-const TABLE: u8 = b'V';
 const VERSION: u8 = 1;
 /// Maximum number of topics. A resent value of any other topic is published.
 const MAX_TOPICS: usize = 100_000;
@@ -119,7 +117,7 @@ impl HeldValuesRow {
         client_id: &str,
     ) -> (Self, HeldValues) {
         let hash = key_hash(&[broker.as_bytes(), client_id.as_bytes()]);
-        let key = Bytes::from([&[TABLE][..], &hash].concat());
+        let key = Table::Forwarded.join(&[&hash]);
         let mut row = store.get(key.clone()).await.ok().flatten();
         if row.is_some() {
             // A full store can delay the commit. The broker connection must not wait for it.
