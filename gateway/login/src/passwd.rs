@@ -10,7 +10,7 @@ mod sha512;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{self, Write as _};
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use argon2::password_hash::rand_core::{OsRng, RngCore as _};
 use data_encoding::HEXLOWER;
 use weida_engine::config::GIB;
-use weida_engine::config::files::read_small;
+use weida_engine::config::files::{self, read_small};
 use zeroize::Zeroizing;
 
 use self::argon2_pool::Argon2Pool;
@@ -283,27 +283,18 @@ impl PasswordFile {
     ///
     /// Fails if the folder cannot be opened.
     pub fn lock(path: &Path) -> io::Result<PasswordFileLock> {
-        let folder = std::fs::File::open(folder_of(path))?;
+        let folder = std::fs::File::open(files::folder_of(&files::link_target(path)))?;
         folder.lock()?;
         Ok(PasswordFileLock { _folder: folder })
     }
 
-    /// Replaces the file atomically. It keeps its mode, and a new file gets mode 0600.
+    /// Replaces the file. It keeps its owner, group and mode, and a new file gets mode 0600.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), PasswdError> {
-        let folder = folder_of(path);
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(self.text.as_bytes())?;
-        if let Ok(metadata) = std::fs::metadata(path) {
-            file.as_file().set_permissions(metadata.permissions())?;
-        }
-        file.as_file().sync_all()?;
-        file.persist(path).map_err(|error| error.error)?;
-        std::fs::File::open(folder)?.sync_all()?;
-        Ok(())
+        Ok(files::replace(path, self.text.as_bytes(), 0o600)?)
     }
 }
 
@@ -319,12 +310,6 @@ impl fmt::Debug for PasswordFile {
 #[derive(Debug)]
 pub struct PasswordFileLock {
     _folder: std::fs::File,
-}
-
-fn folder_of(path: &Path) -> &Path {
-    path.parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
-        .unwrap_or_else(|| Path::new("."))
 }
 
 fn check_name(name: &str) -> Result<(), PasswdError> {

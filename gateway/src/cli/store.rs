@@ -228,15 +228,17 @@ fn lock(config: &Config) -> Result<DataDir, Exit> {
     DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))
 }
 
-/// Fails if the gateway could not open the files that this user creates in the data folder.
+/// Fails if the gateway could not open the files that this user creates in the data folder or in the
+/// store.
 pub(super) fn check_user(config: &Config) -> Result<(), Exit> {
-    let folder = &config.gateway.data_dir;
-    let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
-    if owner != 0 && rustix::process::geteuid().is_root() {
-        return Err(terminal::fail_with(format!(
-            "{} belongs to uid {owner}; run this command as that user",
-            folder.display()
-        )));
+    for folder in [&config.gateway.data_dir, &config.store.path] {
+        let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
+        if owner != 0 && rustix::process::geteuid().is_root() {
+            return Err(terminal::fail_with(format!(
+                "{} belongs to uid {owner}; run this command as that user",
+                folder.display()
+            )));
+        }
     }
     Ok(())
 }

@@ -90,7 +90,11 @@ const DUE_PREFIX: &str = "due ";
 /// [`IdentityError::Exists`] if there already is a next key.
 pub fn rotate(path: &Path, due: SystemTime) -> Result<NextKey, IdentityError> {
     let header_line = format!("{DUE_PREFIX}{}\n", humantime::format_rfc3339_seconds(due));
-    let fingerprint = write(&with_suffix(path, "next"), &header_line)?;
+    let fingerprint = write(
+        &with_suffix(path, "next"),
+        &header_line,
+        &files::link_target(path),
+    )?;
     Ok(NextKey { fingerprint, due })
 }
 
@@ -125,8 +129,9 @@ fn activate_next_key(path: &Path) -> Result<(), IdentityError> {
     if next_key(path)?.is_none_or(|next| next.due > SystemTime::now()) {
         return Ok(());
     }
+    let path = &files::link_target(path);
     let io = |source| IdentityError::Io {
-        path: path.to_owned(),
+        path: path.clone(),
         source,
     };
     let old = with_suffix(path, "old");
@@ -140,8 +145,9 @@ fn activate_next_key(path: &Path) -> Result<(), IdentityError> {
     Ok(())
 }
 
+/// Returns a name beside the key file. If `path` is a symbolic link, that is beside its target.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
+    let mut name = files::link_target(path).into_os_string();
     name.push(format!(".{suffix}"));
     name.into()
 }
@@ -152,11 +158,12 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 ///
 /// [`IdentityError::Exists`] if `path` exists.
 pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
-    write(path, "")
+    write(path, "", path)
 }
 
-/// Writes a new identity to `path`, preceded by `header_line`, which PEM readers skip.
-fn write(path: &Path, header_line: &str) -> Result<Fingerprint, IdentityError> {
+/// Writes a new identity to `path`, preceded by `header_line`, which PEM readers skip. It gets the
+/// owner, group and mode of `active`, if that exists.
+fn write(path: &Path, header_line: &str, active: &Path) -> Result<Fingerprint, IdentityError> {
     let io = |source| IdentityError::Io {
         path: path.to_owned(),
         source,
@@ -170,19 +177,13 @@ fn write(path: &Path, header_line: &str) -> Result<Fingerprint, IdentityError> {
             path: path.to_owned(),
         });
     }
-    let folder = match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
-        _ => Path::new("."),
-    };
+    let folder = files::folder_of(path);
     create_private_dir(folder).map_err(io)?;
     let names = ["localhost", "127.0.0.1", "::1"];
     let identity = weida::Identity::generate_for(names).map_err(key)?;
     let pem = Zeroizing::new(identity.to_pem().map_err(key)?);
-    // The temporary file is created with mode 0600, and is renamed only when complete.
-    let mut file = tempfile::NamedTempFile::new_in(folder).map_err(io)?;
-    std::io::Write::write_all(&mut file, header_line.as_bytes()).map_err(io)?;
-    std::io::Write::write_all(&mut file, pem.as_bytes()).map_err(io)?;
-    file.as_file().sync_all().map_err(io)?;
+    let text = Zeroizing::new([header_line, &pem].concat());
+    let file = files::successor(active, text.as_bytes(), 0o600).map_err(io)?;
     file.persist_noclobber(path)
         .map_err(|error| match error.error.kind() {
             std::io::ErrorKind::AlreadyExists => IdentityError::Exists {

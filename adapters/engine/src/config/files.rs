@@ -1,5 +1,6 @@
-//! Reads the files that a configuration refers to, such as secrets and certificates.
+//! Reads and edits the files that a configuration refers to, such as secrets and certificates.
 
+mod replace;
 mod snapshot;
 
 use std::borrow::Borrow;
@@ -11,6 +12,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
+pub use self::replace::{folder_of, link_target, replace, successor};
 pub use self::snapshot::{FileSnapshot, is_in_snapshot, is_in_snapshot_scope};
 use super::{Diagnostics, Location, MIB};
 use crate::report;

@@ -1,12 +1,12 @@
 //! The file in `conf.d` that holds the sites of `sites add`.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
-use weida_engine::config::NamedPeer;
+use weida_engine::config::{NamedPeer, files};
 
 const NAME: &str = "added-sites.toml";
 const HEADER: &str = "# `weida-gateway sites` rewrites this file, and does not keep comments.\n\n";
@@ -59,19 +59,13 @@ impl SitesFile {
         self.write(&format!("{HEADER}{document}\n{added}"))
     }
 
-    /// Replaces the file atomically. The gateway may run as another user, and keys are public.
+    /// Replaces the file. The gateway may run as another user, and keys are public.
     fn write(&self, text: &str) -> io::Result<()> {
         if !self.folder.exists() {
             fs::create_dir(&self.folder)?;
             fs::set_permissions(&self.folder, Permissions::from_mode(0o755))?;
         }
-        let mut file = tempfile::NamedTempFile::new_in(&self.folder)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file()
-            .set_permissions(Permissions::from_mode(0o644))?;
-        file.as_file().sync_all()?;
-        file.persist(self.path())?;
-        File::open(&self.folder)?.sync_all()
+        files::replace(&self.path(), text.as_bytes(), 0o644)
     }
 }
 
