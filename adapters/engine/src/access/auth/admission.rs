@@ -18,7 +18,7 @@ mod state;
 use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::future::pending;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -212,16 +212,22 @@ impl Permit {
     }
 
     /// Runs the part of a handshake that needs public-key operations, without delaying connected
-    /// clients. Call this once the client's complete hello has arrived.
+    /// clients. Addresses take turns. Call this once the client's complete hello has arrived.
     ///
     /// # Cancel safety
     /// This method is as cancel safe as `exchange`.
     pub async fn exchange_keys<T>(&self, exchange: impl Future<Output = T>) -> T {
+        let address = {
+            let mut state = self.admission.state.lock();
+            state.protect(self.number, WORK_PROTECTION);
+            state.address_of(self.number)
+        };
+        // An evicted connection has no address. It must not use the turns of any client.
+        let address = address.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into());
         self.admission
-            .state
-            .lock()
-            .protect(self.number, WORK_PROTECTION);
-        self.admission.key_exchanges.run(exchange).await
+            .key_exchanges
+            .run_for(address, exchange)
+            .await
     }
 
     /// Keeps the handshake's place while `login` checks the client's credentials.

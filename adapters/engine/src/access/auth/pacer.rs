@@ -1,37 +1,95 @@
 //! Keeps the computations of many logins from delaying other tasks.
 
+use std::collections::HashMap;
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 
-/// A limit on the computing tasks that are ready to run.
+/// A limit on the computing tasks that are ready to run, for which addresses take turns.
 ///
 /// A signature takes up to a few milliseconds, which is too short for the blocking pool. But behind
 /// a thousand of them in the scheduler's queue, each message would wait for a second.
 #[derive(Debug)]
-pub struct Pacer(Semaphore);
+pub struct Pacer {
+    permits: Semaphore,
+    /// The queue of each address that has work. Only its first task waits for a permit.
+    queues: Mutex<HashMap<IpAddr, Arc<Semaphore>>>,
+}
+
+/// A guard that keeps the queue of an address in its [`Pacer`].
+struct AddressQueue<'a> {
+    pacer: &'a Pacer,
+    address: IpAddr,
+    /// `None` only during the drop.
+    front: Option<Arc<Semaphore>>,
+}
+
+impl Drop for AddressQueue<'_> {
+    fn drop(&mut self) {
+        let mut queues = self.pacer.queues.lock();
+        self.front = None;
+        let is_unused = |queue: &Arc<Semaphore>| Arc::strong_count(queue) == 1;
+        if queues.get(&self.address).is_some_and(is_unused) {
+            queues.remove(&self.address);
+        }
+    }
+}
 
 impl Default for Pacer {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // With two for each core, a worker finds the next one ready.
-        Self(Semaphore::new(2 * cores))
+        Self::new(2 * cores)
     }
 }
 
 impl Pacer {
+    fn new(permits: usize) -> Self {
+        Self {
+            permits: Semaphore::new(permits),
+            queues: Mutex::default(),
+        }
+    }
+
+    /// Like [`run`](Self::run), but the work of one address waits mostly for itself.
+    ///
+    /// # Cancel safety
+    /// This method is as cancel safe as `work`.
+    pub async fn run_for<T>(&self, address: IpAddr, work: impl Future<Output = T>) -> T {
+        let new = || Arc::new(Semaphore::new(1));
+        let front = Arc::clone(self.queues.lock().entry(address).or_insert_with(new));
+        let queue = AddressQueue {
+            pacer: self,
+            address,
+            front: Some(front),
+        };
+        self.run_behind(queue.front.as_deref(), work).await
+    }
+
     /// Runs `work`, and lets other tasks run before each poll of it. It takes nothing from the limit
     /// while it waits.
     ///
     /// # Cancel safety
     /// This method is as cancel safe as `work`.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        self.run_behind(None, work).await
+    }
+
+    async fn run_behind<T>(&self, front: Option<&Semaphore>, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
-            let mut permit = Some(self.0.acquire().await);
+            let turn = match front {
+                Some(front) => Some(front.acquire().await),
+                None => None,
+            };
+            let mut permit = Some(self.permits.acquire().await);
+            drop(turn);
             yield_now().await;
             let step = poll_fn(|cx| match permit.take() {
                 Some(_permit) => work.as_mut().poll(cx).map(Some),
@@ -47,7 +105,6 @@ impl Pacer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
@@ -56,9 +113,31 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn flood_from_one_address_delays_another_by_a_few_steps() {
+        let pacer = Arc::new(Pacer::new(2));
+        let steps = Arc::new(AtomicUsize::new(0));
+        let mut tasks = JoinSet::new();
+        for _ in 0..1000 {
+            let pacer = Arc::clone(&pacer);
+            let steps = Arc::clone(&steps);
+            let work = async move { steps.fetch_add(1, Ordering::Relaxed) };
+            tasks.spawn(async move { pacer.run_for([192, 0, 2, 1].into(), work).await });
+        }
+        let done = || steps.load(Ordering::Relaxed);
+        while done() < 100 {
+            yield_now().await;
+        }
+        let before = done();
+        let after = pacer.run_for([192, 0, 2, 2].into(), async { done() }).await;
+        assert!(after - before < 20, "{before} to {after}");
+        tasks.join_all().await;
+        assert!(pacer.queues.lock().is_empty());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn other_tasks_run_between_steps_and_waiting_work_holds_no_permit() {
-        let pacer = Arc::new(Pacer(Semaphore::new(2)));
+        let pacer = Arc::new(Pacer::new(2));
         let steps = Arc::new(AtomicUsize::new(0));
         let start = Instant::now();
         let mut tasks = JoinSet::new();

@@ -279,6 +279,10 @@ impl State {
         }
     }
 
+    pub(super) fn address_of(&self, number: u64) -> Option<IpAddr> {
+        Some(self.connections.get(&number)?.address)
+    }
+
     /// Returns the address of a handshake, if the default rate of failures applies to it.
     pub(super) fn limited_address(&mut self, number: u64) -> Option<&mut Address> {
         let connection = self.connections.get(&number)?;
