@@ -2,7 +2,7 @@
 //!
 //! All parsing is bounds-checked, so an unusual encoding yields `None` instead of a panic.
 
-use sha2::{Digest, Sha256};
+use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use weida_engine::Principal;
 use weida_engine::access::auth::Identity;
 
@@ -106,6 +106,34 @@ fn subject_and_key(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 /// Returns the `SubjectPublicKeyInfo` of a DER certificate of any version.
 pub(crate) fn public_key(der: &[u8]) -> Option<&[u8]> {
     subject_and_key(der).map(|(_, spki, _)| spki)
+}
+
+/// Hashes a DER certificate with the hash function of its signature, or with SHA-256 in place of MD5
+/// and SHA-1 (RFC 5929 §4.1). Returns `None` for a signature without one, such as Ed25519.
+pub(crate) fn end_point_hash(der: &[u8]) -> Option<Vec<u8>> {
+    // The prefixes of the object identifiers in RFC 4055, RFC 5758 and RFC 5754.
+    const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
+    const ECDSA: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04];
+    const ECDSA_SHA2: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03];
+    const SHA2: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02];
+    const PSS: u8 = 10;
+
+    let (certificate, _) = element(der, SEQUENCE)?;
+    let (_, rest) = element(certificate, SEQUENCE)?;
+    let (algorithm, _) = element(rest, SEQUENCE)?;
+    let (mut id, parameters) = element(algorithm, OBJECT_IDENTIFIER)?;
+    if id.split_last() == Some((&PSS, RSA)) {
+        let (parameters, _) = element(parameters, SEQUENCE)?;
+        let (hash, _) = element(parameters, CONTEXT_0)?;
+        (id, _) = element(element(hash, SEQUENCE)?.0, OBJECT_IDENTIFIER)?;
+    }
+    Some(match id.split_last()? {
+        (4 | 5 | 11, RSA) | (1, ECDSA | SHA2) | (2, ECDSA_SHA2) => Sha256::digest(der).to_vec(),
+        (12, RSA) | (3, ECDSA_SHA2) | (2, SHA2) => Sha384::digest(der).to_vec(),
+        (13, RSA) | (4, ECDSA_SHA2) | (3, SHA2) => Sha512::digest(der).to_vec(),
+        (14, RSA) | (1, ECDSA_SHA2) | (4, SHA2) => Sha224::digest(der).to_vec(),
+        _ => return None,
+    })
 }
 
 /// Returns whether a certificate lacks the `version` field, whose default is version 1.
@@ -253,6 +281,20 @@ mod tests {
             (parsed.subject(), parsed.identity().names().count()),
             (None, 1)
         );
+    }
+
+    #[test]
+    fn end_point_uses_the_hash_of_the_signature() {
+        use rustls::pki_types::CertificateDer;
+        use rustls::pki_types::pem::PemObject as _;
+
+        let hash = |pem: &str| {
+            let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+            end_point_hash(&der).unwrap().len() * 8
+        };
+        assert_eq!(hash(include_str!("../tests/ecdsa/p521-sha256.pem")), 256);
+        assert_eq!(hash(include_str!("../tests/ecdsa/p521-sha384.pem")), 384);
+        assert_eq!(hash(include_str!("../tests/ecdsa/p256-sha512.pem")), 512);
     }
 
     #[test]

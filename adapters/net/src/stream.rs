@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::client::TlsStream;
 
+use crate::certificate::end_point_hash;
 use crate::{Progress, Socket, WebSocket};
 
 /// A byte stream to a broker. TLS and WebSocket buffer what is written until it is flushed.
@@ -28,6 +29,17 @@ impl Stream {
             Self::Tcp(_) => false,
             Self::Tls(_) => true,
             Self::WebSocket(socket) => socket.transport().is_tls(),
+        }
+    }
+
+    /// Returns the channel binding `tls-server-end-point` (RFC 5929 §4.1), if the stream has TLS and
+    /// the server's certificate defines one.
+    #[must_use]
+    pub fn server_end_point(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Tcp(_) => None,
+            Self::Tls(tls) => end_point_hash(tls.get_ref().1.peer_certificates()?.first()?),
+            Self::WebSocket(socket) => socket.transport().server_end_point(),
         }
     }
 

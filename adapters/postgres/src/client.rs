@@ -6,3 +6,4 @@
 pub(crate) mod connect;
 pub(crate) mod connection;
 pub(crate) mod error;
+mod transport;

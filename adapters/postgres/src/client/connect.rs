@@ -5,8 +5,8 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_postgres::config::SslMode;
-use tokio_postgres::{Config, NoTls};
+use tokio_postgres::Config;
+use tokio_postgres::config::{SslMode, SslNegotiation};
 use weida_engine::config::{BrokerConfig, Time};
 use weida_net::{
     BrokerUrl, Disconnect, DisconnectKind, Stream, dial_broker, start_tls, with_timeout,
@@ -14,6 +14,7 @@ use weida_net::{
 
 use super::connection::Connection;
 use super::error::{LOST, READ_ONLY, describe};
+use super::transport::{Established, Transport};
 use crate::config::url::{Address, AddressError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +46,8 @@ impl Server {
         let attempt = async {
             let stream = self.dial(url).await?;
             let progress = stream.progress();
-            let login = self.login(url).connect_raw(stream, NoTls).await;
+            let stream = Transport::new(stream);
+            let login = self.login(url).connect_raw(stream, Established).await;
             let (client, driver) = login.map_err(|error| login_failure(&error, url))?;
             let connection = Connection::new(client, driver, progress);
             // This also shows whether a pooler, which answers the login itself, has a server.
@@ -85,8 +87,9 @@ impl Server {
 
     fn login(&self, url: &BrokerUrl) -> Config {
         let mut login = Config::new();
-        // The stream already has TLS if it needs it.
-        login.ssl_mode(SslMode::Disable);
+        // This passes the stream to `Established`, without another `SSLRequest`.
+        login.ssl_mode(SslMode::Require);
+        login.ssl_negotiation(SslNegotiation::Direct);
         if !url.path.is_empty() {
             login.dbname(&*url.path);
         }
@@ -94,6 +97,7 @@ impl Server {
             login.password(password.current().expose());
         }
         if let Some(address) = self.addresses.iter().find(|address| address.url == *url) {
+            login.channel_binding(address.channel_binding);
             login.application_name(&address.application_name);
             if let Some(user) = &address.user {
                 login.user(user);

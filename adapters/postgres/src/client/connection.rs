@@ -7,12 +7,12 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
-use tokio_postgres::tls::NoTlsStream;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error};
-use weida_net::{Disconnect, DisconnectKind, Progress, Stream};
+use weida_net::{Disconnect, DisconnectKind, Progress};
 
 use super::error::{Failure, LOST, SILENT};
+use super::transport::Transport;
 use crate::codec::statement::Statement;
 use crate::codec::table::Table;
 
@@ -45,7 +45,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(super) fn new(
         client: Client,
-        driver: tokio_postgres::Connection<Stream, NoTlsStream>,
+        driver: tokio_postgres::Connection<Transport, Transport>,
         progress: Progress,
     ) -> Self {
         let version = driver.parameter("server_version");

@@ -1,6 +1,7 @@
 //! Connection URLs as libpq reads them, and as providers hand them out.
 
 use percent_encoding::percent_decode_str;
+use tokio_postgres::config::ChannelBinding;
 use weida_engine::config::BrokerConfig;
 use weida_net::{BrokerUrl, UrlError, UrlSyntax};
 
@@ -15,8 +16,7 @@ const URLS: UrlSyntax = UrlSyntax {
 };
 
 /// The parameters that providers add for other clients.
-const IGNORED: [&str; 9] = [
-    "channel_binding",
+const IGNORED: [&str; 8] = [
     "connect_timeout",
     "connection_limit",
     "gssencmode",
@@ -35,6 +35,7 @@ pub(crate) struct Address {
     pub(crate) user: Option<String>,
     pub(crate) options: Option<String>,
     pub(crate) application_name: String,
+    pub(crate) channel_binding: ChannelBinding,
     /// The parameters that have no effect.
     pub(crate) ignored: Vec<String>,
 }
@@ -52,6 +53,10 @@ pub(crate) enum AddressError {
     Mode,
     #[error("`sslmode=no-verify` is not supported, because certificates are always verified")]
     NoVerify,
+    #[error("the URL has an unknown `channel_binding`")]
+    Binding,
+    #[error("`channel_binding=require` needs TLS")]
+    BindingWithoutTls,
     #[error("the URL must not name a schema")]
     Schema,
     #[error("the URL has an `@` after its host")]
@@ -70,10 +75,14 @@ impl AddressError {
             Self::TwoUsers => "remove one of them",
             Self::Mode => "write `sslmode=require` or `sslmode=disable`",
             Self::NoVerify => "write `sslmode=require`, and set `tls.ca_file` to the server's CA",
+            Self::Binding => "write `channel_binding=require`, or remove the parameter",
+            Self::BindingWithoutTls => "write `sslmode=require`, or remove `channel_binding`",
             Self::Schema => "remove `schema`, and write `to.table = \"SCHEMA.TABLE\"`",
             Self::AtSign => "write it as `%40`",
             Self::File => "set `tls.ca_file`, `tls.cert_file` or `tls.key_file` instead",
-            Self::Parameter(_) => "use only `sslmode`, `options` and `application_name`",
+            Self::Parameter(_) => {
+                "use only `sslmode`, `channel_binding`, `options` and `application_name`"
+            }
         }
     }
 }
@@ -101,12 +110,18 @@ impl Address {
             user: broker.username.clone(),
             options: None,
             application_name: "weida-gateway".to_owned(),
+            // A proxy that ends TLS with a certificate of its own would break the binding.
+            channel_binding: ChannelBinding::Disable,
             ignored: Vec::new(),
         };
         address.url.tls = broker.tls.is_some();
+        let mut is_tls_disabled = false;
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match (&*name, &*value) {
-                ("sslmode", "disable") => address.url.tls = false,
+                ("sslmode", "disable") => {
+                    address.url.tls = false;
+                    is_tls_disabled = true;
+                }
                 ("sslmode", "allow" | "prefer" | "require" | "verify-ca" | "verify-full")
                 | ("sslrootcert", "system")
                 | ("ssl", "true") => address.url.tls = true,
@@ -115,6 +130,7 @@ impl Address {
                 ("sslmode", _) => return Err(AddressError::Mode),
                 ("sslrootcert" | "sslcert" | "sslkey", _) => return Err(AddressError::File),
                 ("password", _) => return Err(AddressError::Password),
+                ("channel_binding", mode) => address.channel_binding = channel_binding(mode)?,
                 ("user", _) => user = value,
                 ("options", _) => address.options = Some(value.into_owned()),
                 ("application_name", _) => address.application_name = value.into_owned(),
@@ -122,10 +138,25 @@ impl Address {
                 (name, _) => return Err(AddressError::Parameter(name.to_owned())),
             }
         }
+        if address.channel_binding == ChannelBinding::Require {
+            if is_tls_disabled {
+                return Err(AddressError::BindingWithoutTls);
+            }
+            address.url.tls = true;
+        }
         if !user.is_empty() && *address.user.get_or_insert_with(|| user.to_string()) != user {
             return Err(AddressError::TwoUsers);
         }
         Ok(address)
+    }
+}
+
+fn channel_binding(mode: &str) -> Result<ChannelBinding, AddressError> {
+    match mode {
+        "disable" => Ok(ChannelBinding::Disable),
+        "prefer" => Ok(ChannelBinding::Prefer),
+        "require" => Ok(ChannelBinding::Require),
+        _ => Err(AddressError::Binding),
     }
 }
 
@@ -144,7 +175,19 @@ mod tests {
         assert_eq!(address.url.to_string(), "postgresql://db:5432/plant");
         assert_eq!(address.user.unwrap(), "me@corp");
         assert_eq!(address.options.unwrap(), "endpoint=ep-1");
-        assert_eq!(address.ignored, ["channel_binding"]);
+        assert_eq!(address.channel_binding, ChannelBinding::Require);
+    }
+
+    #[test]
+    fn required_channel_binding_means_tls() {
+        let is_tls = |query: &str| {
+            parse(&format!("postgres://db?channel_binding={query}")).map(|to| to.url.tls)
+        };
+        assert_eq!(is_tls("require"), Ok(true));
+        assert_eq!(is_tls("prefer"), Ok(false));
+        assert_eq!(is_tls("required"), Err(AddressError::Binding));
+        let plain = is_tls("require&sslmode=disable");
+        assert_eq!(plain, Err(AddressError::BindingWithoutTls));
     }
 
     #[test]

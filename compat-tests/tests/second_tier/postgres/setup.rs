@@ -65,6 +65,24 @@ async fn sslmode_means_verified_tls() {
 }
 
 #[tokio::test]
+async fn required_channel_binding_is_used_and_sends_no_clear_password() {
+    let mut db = Postgres::start("CREATE TABLE t (n int)").await;
+    let ca = TestCa::new().unwrap();
+    db.enable_tls(&ca.server(&["127.0.0.1"]).unwrap()).await;
+    let gateway = routes(db.address, &[("t", "")]);
+    gateway.write("ca.pem", ca.pem());
+    let url = "/postgres?channel_binding=require'\ntls.ca_file = 'ca.pem'";
+    gateway.edit("/postgres'", url);
+    gateway.stdout_of("check --connect");
+
+    db.sql("COPY (SELECT 1) TO PROGRAM 'cat; sed -i s/scram-sha-256/password/ pg_hba.conf'")
+        .await;
+    // This restarts the server.
+    db.enable_tls(&ca.server(&["127.0.0.1"]).unwrap()).await;
+    assert!(errors(&gateway).contains("channel binding"));
+}
+
+#[tokio::test]
 async fn guide_and_recipes_store_a_reading() {
     // The pages must grant what they need.
     let db = Postgres::start("ALTER DEFAULT PRIVILEGES REVOKE ALL ON TABLES FROM gateway").await;
