@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 use zeroize::Zeroizing;
 
@@ -262,10 +263,9 @@ pub(super) fn as_array(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Returns a JSON string without control characters, which a terminal would interpret.
+/// Returns a JSON string with escapes for the characters that a terminal would interpret.
 pub(super) fn sanitize(value: &Value) -> String {
-    let text = value.as_str().unwrap_or_default();
-    text.chars().filter(|symbol| !symbol.is_control()).collect()
+    escape(value.as_str().unwrap_or_default())
 }
 
 /// Returns the principal at `key` of a session or ban, with the name of a site in place of its key.

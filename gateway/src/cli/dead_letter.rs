@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminClient, sanitize};
 use super::http::Method;
 use super::screen::{BOLD, Screen, merge_names};
-use super::tap_record::escape;
 use super::{Exit, terminal};
 
 #[derive(Debug, Subcommand)]

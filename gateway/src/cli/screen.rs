@@ -69,7 +69,8 @@ impl Screen {
         let mut column = label.chars().count();
         for word in words(text, width - indent) {
             let length = word.chars().count();
-            if column + 1 + length > width {
+            // At the start of a line, this word of a quoted text would look like our own advice.
+            if column + 1 + length > width && word != "fix:" {
                 out.extend(["\n", &" ".repeat(indent), &word]);
                 column = indent + length;
             } else {

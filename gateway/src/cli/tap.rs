@@ -5,10 +5,11 @@ use std::ops::ControlFlow;
 
 use clap::Args;
 use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient};
-use super::tap_record::{describe, escape, to_json};
+use super::tap_record::{describe, to_json};
 use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
+use weida_engine::message::untrusted::{escape, is_printable};
 
 use super::admin_client::as_array;
 
@@ -100,27 +101,6 @@ fn content(sample: &Value) -> Vec<String> {
     };
     let lines = content_type.into_iter().chain(headers);
     lines.chain([payload]).collect()
-}
-
-/// Returns whether a terminal displays `symbol` as a character. Control characters and those that
-/// change the direction of text are not displayed.
-fn is_printable(symbol: char) -> bool {
-    let is_format = matches!(symbol, '\u{61c}' | '\u{200e}' | '\u{200f}')
-        || matches!(symbol, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    !symbol.is_control() && !is_format
-}
-
-/// Replaces the characters that are not printable with escapes such as `\n` and `\u{1b}`.
-pub(super) fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for symbol in text.chars() {
-        if is_printable(symbol) {
-            escaped.push(symbol)
-        } else {
-            escaped.extend(symbol.escape_default())
-        }
-    }
-    escaped
 }
 
 /// Returns a record as one line of JSON. JSON itself allows some control characters unescaped.

@@ -1,6 +1,7 @@
 //! Log output on stderr, as text or JSON lines, with a rate limit. `docs/reference/log-codes.md`
 //! explains the `code` field.
 
+mod fields;
 mod json;
 mod level;
 mod panics;
@@ -71,6 +72,7 @@ pub fn start(
             let builder = builder
                 .with_ansi(use_color())
                 .with_target(false)
+                .fmt_fields(fields::EscapedFields)
                 .map_event_format(rate_limit::RateLimited)
                 .with_filter_reloading();
             let handle = builder.reload_handle();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::adapter::{SiteAlarm, SiteHealth};
+use weida_engine::message::untrusted::is_printable;
 
 use super::fields::{Fields, Malformed, PutFields};
 
@@ -104,9 +105,7 @@ fn word(bytes: &[u8]) -> String {
 /// of the writing direction.
 fn line(bytes: &[u8], max_bytes: usize) -> String {
     let mut text = String::from_utf8_lossy(bytes).into_owned();
-    text.retain(|symbol| {
-        !symbol.is_control() && !matches!(symbol, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    });
+    text.retain(is_printable);
     text.truncate(text.floor_char_boundary(max_bytes));
     text
 }

@@ -1,5 +1,8 @@
 //! The metrics of one site.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
 use weida_engine::adapter::{SiteHealth, SiteInfo};
 use weida_engine::metrics::{FloatGauge, Gauge, MetricsScope};
 
@@ -7,6 +10,42 @@ use crate::metrics::{
     MirroredCounter, SITE_ALARMS, SITE_BACKLOG, SITE_BYTES, SITE_DEAD_LETTERS, SITE_HEALTHY,
     SITE_INFO, SITE_LAST_SEEN, SITE_ONLINE, SITE_RTT,
 };
+
+/// The values of the label `state`. Any other is exported as `other`.
+const STATES: [&str; 7] = [
+    "starting", "ready", "unready", "degraded", "standby", "retiring", "draining",
+];
+/// The most versions and configurations of one site that become labels within [`LABEL_WINDOW`].
+/// Monitoring keeps a series for each.
+const MAX_RELEASES: usize = 4;
+const LABEL_WINDOW: Duration = Duration::from_mins(15);
+
+/// The versions and configuration hashes that a site has reported recently.
+#[derive(Default)]
+struct RecentReleases(Vec<(String, String, Instant)>);
+
+impl RecentReleases {
+    /// Replaces the values in `health` that must not become labels now.
+    fn limit(&mut self, health: &mut SiteHealth, now: Instant) {
+        if !STATES.contains(&&*health.state) {
+            "other".clone_into(&mut health.state);
+        }
+        self.0.retain(|(_, _, seen)| now < *seen + LABEL_WINDOW);
+        let mut recent = self.0.iter();
+        if recent
+            .any(|(version, hash, _)| *version == health.version && *hash == health.config_hash)
+        {
+            return;
+        }
+        if self.0.len() < MAX_RELEASES {
+            self.0
+                .push((health.version.clone(), health.config_hash.clone(), now));
+        } else {
+            "other".clone_into(&mut health.version);
+            "other".clone_into(&mut health.config_hash);
+        }
+    }
+}
 
 pub(super) struct SiteMetrics {
     name: String,
@@ -18,6 +57,7 @@ pub(super) struct SiteMetrics {
     hub_backlog: Gauge,
     /// The site's report, and the scope that keeps its series exported.
     health: Option<(SiteHealth, MetricsScope)>,
+    releases: RecentReleases,
     scope: MetricsScope,
 }
 
@@ -36,7 +76,11 @@ impl SiteMetrics {
         for counter in &metrics.bytes {
             counter.refresh(site);
         }
-        metrics.refresh_health(site.health.as_ref());
+        let mut health = site.health.clone();
+        if let Some(health) = &mut health {
+            metrics.releases.limit(health, Instant::now());
+        }
+        metrics.refresh_health(health.as_ref());
     }
 
     /// Replaces the series of the last report, so that a site cannot add to their number.
@@ -78,6 +122,7 @@ impl SiteMetrics {
             site_backlog: scope.with_label("end", "site").gauge(&SITE_BACKLOG),
             hub_backlog: scope.with_label("end", "hub").gauge(&SITE_BACKLOG),
             health: None,
+            releases: RecentReleases::default(),
             scope,
         }
     }
@@ -85,4 +130,30 @@ impl SiteMetrics {
 
 fn gauge(value: u64) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn site_cannot_make_a_series_with_each_report() {
+        let mut releases = RecentReleases::default();
+        let start = Instant::now();
+        let mut labels = |second: u64| {
+            let mut health = SiteHealth {
+                state: second.to_string(),
+                version: second.to_string(),
+                config_hash: second.to_string(),
+                ..SiteHealth::default()
+            };
+            releases.limit(&mut health, start + Duration::from_secs(second));
+            [health.state, health.version, health.config_hash]
+        };
+        let series: BTreeSet<_> = (0..600).map(&mut labels).collect();
+        assert_eq!(series.len(), MAX_RELEASES + 1);
+        assert_eq!(labels(1000), ["other", "1000", "1000"]);
+    }
 }

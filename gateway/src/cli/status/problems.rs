@@ -2,6 +2,7 @@
 //! that wait for a reason that no alarm gives yet.
 
 use serde_json::Value;
+use weida_engine::message::untrusted::escape_name;
 
 use crate::cli::admin_client::{as_array, sanitize};
 use crate::cli::screen::{BOLD, Screen, merge_names, short_duration, state_style};
@@ -132,7 +133,9 @@ fn duration(item: &Value) -> String {
 }
 
 fn denial(denied: &Value) -> (String, Problem) {
-    let [key, operation, path] = ["key", "operation", "path"].map(|key| sanitize(&denied[key]));
+    let [key, operation] = ["key", "operation"].map(|key| sanitize(&denied[key]));
+    // Any stranger can choose the path.
+    let path = escape_name(denied["path"].as_str().unwrap_or_default());
     let message = format!(
         "peer:{key} has no ACL rule with {operation} = [\"{path}\"], by key or by the `groups` of \
          a [[peer]]"
