@@ -304,6 +304,7 @@ fn operate_endpoints() -> Router<Arc<GatewayState>> {
             get(spools::export).post(spools::apply_action),
         )
         .route("/api/v1/sessions/{id}", delete(sessions::end))
+        .route("/api/v1/sessions:purge", post(sessions::purge))
 }
 
 fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {

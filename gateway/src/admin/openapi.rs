@@ -65,6 +65,7 @@ use super::problem::Problem;
         sessions::get,
         sessions::subscriptions,
         sessions::end,
+        sessions::purge,
         bans::disconnect,
         bans::list,
         bans::add,

@@ -48,6 +48,11 @@ enum Command {
         /// `client-id:ID`.
         clients: String,
     },
+    /// Delete all sessions of one login, with their subscriptions and queued messages.
+    Purge {
+        /// The principal, as printed by `sessions`, such as `user:ann`.
+        principal: String,
+    },
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
@@ -55,6 +60,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     match arguments.command {
         None => list(&client, arguments),
         Some(Command::End { number, purge }) => end(&client, number, purge),
+        Some(Command::Purge { ref principal }) => {
+            let path = format!(
+                "/api/v1/sessions:purge?principal={}",
+                percent_encode(principal)
+            );
+            let count = &client.json(Method::Post(""), &path)?["ended"];
+            Ok(terminal::out(format!("sessions deleted: {count}")))
+        }
         Some(Command::Disconnect { ref clients }) => {
             let clients = percent_encode(clients);
             let path = format!("/api/v1/sessions:disconnect?clients={clients}");

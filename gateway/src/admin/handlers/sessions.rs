@@ -164,3 +164,36 @@ pub(in crate::admin) async fn end(
     caller.audit(&state, "session-end", details);
     Ok(Json(EndedSessions { ended }))
 }
+
+/// The login whose sessions are deleted.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PurgeQuery {
+    /// The principal, exactly as the list of sessions shows it.
+    principal: String,
+}
+
+/// Deletes all sessions of one login, with their subscriptions and queued messages.
+#[utoipa::path(post, path = "/api/v1/sessions:purge", tag = "sessions",
+    operation_id = "purge_sessions", params(PurgeQuery),
+    responses((status = 200, body = EndedSessions), (status = 400)))]
+pub(in crate::admin) async fn purge(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(PurgeQuery { principal }): ApiQuery<PurgeQuery>,
+) -> Result<Json<EndedSessions>, Problem> {
+    let work = tokio::task::spawn_blocking(move || {
+        state.bans().security().forget(&principal);
+        let mut sessions = state.sessions();
+        sessions.retain(|session| session.principal == principal);
+        sessions.retain(|session| state.end_session(session.number, true));
+        let ended = sessions.len();
+        info!(code = "ADM002", ?principal, ended, by = %caller, "operator purged a login");
+        let details = json!({ "principal": principal, "purge": true, "ended": ended });
+        caller.audit(&state, "session-end", details);
+        ended
+    });
+    let ended = work.await.map_err(|error| Problem::internal(&error))?;
+    Ok(Json(EndedSessions { ended }))
+}

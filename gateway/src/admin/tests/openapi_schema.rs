@@ -183,6 +183,7 @@ fn valid_request(path: &str) -> (String, &'static str) {
         "deadletters/{id}" => ("?payload=1", ""),
         "spools/{name}:move" => ("?to=up", ""),
         "bans" | "sessions:disconnect" => ("?clients=user:eve", r#"{"clients":"user:eve"}"#),
+        "sessions:purge" => ("?principal=user:eve", ""),
         "queues:purge" | "queues:delete" => ("?path=/jobs", ""),
         "loglevel" => ("", r#"{"filter":"off"}"#),
         "config:check" => ("", "nonsense = 1"),
