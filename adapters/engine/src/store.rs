@@ -56,6 +56,17 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>>;
 
+    /// Like [`scan`](Self::scan), but a store on disk stops after about `max_bytes`. Only an empty
+    /// result marks the end of the range.
+    fn scan_page(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        _max_bytes: u64,
+    ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
+        self.scan(range, limit)
+    }
+
     /// Counts the entries of `range`. The default implementation reads all of them.
     fn summarize(&self, mut range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
         Box::pin(async move {

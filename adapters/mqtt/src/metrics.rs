@@ -47,6 +47,8 @@ weida_engine::metrics! {
         "Messages of shared subscriptions that wait for a member.";
     WILLS_PENDING: Gauge "mqtt_wills_pending" ["listener"]
         "Wills that wait for their delay to pass.";
+    SESSIONS_EVICTED: Counter "mqtt_sessions_evicted_total" ["listener"]
+        "Sessions of removed or banned logins that were deleted at a limit.";
     RETAINED_MESSAGES: Gauge "mqtt_retained_messages" ["listener"]
         "Retained messages.";
     RETAINED_BYTES: Gauge "mqtt_retained_bytes" ["listener"]

@@ -25,7 +25,9 @@ use crate::broker::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listene
 use crate::broker::sys;
 use crate::config::{Bind, Config};
 use crate::error::RunError;
-use crate::listener::{BoundListener, BoundSocket, ListenerState, reauthorize_retained, restore};
+use crate::listener::{
+    BoundListener, BoundSocket, ListenerState, evict_on_shortage, reauthorize_retained, restore,
+};
 use crate::metrics::{CloseCause, ListenerMetrics};
 use crate::routes::listener::{ClientEvent, Egress};
 
@@ -61,6 +63,9 @@ impl MqttServer {
         config: &Config,
         cx: &ComponentContext,
     ) -> Result<(Self, ServerTask), ComponentError> {
+        // The gateway activates the limits only after the sessions are restored.
+        let accounts = cx.security().accounts();
+        accounts.set_max_memory(config.limits.session_memory);
         let stored = lease_listeners(cx).await?;
         let journal: Arc<dyn Journal> = match &stored {
             Some((stored, _)) => Arc::clone(&stored.writer) as Arc<dyn Journal>,
@@ -210,6 +215,10 @@ impl ServerTask {
         resenders.update(&mut route_tasks, &stop);
         let sys_server = Arc::clone(&server);
         route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
+        let evicting_server = Arc::clone(&server);
+        let evict = evict_on_shortage(move || evicting_server.current_contexts());
+        let evict = stop.clone().run_until_cancelled_owned(evict);
+        route_tasks.spawn(async move { evict.await.unwrap_or_default() });
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;

@@ -29,9 +29,7 @@ const MIN_HELD_BYTES: u64 = 24 * MIB;
 const MIN_RETAINED_BYTES: u64 = 4 * MIB;
 /// The memory of a retained message that `max_retained_bytes` does not count.
 const RETAINED_OVERHEAD_BYTES: u64 = 512;
-const MIN_FILTERS: u64 = 100_000;
-/// The part of `memory_high` for each subscription, so that even long filters leave most of it.
-const MEMORY_PER_FILTER: u64 = 16 * KIB;
+const MIN_SESSION_MEMORY: u64 = 8 * MIB;
 
 /// The keys of `[limits]` that only the gateway uses.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
@@ -97,10 +95,8 @@ fn fit_defaults(limits: &mut Limits, memory_high: u64, section: &Section) {
         let fitting = (memory_high / 3).max(MIN_HELD_BYTES);
         limits.max_held_bytes = Size::new(limits.max_held_bytes.as_u64().min(fitting));
     }
-    if !section.has("max_filters_total") {
-        let fitting = (memory_high / MEMORY_PER_FILTER).max(MIN_FILTERS);
-        limits.max_filters_total = Count::new(limits.max_filters_total.as_u64().min(fitting));
-    }
+    let session_memory = (memory_high / 2).max(MIN_SESSION_MEMORY);
+    limits.session_memory = usize::try_from(session_memory).unwrap_or(usize::MAX);
     let retained_bytes = (memory_high / 8).max(MIN_RETAINED_BYTES);
     if !section.has("max_retained_bytes") {
         let bytes = limits.max_retained_bytes.as_u64().min(retained_bytes);

@@ -511,6 +511,15 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             let message = format!("clients are refused: {}", causes.join("; "));
             current.push(alarm("limit_reached", &listener, message));
         }
+        let refusals = registry.process().security.accounts().refusals();
+        for refusals in refusals.chunk_by(|a, b| a.0 == b.0) {
+            let login = refusals[0].0.as_str();
+            let limits = Vec::from_iter(refusals.iter().map(|(_, resource)| resource.limit()));
+            let limits = limits.join(", and of ");
+            let name = weida_engine::Untrusted(login);
+            let message = format!("the login {name:?} has used its share of {limits}");
+            current.push(alarm("limit_reached", login, message));
+        }
     }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";

@@ -145,6 +145,20 @@ impl Reader {
         self.read(start, None, u64::MAX, bytes)
     }
 
+    /// Like [`scan`](Self::scan), but stops when the rows amount to about `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub fn scan_page(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+        max_bytes: u64,
+    ) -> Result<Vec<Row>, Error> {
+        self.read(start, end, limit as u64, max_bytes)
+    }
+
     fn read(
         &self,
         start: &[u8],

@@ -201,7 +201,7 @@ pub struct Limits {
     /// The most subscriptions of one session.
     #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
-    /// The most subscriptions of all sessions. A low `memory_high` lowers the default.
+    /// The most subscriptions of all sessions. They must also fit into half of `memory_high`.
     #[default(Count::new(1_000_000))]
     pub max_filters_total: Count<1, 10_000_000>,
     /// MQTT: the most topics with a retained message.
@@ -238,6 +238,11 @@ pub struct Limits {
     #[default(Count::new(60))]
     #[serde(skip)]
     pub takeovers_per_minute: Count<1, 1_000_000>,
+    /// The bytes of memory for the sessions, subscriptions and wills of all logins. Not a key: it
+    /// follows `memory_high`.
+    #[default(1 << 30)]
+    #[serde(skip)]
+    pub session_memory: usize,
 }
 
 /// The gateway's key, and the weida peers that it trusts.

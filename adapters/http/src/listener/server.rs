@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use weida_engine::access::account::Resource;
 use weida_engine::access::acl::ParsedAclRule;
-use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS};
+use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS, LimitReached};
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
 use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
 use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedOp};
@@ -191,7 +192,13 @@ impl ListenerState {
         let permit = self
             .sessions
             .acquire(principal, limits)
-            .inspect_err(|limit| self.admission.record_refusal(*limit))
+            .inspect_err(|limit| {
+                self.admission.record_refusal(*limit);
+                if *limit == LimitReached::Principal {
+                    let accounts = self.process.security.accounts();
+                    accounts.record_refusal(principal, Resource::Sessions);
+                }
+            })
             .ok()?;
         self.session_gauge.inc();
         Some(SessionSlot {

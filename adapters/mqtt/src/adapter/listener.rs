@@ -256,7 +256,15 @@ impl Component<MqttListener> for MqttServer {
                 slow.message += "; see `mqtt.queue_bytes` and `mqtt.queue_messages`, or \
                                  `store.max_bytes` if the store is over 70% full";
             }
-            [slow, metrics.id_conflicts.incident(listener)]
+            let login = metrics.last_evicted.lock().clone();
+            let login = weida_engine::Untrusted(login.as_ref().map_or("", |login| login.as_str()));
+            let evicted = Incident {
+                code: "sessions_evicted",
+                subject: Arc::clone(&listener),
+                message: format!("stored sessions of the removed or banned login {login:?} were deleted at a limit").into(),
+                count: metrics.sessions_evicted.get(),
+            };
+            [slow, evicted, metrics.id_conflicts.incident(listener)]
         });
         incidents.collect()
     }

@@ -5,7 +5,9 @@
 //! reserved for another. A single tenant has the whole limit.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+
+use weida_engine::access::account::{Priority, room};
 
 /// A limit that several [`Quota`]s share.
 #[derive(Debug, Default)]
@@ -16,9 +18,15 @@ pub(crate) struct QuotaPool {
     common: AtomicUsize,
     /// The part of `common` that is in use.
     borrowed: AtomicUsize,
+    /// Whether all clients are anonymous, so that no room is left for another login.
+    has_one_login: AtomicBool,
 }
 
 impl QuotaPool {
+    pub(crate) fn set_has_one_login(&self, has_one_login: bool) {
+        self.has_one_login.store(has_one_login, Relaxed);
+    }
+
     /// Divides `max` among this number of quotas. Existing usage is kept, even above the limit.
     pub(crate) fn set_limit(&self, max: usize, quotas: usize) {
         let reserved = match quotas {
@@ -49,10 +57,11 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    /// Creates the only quota of a pool.
+    /// Creates the only quota of a pool, which is not divided among logins.
     pub(crate) fn with_limit(max: usize) -> Arc<Self> {
         let pool = Arc::<QuotaPool>::default();
         pool.set_limit(max, 1);
+        pool.set_has_one_login(true);
         pool.quota()
     }
 
@@ -66,6 +75,13 @@ impl Quota {
         let own = self.borrowed.load(Relaxed);
         let others = pool.borrowed.load(Relaxed).saturating_sub(own);
         pool.reserved.load(Relaxed) + pool.common.load(Relaxed).saturating_sub(others)
+    }
+
+    /// Returns how much a login may add to its `own` part of the `used` part of `limit`, or `None` if
+    /// there can be no other login.
+    pub(crate) fn login_room(&self, own: usize, used: usize, limit: usize) -> Option<usize> {
+        let is_divided = !self.pool.has_one_login.load(Relaxed);
+        is_divided.then(|| room(own, used, limit, Priority::Normal))
     }
 
     /// Adds `amount`, even above the limit.

@@ -8,6 +8,7 @@ mod blocked;
 mod budget;
 mod connection_handle;
 mod copy;
+mod cost;
 mod deadlines;
 mod eviction;
 mod inbound_qos2;
@@ -38,12 +39,14 @@ use weida_engine::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
-    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation, max_index_bytes,
+    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation, SMALL_BYTES,
+    SharedBudget, max_index_bytes,
 };
 pub(crate) use connection_handle::{
     ConnectionHandle, ConnectionInfo, DisconnectRequest, WillPublisher,
 };
 pub(crate) use copy::{CopyKey, InFlightCopy, MessageCopy, SharedQueue};
+pub(crate) use cost::Cost;
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, Journal, NoopJournal, Persister, RetainedChange,
@@ -60,6 +63,7 @@ pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSet
 pub(crate) use wake_list::WakeList;
 pub(crate) use will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 
+use self::cost::Charges;
 use self::deadlines::Deadlines;
 pub(crate) use self::journal_token::JournalToken;
 use self::queue::PushResult;
@@ -99,8 +103,9 @@ pub(crate) struct Session {
     replays: Mutex<Option<Box<RetainedReplays>>>,
     /// Allocated on first use, because most clients never publish at QoS 2.
     inbound_qos2: Mutex<Option<Box<InboundQos2>>>,
-    /// The budget that `inbound_qos2` is charged to.
+    /// The budget of the login.
     budget: Arc<MemoryBudget>,
+    charges: Mutex<Charges>,
     /// The most recent connection, which may have closed.
     last_connection: Mutex<LastConnection>,
     /// Wakes the connection's driver.
@@ -136,7 +141,7 @@ impl Session {
         // from before a restart.
         static NEXT_NUMBER: std::sync::LazyLock<AtomicU64> =
             std::sync::LazyLock::new(|| AtomicU64::new(rand::random_range(1..1 << 32)));
-        Self {
+        let session = Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             table_key,
             router,
@@ -147,6 +152,7 @@ impl Session {
             replays: Mutex::default(),
             inbound_qos2: Mutex::default(),
             budget,
+            charges: Mutex::default(),
             persister,
             last_connection: Mutex::default(),
             waker: AtomicWaker::new(),
@@ -154,7 +160,9 @@ impl Session {
             persistent: AtomicBool::new(false),
             has_stored_will: AtomicBool::new(false),
             has_lost_subscriptions: AtomicBool::new(false),
-        }
+        };
+        session.recharge(Cost::default(), Cost::SESSION);
+        session
     }
 
     /// Creates a session that is not in a session table.
@@ -178,6 +186,10 @@ impl Session {
 
     pub(crate) fn number(&self) -> u64 {
         self.number
+    }
+
+    pub(crate) const fn budget(&self) -> &Arc<MemoryBudget> {
+        &self.budget
     }
 
     pub(crate) fn key(&self) -> &SessionKey {
@@ -385,6 +397,7 @@ impl Session {
         for filter in &filters {
             self.persister.delete_subscription(filter);
         }
+        self.refund_all();
         // Replays hold a reference to the session.
         drop(self.take_replays());
         if let Some(inbound_qos2) = &mut *self.inbound_qos2.lock() {

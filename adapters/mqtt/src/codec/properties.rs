@@ -166,6 +166,16 @@ pub struct MessageProperties {
 }
 
 impl MessageProperties {
+    /// Copies the values, so that they do not keep the packet's buffer alive.
+    pub(crate) fn detach(&mut self) {
+        self.content_type = self.content_type.as_ref().map(|text| text.detached());
+        self.response_topic = self.response_topic.as_ref().map(|topic| topic.detached());
+        self.correlation_data = self.correlation_data.as_deref().map(Bytes::copy_from_slice);
+        if !self.user_properties.is_empty() {
+            self.user_properties = self.user_properties.detached();
+        }
+    }
+
     /// Returns whether no property is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {

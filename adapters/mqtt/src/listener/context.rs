@@ -187,6 +187,12 @@ impl ServerContext {
         self.durable && self.mqtt().durable_sessions != DurableSessions::Process
     }
 
+    /// Returns whether a login may have to leave room for another at the listeners of this group.
+    pub(super) fn has_several_logins(&self) -> bool {
+        let mut methods = self.group_auth.iter();
+        methods.any(|method| *method != AuthMethod::Anonymous)
+    }
+
     fn principal_limits(&self) -> PrincipalLimits {
         let configured = self.limits.max_sessions_per_principal;
         let default = default_share(self.limits.max_sessions.get());
@@ -196,11 +202,11 @@ impl ServerContext {
         }
     }
 
-    /// Returns the settings for a new session of `principal`.
-    pub(crate) fn session_settings(&self, principal: &Principal) -> SessionSettings {
+    /// Returns the settings for a new session of a client.
+    pub(crate) fn session_settings(&self, identity: &Identity) -> SessionSettings {
         SessionSettings {
-            queue: self.queue_for(principal),
-            budget: Arc::clone(self.tenant.budget(principal.is_anonymous())),
+            queue: self.queue_for(identity.principal()),
+            budget: self.tenant.budget(&auth::session_owner(identity)),
             slots: Arc::clone(&self.tenant.slots),
             principal_limits: self.principal_limits(),
             store_quota: self.tenant.stored.clone(),

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
+use weida_engine::access::account::Resource;
 use weida_engine::access::auth::Identity;
 use weida_engine::store::StoreClock;
 
@@ -17,7 +19,7 @@ use crate::broker::router::StoredQueues;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
     BacklogEntry, ConnectionHandle, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
-    SharedQueue, Subscription, return_to_groups,
+    SharedQueue, Subscription, message, return_to_groups,
 };
 use crate::broker::store::rows::{FilterRow, PublisherRow, WillRow};
 use crate::broker::store::{LoadedState, StoredRetained, StoredSession, group_hash, identity};
@@ -174,7 +176,7 @@ impl ServerContext {
         let key = self.session_key(&login);
         let mut session = self.sessions.new_session(
             &self.table_key(&key),
-            &self.session_settings(login.identity.principal()),
+            &self.session_settings(&login.identity),
             Some(QueueId::Session(stored.key)),
         );
         // After a crash, the row has the flag even if the client has subscribed again.
@@ -220,7 +222,9 @@ impl ServerContext {
                 Some(left_at) => clock.instant(left_at.saturating_add(millis(delay))),
                 None => Instant::now() + delay,
             };
-            let will = PendingWill::new(Arc::clone(&owner), will_from_row(will)?);
+            let will = will_from_row(will)?;
+            owner.session().charge_will_bytes(message::cost(&will));
+            let will = PendingWill::new(Arc::clone(&owner), will);
             let earliest = Instant::now() + WILL_GRACE_PERIOD;
             Some((due.max(earliest), will))
         });
@@ -270,6 +274,24 @@ impl ServerContext {
 
     fn restore_filters(&self, owner: &ConnectionHandle, filters: Vec<FilterRow>) -> usize {
         let session: &Arc<Session> = owner.session();
+        // The gateway must also start if it has far less memory than when these were stored.
+        if !filters.is_empty() && session.account().exceeds_all_memory() {
+            for row in &filters {
+                session
+                    .persister()
+                    .delete_subscription(row.filter.as_bytes());
+            }
+            session
+                .has_lost_subscriptions
+                .store(true, Ordering::Relaxed);
+            session.account().record_refusal(Resource::Memory);
+            warn!(
+                principal = %session.key().principal,
+                subscriptions = filters.len(),
+                "stored subscriptions do not fit into memory; their client must subscribe again"
+            );
+            return 0;
+        }
         let mut revoked = 0;
         for row in filters {
             let (Ok(filter), Some(options)) = (TopicFilter::parse(&row.filter), row.options())
@@ -295,6 +317,7 @@ impl ServerContext {
                 .is_ok()
             {
                 session.subscriptions().insert(&filter);
+                session.charge_filter(filter.as_bytes());
             }
         }
         revoked

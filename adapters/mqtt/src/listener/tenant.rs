@@ -4,18 +4,21 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use weida_engine::Principal;
+use weida_engine::access::account::Accounts;
 
 use crate::broker::quota::{Quota, QuotaPermit};
 use crate::broker::router::RetainedQuota;
-use crate::broker::session::{MemoryBudget, SessionSlots};
+use crate::broker::session::{MemoryBudget, SessionSlots, SharedBudget};
 use crate::routes::listener::SessionIngress;
 
 /// The quotas that the listeners of one tenant share. They outlast reloads.
 #[derive(Debug)]
 pub(crate) struct TenantShare {
     pub(crate) slots: Arc<SessionSlots>,
-    pub(crate) authenticated_budget: Arc<MemoryBudget>,
-    pub(crate) anonymous_budget: Arc<MemoryBudget>,
+    pub(crate) budget: Arc<SharedBudget>,
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) accounts: Arc<Accounts>,
     /// The size of the queues in the store, if the tenant has `store_bytes`.
     pub(crate) stored: Option<Arc<Quota>>,
     pub(crate) retained: Arc<RetainedQuota>,
@@ -23,13 +26,10 @@ pub(crate) struct TenantShare {
 }
 
 impl TenantShare {
-    /// Returns the memory budget of the tenant's anonymous or authenticated clients.
-    pub(crate) const fn budget(&self, is_anonymous: bool) -> &Arc<MemoryBudget> {
-        if is_anonymous {
-            &self.anonymous_budget
-        } else {
-            &self.authenticated_budget
-        }
+    /// Returns the memory budget of the sessions that `login` owns.
+    pub(crate) fn budget(&self, login: &Principal) -> Arc<MemoryBudget> {
+        self.budget
+            .for_login(self.accounts.get(self.name.clone(), login))
     }
 }
 

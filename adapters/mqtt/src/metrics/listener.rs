@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use weida_engine::Principal;
 use weida_engine::adapter::{IdConflicts, SlowSubscriber};
 use weida_engine::metrics::{self as general, Histogram, MetricsScope};
 
@@ -39,6 +40,10 @@ pub struct ListenerMetrics {
     sessions_connected: Gauge,
     /// Sessions without a connection.
     pub sessions_offline: Gauge,
+    /// Sessions of removed or banned logins that were deleted at a limit.
+    pub sessions_evicted: Counter,
+    /// The login of the last of them.
+    pub(crate) last_evicted: Mutex<Option<Principal>>,
     /// Accepted connections.
     pub accepted: Counter,
     /// Successful logins with MQTT 3.1.1 and MQTT 5.
@@ -97,6 +102,8 @@ impl ListenerMetrics {
             sessions: gauge(&general::LISTENER_SESSIONS),
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
             sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
+            sessions_evicted: counter(&super::SESSIONS_EVICTED, &[]),
+            last_evicted: Mutex::default(),
             accepted: counter(&general::LISTENER_ACCEPTED, &[]),
             connected: ["3.1.1", "5"].map(|version| {
                 counter(

@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::ComponentError;
 use weida_engine::metrics::label;
-use weida_engine::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
+use weida_engine::{ComponentContext, ConnectionState, GatewayId, Principal, RouteTableError};
 use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
@@ -23,8 +23,7 @@ use crate::broker::session::{Journal, SessionTable};
 use crate::broker::store::OwnerlessQueues;
 use crate::broker::sys::SysTopics;
 use crate::config::{
-    AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
-    ShareStrategy,
+    Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign, ShareStrategy,
 };
 use crate::listener::{
     BoundListener, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
@@ -187,7 +186,7 @@ impl ServerState {
                 }
             };
             let queue = QueueLimits::new(&listener.options.mqtt, &config.fixed);
-            let tenant = self.tenants.share(config, listener, &cx.pressure());
+            let tenant = self.tenants.share(config, listener, cx);
             let group = self.group(listener, &tenant, queue, &metrics);
             if let Some(key) =
                 previous.and_then(|previous| unreloadable_change(previous, listener, &group))
@@ -280,7 +279,7 @@ impl ServerState {
                     None => (**group).into(),
                 };
                 let journal = self.sessions.journal();
-                let budget = share.budget(listener.common.auth == [AuthMethod::Anonymous]);
+                let budget = share.budget(&Principal::anonymous());
                 let retained = RetainedMessages::new(
                     Arc::clone(&share.retained),
                     Arc::clone(metrics),
@@ -292,7 +291,7 @@ impl ServerState {
                     reassign: listener.options.mqtt.reassign,
                     queue,
                     metrics: Arc::clone(metrics),
-                    budget: Arc::clone(budget),
+                    budget,
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
                 };

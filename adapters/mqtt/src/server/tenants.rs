@@ -7,11 +7,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_engine::Pressure;
+use weida_engine::ComponentContext;
 
 use crate::broker::quota::{Quota, QuotaPool};
 use crate::broker::router::RetainedQuota;
-use crate::broker::session::{MemoryBudget, SessionSlots};
+use crate::broker::session::{SessionSlots, SharedBudget};
 use crate::config::{AuthMethod, Config, Listener};
 use crate::listener::{PublishFinisher, TenantShare};
 
@@ -47,21 +47,17 @@ impl Tenants {
         let max_sessions = limits.max_sessions.get();
         let competing = if sessions > max_sessions { tenants } else { 1 };
         self.sessions.set_limit(max_sessions, competing);
-        // A tenant's anonymous and authenticated clients have separate budgets.
-        let budgets = listeners.iter().flat_map(|listener| {
-            let methods = listener.common.auth.iter();
-            methods.map(|method| (listener.tenant(), *method == AuthMethod::Anonymous))
-        });
-        let budgets = HashSet::<_>::from_iter(budgets).len();
-        self.held_bytes
-            .set_limit(limits.max_held_bytes.get(), budgets);
+        let mut methods = listeners.iter().flat_map(|listener| &listener.common.auth);
+        let has_one_login = methods.all(|method| *method == AuthMethod::Anonymous);
         for (pool, max) in [
+            (&self.held_bytes, limits.max_held_bytes.get()),
             (&self.retained, limits.max_retained.get()),
             (&self.retained_bytes, limits.max_retained_bytes.get()),
             (&self.finishing, MAX_FINISHING),
             (&self.finishing_bytes, config.fixed.max_finishing_bytes),
         ] {
             pool.set_limit(max, tenants);
+            pool.set_has_one_login(has_one_login);
         }
         for quota in &*self.quotas.lock() {
             quota.update_borrowed();
@@ -73,14 +69,15 @@ impl Tenants {
         &self,
         config: &Config,
         listener: &Listener,
-        pressure: &Pressure,
+        cx: &ComponentContext,
     ) -> Arc<TenantShare> {
         let quota = |pool: &Arc<QuotaPool>| {
             let quota = pool.quota();
             self.quotas.lock().push(Arc::clone(&quota));
             quota
         };
-        let budget = || MemoryBudget::with_quota(quota(&self.held_bytes), pressure.clone());
+        let name: Option<Arc<str>> = listener.tenant().map(Arc::from);
+        let accounts = cx.security().accounts();
         let mut limits = config.tenant_store_bytes.iter();
         let store_bytes = limits.find(|(name, _)| Some(&**name) == listener.tenant());
         let store_bytes = store_bytes.map(|(_, bytes)| *bytes);
@@ -89,13 +86,16 @@ impl Tenants {
         Arc::clone(share.or_insert_with(|| {
             Arc::new(TenantShare {
                 slots: SessionSlots::new(quota(&self.sessions)),
-                authenticated_budget: budget(),
-                anonymous_budget: budget(),
+                budget: SharedBudget::new(quota(&self.held_bytes), cx.pressure()),
+                name: name.clone(),
+                accounts: Arc::clone(accounts),
                 stored: store_bytes.map(Quota::with_limit),
                 retained: Arc::new(RetainedQuota {
                     messages: quota(&self.retained),
                     bytes: quota(&self.retained_bytes),
                     max_stored: store_bytes.unwrap_or(usize::MAX),
+                    tenant: name,
+                    accounts: Arc::clone(accounts),
                 }),
                 finisher: PublishFinisher {
                     tasks: self.finishing_tasks.clone(),

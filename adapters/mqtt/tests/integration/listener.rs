@@ -4,6 +4,7 @@
 mod common;
 
 mod access;
+mod accounts;
 mod blocked;
 mod bridges;
 mod bursts;

@@ -383,11 +383,17 @@ const TABLE: &[AlarmKind] = &[
     ),
     warning(
         "limit_reached",
-        "A listener has refused a connection, subscription or retained message at a \
-         [limit](../reference/configuration/limits.md).",
+        "A listener has refused a connection, subscription or message at a \
+         [limit](../reference/configuration/limits.md), or at one login's share of it.",
         "Raise the limit that the message names, or stop the clients that use it up.",
     )
     .lasting(60),
+    warning(
+        "sessions_evicted",
+        "Stored sessions of a removed or banned login were deleted, because a limit was reached.",
+        "Delete the rest with `weida-gateway sessions purge`. If the ban was a mistake, remove it.",
+    )
+    .lasting(10 * 60),
     warning(
         "memory_high",
         "Memory use is above `limits.memory_high`.",

@@ -180,8 +180,17 @@ impl Store for DiskStore {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
+        self.scan_page(range, limit, u64::MAX)
+    }
+
+    fn scan_page(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        max_bytes: u64,
+    ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
         Box::pin(self.read(move |reader| {
-            let rows = reader.scan(&range.start, range.end.as_deref(), limit)?;
+            let rows = reader.scan_page(&range.start, range.end.as_deref(), limit, max_bytes)?;
             let rows = rows.into_iter();
             Ok(rows
                 .map(|row| (row.key, row.value.unwrap_or_default()))

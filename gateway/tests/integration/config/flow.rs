@@ -161,11 +161,11 @@ fn memory_thresholds_are_ordered_sizes_or_percentages() {
 }
 
 #[test]
-fn default_number_of_subscriptions_grows_with_the_memory() {
-    for (memory, expected) in [("96MiB", 100_000), ("4GiB", 262_144), ("64GiB", 1_000_000)] {
+fn memory_for_sessions_grows_with_the_memory_limit() {
+    for (memory, expected) in [("1MiB", 8 << 20), ("96MiB", 48 << 20), ("4GiB", 2 << 30)] {
         let text = format!("{BASE}[limits]\nmemory_high = '{memory}'\nmemory_max = '64GiB'\n");
         let (config, _) = load_with(&text, &[]).unwrap();
-        assert_eq!(config.settings.limits.max_filters_total.get(), expected);
+        assert_eq!(config.settings.limits.session_memory, expected);
     }
 }
 

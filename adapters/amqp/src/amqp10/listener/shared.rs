@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weida_engine::access::account::Resource;
 use weida_engine::access::acl::AclRule;
 use weida_engine::access::auth::{Admission, Identity, LimitReached};
 use weida_engine::config::{AuthMethod, Count};
@@ -56,6 +57,11 @@ impl ListenerShared {
             Ok(permit) => return Some(permit),
             Err(LimitReached::Principal) if own_limit.is_some() => {
                 LimitReached::Key("amqp.max_connections_per_principal")
+            }
+            Err(LimitReached::Principal) => {
+                let accounts = self.cx.security().accounts();
+                accounts.record_refusal(principal, Resource::Sessions);
+                LimitReached::Principal
             }
             Err(limit) => limit,
         };

@@ -19,6 +19,7 @@ use super::limit::LimitReached;
 use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Guess, Identity, Login, LoginError};
+use crate::access::account::Accounts;
 use crate::config::{AuthMethod, Limits};
 
 /// How often expired identities are looked for. A timer per identity would miss clock changes.
@@ -37,6 +38,7 @@ pub struct Security {
     admissions: Mutex<Vec<(Arc<str>, Weak<Admission>)>>,
     /// The number of connections that those have admitted.
     admitted: Arc<AtomicUsize>,
+    accounts: Arc<Accounts>,
     changed: Notify,
 }
 
@@ -96,9 +98,16 @@ impl Security {
         *self.authenticator.write() = authenticator;
     }
 
-    /// Applies `login_failures_per_user` and `login_ban` to future failures.
+    /// Applies `login_failures_per_user` and `login_ban` to future failures, and sets the memory for
+    /// sessions.
     pub fn set_limits(&self, limits: &Limits) {
         self.limits.write().clone_from(limits);
+        self.accounts.set_max_memory(limits.session_memory);
+    }
+
+    /// Returns what each login holds.
+    pub const fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
     }
 
     /// Creates the connection limits of a listener, and includes them in

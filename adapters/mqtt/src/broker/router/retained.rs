@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use weida_engine::access::account::{Account, Accounts, Priority, Resource};
 
-use crate::broker::auth::ClientLogin;
+use crate::broker::auth::{ClientLogin, session_owner};
 use crate::broker::quota::Quota;
 use crate::broker::session::message::Message;
 use crate::broker::session::replay::{Cursor, WalkStatus};
@@ -57,6 +58,8 @@ struct RetainedEntry {
     message: Arc<Message>,
     /// `None` unless a client published the message.
     publisher: Option<ClientLogin>,
+    /// The account of the publisher.
+    account: Option<Arc<Account>>,
 }
 
 impl RetainedEntry {
@@ -71,6 +74,16 @@ impl RetainedEntry {
         let claims = publishers.flat_map(|publisher| publisher.identity.claims());
         let claims = claims.map(|(name, value)| name.len() + value.len());
         self.message.cost() + claims.sum::<usize>()
+    }
+
+    /// Changes the number of times that the publisher is charged for the message.
+    fn recharge(&self, old: usize, new: usize) {
+        if let Some(account) = &self.account {
+            let cost = self.cost();
+            account.resize(Resource::Retained, old, new);
+            account.resize(Resource::RetainedBytes, old * cost, new * cost);
+            account.resize(Resource::Store, old * cost, new * cost);
+        }
     }
 }
 
@@ -105,10 +118,14 @@ impl RetainedMessages {
         mut is_revoked: impl FnMut(&ClientLogin, &TopicName) -> bool,
     ) -> usize {
         let mut entries = Vec::from_iter(self.index.lock().messages.values().cloned());
-        entries.retain(|RetainedEntry { message, publisher }| {
-            let publisher = publisher.as_ref();
-            publisher.is_some_and(|publisher| is_revoked(publisher, message.topic()))
-        });
+        entries.retain(
+            |RetainedEntry {
+                 message, publisher, ..
+             }| {
+                let publisher = publisher.as_ref();
+                publisher.is_some_and(|publisher| is_revoked(publisher, message.topic()))
+            },
+        );
         let mut index = self.index.lock();
         let messages = entries.iter().map(|entry| &entry.message);
         let unchanged = messages.filter(|message| {
@@ -124,6 +141,7 @@ impl RetainedMessages {
         let mut index = self.index.lock();
         let entry = RetainedEntry {
             message: Arc::clone(message),
+            account: publisher.as_ref().map(|login| self.quota.account(login)),
             publisher,
         };
         let restored = self.replace(&mut index, message.topic(), Some(entry));
@@ -182,19 +200,58 @@ impl RetainedMessages {
             Some(RetainedEntry {
                 message: Arc::clone(message),
                 publisher: publisher.cloned(),
+                account: publisher.map(|login| self.quota.account(login)),
             })
         };
         let replaces = loop {
-            match self.replace(&mut index, message.topic(), entry.clone()) {
-                Ok(replaces) => break replaces,
-                Err(exceeded) => {
-                    let withheld = index.withheld.first().cloned().ok_or(exceeded)?;
-                    self.remove(&mut index, &withheld);
-                }
+            let full = entry
+                .as_ref()
+                .and_then(|entry| self.exceeded_share(&index, entry));
+            if full.is_none()
+                && let Ok(replaces) = self.replace(&mut index, message.topic(), entry.clone())
+            {
+                break replaces;
             }
+            let Some(withheld) = index.withheld.first().cloned() else {
+                if let Some((account, resource)) = full {
+                    account.record_refusal(resource);
+                    account.report_shortage(resource);
+                }
+                return Err(RetainedQuotaExceeded);
+            };
+            self.remove(&mut index, &withheld);
         };
         let replaces = replaces || index.has_unloaded;
         Ok(self.persist(message.topic(), entry.as_ref(), replaces, is_acknowledged))
+    }
+
+    /// Returns the account of the publisher and the resource, if `entry` would exceed its share.
+    fn exceeded_share<'a>(
+        &self,
+        index: &Index,
+        entry: &'a RetainedEntry,
+    ) -> Option<(&'a Account, Resource)> {
+        let account = entry.account.as_deref()?;
+        let old = index.messages.get(entry.message.topic());
+        let growth = entry
+            .cost()
+            .saturating_sub(old.map_or(0, RetainedEntry::cost));
+        let exceeds = |quota: &Quota, resource, amount| {
+            let room = quota.login_room(account.held(resource), quota.used(), quota.limit());
+            room.is_some_and(|room| amount > room)
+        };
+        let resource = if old.is_none() && exceeds(&self.quota.messages, Resource::Retained, 1) {
+            Resource::Retained
+        } else if exceeds(&self.quota.bytes, Resource::RetainedBytes, growth) {
+            Resource::RetainedBytes
+        } else if growth > 0
+            && growth > account.store_room(|| self.journal.space(), Priority::Normal)
+        {
+            Resource::Store
+        } else {
+            return None;
+        };
+        Some((account, resource))
     }
 
     /// Records that a client deleted a message, and that a route forwards the deletion.
@@ -328,10 +385,12 @@ impl RetainedMessages {
         self.quota.resize(old_cost, new_cost)?;
         index.withheld.remove(topic);
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
+        entry.iter().for_each(|entry| entry.recharge(0, 1));
         let old = match entry {
             Some(entry) => index.messages.insert(topic.clone(), entry),
             None => index.messages.remove(topic),
         };
+        old.iter().for_each(|entry| entry.recharge(1, 0));
         let old = old.map(|entry| entry.message);
         if let Some(at) = old.as_ref().and_then(|message| message.latest_expiry()) {
             index.expiries.remove(&(at, topic.clone()));
@@ -353,6 +412,14 @@ impl RetainedMessages {
     }
 }
 
+impl Drop for RetainedMessages {
+    fn drop(&mut self) {
+        // The accounts outlive the server.
+        let entries = self.index.get_mut().messages.values();
+        entries.for_each(|entry| entry.recharge(1, 0));
+    }
+}
+
 /// One tenant's limits on retained messages, shared by its listener groups.
 #[derive(Debug)]
 pub(crate) struct RetainedQuota {
@@ -360,6 +427,8 @@ pub(crate) struct RetainedQuota {
     pub(crate) bytes: Arc<Quota>,
     /// The tenant's `store_bytes`.
     pub(crate) max_stored: usize,
+    pub(crate) tenant: Option<Arc<str>>,
+    pub(crate) accounts: Arc<Accounts>,
 }
 
 impl RetainedQuota {
@@ -369,7 +438,14 @@ impl RetainedQuota {
             messages: Quota::with_limit(max_messages),
             bytes: Quota::with_limit(max_bytes),
             max_stored: usize::MAX,
+            tenant: None,
+            accounts: Arc::default(),
         })
+    }
+
+    fn account(&self, publisher: &ClientLogin) -> Arc<Account> {
+        let login = session_owner(&publisher.identity);
+        self.accounts.get(self.tenant.clone(), &login)
     }
 
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not

@@ -134,7 +134,12 @@ impl SharedSubscriptions {
         }
         self.members.fetch_add(1, Ordering::Relaxed);
         let group = existing.cloned().unwrap_or_else(|| {
-            let group = Arc::new(ShareGroup::new(filter, &self.settings));
+            // The queue counts against the login of the first member.
+            let settings = ShareSettings {
+                budget: Arc::clone(session.budget()),
+                ..self.settings.clone()
+            };
+            let group = Arc::new(ShareGroup::new(filter, &settings));
             groups.insert(filter.as_bytes().into(), Arc::clone(&group));
             group
         });

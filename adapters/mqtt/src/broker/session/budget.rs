@@ -1,8 +1,11 @@
 //! A memory budget for many sessions.
 //!
 //! The per-session limits multiplied by the session limit exceed any machine's memory. Therefore
-//! everything a session buffers beyond [`FREE_BYTES`] (queued messages, messages waiting for a full
-//! route, a partly read packet) is charged to one budget.
+//! everything a session buffers beyond its allowance (queued messages, messages waiting for a full
+//! route, a partly read packet) is charged to one budget, and to the [`Account`] of its login.
+//!
+//! The allowance is [`SMALL_BYTES`]. While the login has memory to spare, a busy session borrows
+//! [`FREE_BYTES`] from it instead, which keeps small messages away from the shared counters.
 //!
 //! All copies of a message share its payload, so a large payload is charged once and released with
 //! its last copy. Each copy adds a small fixed cost.
@@ -20,22 +23,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use weida_engine::access::account::{Account, Resource};
 use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 
 use crate::broker::quota::Quota;
 
-/// Bytes per [`Reservation`] that are not charged. A session has one for its queue and one for its
-/// buffers.
+/// The allowance that a [`Reservation`] can borrow from its login's memory. A session has one for
+/// its queue and one for its buffers.
 pub(crate) const FREE_BYTES: usize = 16 << 10;
 
 /// Messages up to this size are charged in full to each copy, because sharing would save little.
-pub(super) const SMALL_BYTES: usize = 1 << 10;
+/// It is also the allowance of every [`Reservation`].
+pub(crate) const SMALL_BYTES: usize = 1 << 10;
 
 /// A new message counts against its queue's fair share with at most this size, so that a large one
 /// is not dropped because a few others are ahead of it.
 pub(super) const LARGE_BYTES: usize = 1 << 20;
 
-/// Per-copy overhead of a larger message.
+/// Per-copy overhead of a larger message, and the least charge for a small one.
 pub(super) const COPY_BYTES: usize = 256;
 
 /// Returns the memory that the indexes of long stored queues may use beside a budget of `limit`.
@@ -44,9 +49,16 @@ pub(crate) const fn max_index_bytes(limit: usize) -> usize {
     limit / 2
 }
 
-/// The memory budget that the anonymous or the authenticated sessions of one tenant share.
+/// The memory budget of one tenant, as one of its logins uses it.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
+    pub(super) shared: Arc<SharedBudget>,
+    account: Arc<Account>,
+}
+
+/// The memory budget that the sessions of one tenant share.
+#[derive(Debug)]
+pub(crate) struct SharedBudget {
     pub(super) quota: Arc<Quota>,
     /// The part of the usage that large packets occupy while they are being received.
     unfinished: AtomicUsize,
@@ -60,14 +72,9 @@ pub(crate) struct MemoryBudget {
     pressure: Pressure,
 }
 
-impl MemoryBudget {
-    #[cfg(test)]
-    pub(crate) fn new(max: usize) -> Arc<Self> {
-        Self::with_quota(Quota::with_limit(max), Pressure::default())
-    }
-
+impl SharedBudget {
     /// Creates a budget that shrinks under memory pressure.
-    pub(crate) fn with_quota(quota: Arc<Quota>, pressure: Pressure) -> Arc<Self> {
+    pub(crate) fn new(quota: Arc<Quota>, pressure: Pressure) -> Arc<Self> {
         Arc::new(Self {
             quota,
             unfinished: AtomicUsize::new(0),
@@ -78,25 +85,10 @@ impl MemoryBudget {
         })
     }
 
-    /// Returns the process's memory pressure.
-    pub(crate) const fn pressure(&self) -> &Pressure {
-        &self.pressure
-    }
-
-    /// Returns an empty reservation.
-    pub(crate) fn reservation(self: &Arc<Self>) -> Reservation {
-        Reservation {
-            budget: Arc::clone(self),
-            bytes: 0,
-            unfinished: 0,
-            admitted: 0,
-            is_waiting: false,
-        }
-    }
-
-    /// Returns whether the budget is exceeded or memory pressure has stopped reading.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.pressure.stops_reading() || self.is_exceeded()
+    /// Returns the budget for the sessions of one login.
+    pub(crate) fn for_login(self: &Arc<Self>, account: Arc<Account>) -> Arc<MemoryBudget> {
+        let shared = Arc::clone(self);
+        Arc::new(MemoryBudget { shared, account })
     }
 
     /// Returns whether usage is above the limit.
@@ -115,22 +107,95 @@ impl MemoryBudget {
         let max_others = (limit / 2).saturating_sub(total).max(limit / 16);
         others <= max_others && held + others + total <= limit
     }
+}
+
+impl MemoryBudget {
+    #[cfg(test)]
+    pub(crate) fn new(max: usize) -> Arc<Self> {
+        let accounts = Arc::<weida_engine::access::account::Accounts>::default();
+        let account = accounts.get(None, &weida_engine::Principal::anonymous());
+        SharedBudget::new(Quota::with_limit(max), Pressure::default()).for_login(account)
+    }
+
+    pub(crate) fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Returns the process's memory pressure.
+    pub(crate) fn pressure(&self) -> &Pressure {
+        &self.shared.pressure
+    }
+
+    /// Returns an empty reservation.
+    pub(crate) fn reservation(self: &Arc<Self>) -> Reservation {
+        Reservation {
+            budget: Arc::clone(self),
+            bytes: 0,
+            unfinished: 0,
+            admitted: 0,
+            is_waiting: false,
+            has_borrowed: false,
+        }
+    }
+
+    /// Returns whether the budget is exceeded or memory pressure has stopped reading.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.pressure().stops_reading() || self.shared.is_exceeded()
+    }
+
+    /// Changes a charge from `old` to `new` bytes, even above the limit.
+    pub(super) fn resize(&self, old: usize, new: usize) {
+        if new > old {
+            self.shared.quota.add(new - old);
+        } else if new < old {
+            self.shared.quota.sub(old - new);
+        }
+        self.account.resize(Resource::Buffers, old, new);
+    }
+
+    /// Returns the bytes of the login without its unfinished packets, and how many it may add to
+    /// them within `limit`.
+    pub(super) fn login_room(&self, limit: usize) -> (usize, Option<usize>) {
+        let quota = &self.shared.quota;
+        let uploads = self.account.held(Resource::Uploads);
+        let own = self.account.held(Resource::Buffers).saturating_sub(uploads);
+        let unfinished = self.shared.unfinished.load(Ordering::Relaxed);
+        let used = quota.used().saturating_sub(unfinished);
+        (own, quota.login_room(own, used, limit))
+    }
 
     /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
     pub(super) fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
-        let max = self.quota.limit();
-        let limit = match self.pressure.level() {
+        let shared = &self.shared;
+        let max = shared.quota.limit();
+        let limit = match shared.pressure.level() {
             PressureLevel::None => max - max / 4,
             PressureLevel::High => max / 2,
             PressureLevel::Full => 0,
         };
+        // A login that holds next to nothing may take the largest message that fits the budget.
+        if let (own @ FREE_BYTES.., Some(room)) = self.login_room(limit) {
+            if room < own / 4 {
+                self.account.report_shortage(Resource::Buffers);
+            }
+            // A sixth of the login's room is an eighth of the free space while it holds little.
+            if !self.account.admit(Resource::Buffers, extra, room)
+                || (!is_only_message && referenced > room / 6)
+            {
+                return false;
+            }
+        }
         // Unfinished packets must not make queues drop messages. If they exceed the rest of the
         // budget, their connections are paused and then closed.
-        let unfinished = self.unfinished.load(Ordering::Relaxed);
-        self.quota.add_if(extra, |used| {
+        let unfinished = shared.unfinished.load(Ordering::Relaxed);
+        let is_added = shared.quota.add_if(extra, |used| {
             let free = limit.saturating_sub(used.saturating_sub(unfinished));
             extra <= free && (is_only_message || referenced <= free / 8)
-        })
+        });
+        if is_added {
+            self.account.resize(Resource::Buffers, 0, extra);
+        }
+        is_added
     }
 }
 
@@ -144,17 +209,20 @@ pub(crate) struct Reservation {
     /// This owner's part of the budget's `admitted`.
     admitted: usize,
     is_waiting: bool,
+    /// Whether the allowance is [`FREE_BYTES`].
+    has_borrowed: bool,
 }
 
 impl Reservation {
     /// Records how many of the bytes in use belong to a large packet that is being received.
     pub(crate) fn set_unfinished(&mut self, bytes: usize) {
-        let bytes = charge(bytes);
+        let bytes = self.charge(bytes);
         if bytes != self.unfinished {
-            let total = &self.budget.unfinished;
+            let total = &self.budget.shared.unfinished;
             let old = self.unfinished;
             total.fetch_add(bytes, Ordering::Relaxed);
             total.fetch_sub(old, Ordering::Relaxed);
+            self.budget.account.resize(Resource::Uploads, old, bytes);
             self.unfinished = bytes;
         }
     }
@@ -162,7 +230,7 @@ impl Reservation {
     /// Decides whether the rest of a packet of `total` bytes, of which `received` are buffered, has
     /// to [wait](Self::is_waiting). Call it after every read, and with zeros if there is no packet.
     pub(crate) fn admit_packet(&mut self, received: usize, total: usize) {
-        let budget = &self.budget;
+        let budget = &self.budget.shared;
         // A packet above the limit would wait forever.
         let takes_turns = total > LARGE_BYTES && total <= budget.quota.limit();
         let wanted = if takes_turns { received } else { 0 };
@@ -201,40 +269,100 @@ impl Reservation {
 
     /// Returns whether this owner's unfinished packet occupies memory that other clients need.
     pub(crate) fn crowds_out_others(&self) -> bool {
-        let budget = &self.budget;
+        let budget = &self.budget.shared;
         let total = budget.unfinished.load(Ordering::Relaxed);
         budget.is_exceeded()
+            || self.exceeds_login_share()
             || (self.admitted > 0 && budget.waiting.load(Ordering::Relaxed) > 0)
             || total.saturating_sub(self.unfinished) > budget.quota.limit() / 4
             || (budget.pressure.refuses_sessions() && self.unfinished > LARGE_BYTES)
     }
 
-    /// Records the bytes in use, even above the limit. Check [`MemoryBudget::is_exhausted`]
+    /// Records the bytes in use, even above the limit. Check [`is_starved`](Self::is_starved)
     /// afterwards.
     pub(crate) fn set(&mut self, bytes: usize) {
-        let old = charge(self.bytes);
-        let new = charge(bytes);
-        if new > old {
-            self.budget.quota.add(new - old);
-        } else if new < old {
-            self.budget.quota.sub(old - new);
-        }
+        self.borrow_for(bytes);
+        self.resize(bytes);
+        self.repay_if_small(bytes);
+    }
+
+    /// Like [`set`](Self::set), without changing the allowance.
+    pub(super) fn resize(&mut self, bytes: usize) {
+        self.budget
+            .resize(self.charge(self.bytes), self.charge(bytes));
         self.bytes = bytes;
     }
 
-    /// Returns whether this owner is above its free allowance while the budget is exhausted.
+    /// Borrows the larger allowance if `bytes` need it. It changes only while nothing is charged.
+    pub(super) fn borrow_for(&mut self, bytes: usize) {
+        let account = self.budget.account();
+        let may_change = !self.has_borrowed && self.bytes <= SMALL_BYTES;
+        if bytes > SMALL_BYTES && may_change && account.has_spare_memory() {
+            account.resize(Resource::Memory, 0, FREE_BYTES);
+            self.has_borrowed = true;
+        }
+    }
+
+    /// Returns the larger allowance if `bytes` no longer need it.
+    pub(super) fn repay_if_small(&mut self, bytes: usize) {
+        if self.has_borrowed && bytes.max(self.bytes) <= SMALL_BYTES {
+            self.budget.account.resize(Resource::Memory, FREE_BYTES, 0);
+            self.has_borrowed = false;
+        }
+    }
+
+    /// Returns the bytes that are not charged.
+    pub(crate) const fn allowance(&self) -> usize {
+        if self.has_borrowed {
+            FREE_BYTES
+        } else {
+            SMALL_BYTES
+        }
+    }
+
+    pub(super) const fn charge(&self, bytes: usize) -> usize {
+        bytes.saturating_sub(self.allowance())
+    }
+
+    /// Returns whether this owner is above its allowance while the budget is exhausted, or while
+    /// its login has used its share.
     pub(crate) fn is_starved(&self) -> bool {
-        self.is_charged() && self.budget.is_exhausted()
+        self.is_charged() && (self.budget.is_exhausted() || self.exceeds_login_share())
+    }
+
+    /// Returns whether the other owners of the login have used its share. This one does not count,
+    /// so that a single client can always finish its packet.
+    fn exceeds_login_share(&self) -> bool {
+        let budget = &self.budget;
+        let quota = &budget.shared.quota;
+        let max = quota.limit();
+        let (others, room, resource) = if self.unfinished > 0 {
+            let own = budget.account.held(Resource::Uploads);
+            let others = own.saturating_sub(self.unfinished);
+            let used = quota.used().saturating_sub(self.unfinished);
+            (
+                others,
+                quota.login_room(others, used, max),
+                Resource::Uploads,
+            )
+        } else {
+            // Buffers must leave room for the queues of other logins.
+            let (own, room) = budget.login_room(max - max / 4);
+            let others = own.saturating_sub(self.charge(self.bytes));
+            (others, room, Resource::Buffers)
+        };
+        // Full queues must not keep a login from reading.
+        let is_exceeded = room == Some(0) && others > max / 8;
+        if is_exceeded {
+            budget.account.record_refusal(resource);
+        }
+        is_exceeded
     }
 
     /// Returns whether this owner is above its free allowance.
     fn is_charged(&self) -> bool {
-        charge(self.bytes) > 0
+        self.charge(self.bytes) > 0
     }
-}
-
-pub(super) const fn charge(bytes: usize) -> usize {
-    bytes.saturating_sub(FREE_BYTES)
 }
 
 impl Drop for Reservation {
@@ -294,7 +422,7 @@ impl PayloadCharge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.quota.sub(self.bytes);
+        self.budget.resize(self.bytes, 0);
     }
 }
 
@@ -357,10 +485,10 @@ mod tests {
         assert!((350 * KIB..360 * KIB).contains(&first), "{first}");
         let last = slow.iter_mut().map(fill).last().unwrap();
         assert_eq!(last, FREE_BYTES, "the free allowance");
-        let charged = budget.quota.used();
+        let charged = budget.shared.quota.used();
         assert!(charged <= 3072 * KIB, "{charged}");
         drop(slow);
-        assert_eq!(budget.quota.used(), 0);
+        assert_eq!(budget.shared.quota.used(), 0);
         let largest = message(3071 * KIB);
         let reserved = budget.queue_reservation().try_reserve(&largest);
         assert!(
@@ -376,6 +504,50 @@ mod tests {
         assert!(budget.queue_reservation().try_reserve(&small).is_some());
     }
 
+    /// Returns the budgets of two logins that share 4 MiB, and as much memory for sessions.
+    fn two_logins() -> [Arc<MemoryBudget>; 2] {
+        let pool = Arc::<crate::broker::quota::QuotaPool>::default();
+        pool.set_limit(4096 * KIB, 1);
+        let shared = SharedBudget::new(pool.quota(), Pressure::default());
+        let accounts = Arc::<weida_engine::access::account::Accounts>::default();
+        accounts.set_max_memory(4096 * KIB);
+        let account = |name| accounts.get(None, &weida_engine::Principal::user(name));
+        ["thief", "device"].map(|name| shared.for_login(account(name)))
+    }
+
+    #[test]
+    fn queues_of_one_login_are_bounded_together_and_leave_room() {
+        let [thief, device] = two_logins();
+        let small = message(KIB);
+        let mut queues: Vec<_> = (0..1000).map(|_| thief.queue_reservation()).collect();
+        for queue in &mut queues {
+            while queue.try_reserve(&small).is_some() {}
+        }
+        let total: usize = queues.iter().map(|queue| queue.referenced).sum();
+        assert!(total < 5000 * KIB, "{total}");
+        let command = message(500 * KIB);
+        assert!(thief.queue_reservation().try_reserve(&command).is_none());
+        assert!(device.queue_reservation().try_reserve(&command).is_some());
+        drop(queues);
+        let held = [Resource::Memory, Resource::Buffers].map(|kind| thief.account.held(kind));
+        assert_eq!(held, [0, 0]);
+    }
+
+    #[test]
+    fn small_unfinished_packets_of_one_login_starve_only_that_login() {
+        let [thief, device] = two_logins();
+        let upload = |budget: &Arc<MemoryBudget>, bytes| {
+            let mut buffer = budget.reservation();
+            buffer.set(bytes);
+            buffer.set_unfinished(bytes);
+            buffer
+        };
+        let uploads = (0..1000).map(|_| upload(&thief, FREE_BYTES));
+        let uploads: Vec<_> = uploads.take_while(|buffer| !buffer.is_starved()).collect();
+        assert!((250..350).contains(&uploads.len()), "{}", uploads.len());
+        assert!(!upload(&device, 500 * KIB).is_starved());
+    }
+
     #[test]
     fn shared_payload_is_charged_once() {
         let budget = MemoryBudget::new(4096 * KIB);
@@ -384,12 +556,12 @@ mod tests {
         let take = |queue: &mut QueueReservation| queue.try_reserve(&large);
         let mut copies: Vec<_> = queues.iter_mut().filter_map(take).collect();
         assert_eq!(copies.len(), 1000);
-        assert_eq!(budget.quota.used(), KIB * KIB);
+        assert_eq!(budget.shared.quota.used(), KIB * KIB);
         let last = copies.pop();
         drop(copies);
-        assert_eq!(budget.quota.used(), KIB * KIB);
+        assert_eq!(budget.shared.quota.used(), KIB * KIB);
         drop(last);
-        assert_eq!(budget.quota.used(), 0);
+        assert_eq!(budget.shared.quota.used(), 0);
         // A slow queue's fair share includes payloads that other queues also reference.
         let mut fast = budget.queue_reservation();
         let mut slow = budget.queue_reservation();
@@ -419,6 +591,6 @@ mod tests {
         assert!(budget.is_exhausted());
         drop(bodies);
         queue.clear();
-        assert_eq!(budget.quota.used(), 0);
+        assert_eq!(budget.shared.quota.used(), 0);
     }
 }

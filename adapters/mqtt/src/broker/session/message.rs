@@ -132,7 +132,8 @@ impl Message {
     }
 }
 
-fn cost(publish: &Publish) -> usize {
+/// Returns the size that a message counts with against limits.
+pub(crate) fn cost(publish: &Publish) -> usize {
     let message = &publish.properties.message;
     publish.topic.len()
         + publish.payload.len()

@@ -416,6 +416,7 @@ impl OutboundQueue {
         // A client that keeps up does not miss a large message because small ones are ahead of it.
         self.may_grow(count)
             && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
+            && self.fits_account(count, bytes)
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
@@ -439,8 +440,8 @@ impl OutboundQueue {
 
     fn add_usage(&mut self, bytes: usize) {
         self.unacked += 1;
-        self.update_index_usage();
         self.unacked_bytes += bytes;
+        self.update_stored_usage();
         if let Some(quota) = &self.store_quota {
             quota.add(bytes);
         }
@@ -553,7 +554,7 @@ impl OutboundQueue {
     }
 
     /// Returns the number and size of the copies that are queued or in flight.
-    pub(super) fn backlog(&self) -> (usize, usize) {
+    pub(crate) fn backlog(&self) -> (usize, usize) {
         let copies = self.qos0.len() + self.unacked + self.blocked.len();
         (copies, self.qos0_bytes + self.unacked_bytes)
     }
@@ -613,8 +614,8 @@ impl OutboundQueue {
 
     fn sub_usage(&mut self, bytes: usize) {
         self.unacked -= 1;
-        self.update_index_usage();
         self.unacked_bytes -= bytes;
+        self.update_stored_usage();
         if let Some(quota) = &self.store_quota {
             quota.sub(bytes);
         }

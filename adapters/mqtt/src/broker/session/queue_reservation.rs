@@ -3,14 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use weida_engine::access::account::{Account, Priority, Resource};
+
 use super::budget::{
-    COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, PayloadReservation, Reservation,
-    SMALL_BYTES, charge, max_index_bytes,
+    COPY_BYTES, LARGE_BYTES, MemoryBudget, PayloadReservation, Reservation, SMALL_BYTES,
+    max_index_bytes,
 };
+use super::journal::Journal;
 use super::message::Message;
 
 /// The approximate memory of a copy that is only in the store, in the indexes of queue and store.
 const INDEX_ENTRY_BYTES: usize = 128;
+/// The approximate size of a stored copy beside the cost of its message.
+const ROW_BYTES: usize = 32;
 
 /// One queue's part of a [`MemoryBudget`].
 #[derive(Debug)]
@@ -21,6 +26,8 @@ pub(crate) struct QueueReservation {
     pub(super) referenced: usize,
     /// This queue's part of the budget's `index_bytes`.
     index_bytes: usize,
+    /// The number and the size of the copies in the store.
+    stored: (usize, usize),
 }
 
 impl QueueReservation {
@@ -32,13 +39,19 @@ impl QueueReservation {
         let (per_copy, content) = split_cost(message);
         let new = self.overhead.bytes + per_copy;
         let mut payload_reservation = PayloadReservation::default();
-        if referenced > FREE_BYTES {
-            let extra = charge(new) - charge(self.overhead.bytes);
-            let budget = &self.overhead.budget;
+        self.overhead.borrow_for(referenced.max(new));
+        let overhead = &self.overhead;
+        if referenced.max(new) > overhead.allowance() {
+            let extra = overhead.charge(new) - overhead.charge(overhead.bytes);
+            let budget = &overhead.budget;
             let is_only_message = self.referenced == 0;
-            let share = charge(self.referenced + message.cost().min(LARGE_BYTES));
+            let share = overhead.charge(self.referenced + message.cost().min(LARGE_BYTES));
             let reserve = |content| budget.reserve(extra + content, share, is_only_message);
-            payload_reservation = message.charge.acquire(budget, content, reserve)?;
+            let Some(reserved) = message.charge.acquire(budget, content, reserve) else {
+                self.overhead.repay_if_small(self.referenced);
+                return None;
+            };
+            payload_reservation = reserved;
         }
         // `reserve` has already charged the budget.
         self.overhead.bytes = new;
@@ -50,16 +63,44 @@ impl QueueReservation {
     #[must_use = "dropping this releases the reserved bytes"]
     pub(super) fn try_reserve_spare(&mut self, message: &Message) -> Option<PayloadReservation> {
         let budget = &self.overhead.budget;
-        let is_spare = budget.quota.used() + message.cost() <= budget.quota.limit() / 2
-            && !budget.is_exhausted();
+        let quota = &budget.shared.quota;
+        let is_spare = quota.used() + message.cost() <= quota.limit() / 2 && !budget.is_exhausted();
         is_spare.then(|| self.force_reserve(message))
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        self.overhead.budget.account()
+    }
+
+    /// Charges the login for `copies` in the store, whose messages cost `bytes`.
+    pub(crate) fn set_stored(&mut self, copies: usize, bytes: usize) {
+        let bytes = bytes + copies * ROW_BYTES;
+        let (old_copies, old_bytes) = std::mem::replace(&mut self.stored, (copies, bytes));
+        let account = self.account();
+        account.resize(Resource::Store, old_bytes, bytes);
+        let index = |copies| copies * INDEX_ENTRY_BYTES;
+        account.resize(Resource::Memory, index(old_copies), index(copies));
+    }
+
+    /// Returns whether the login may store another copy, whose message costs `bytes`.
+    pub(crate) fn may_store(
+        &self,
+        bytes: usize,
+        journal: &dyn Journal,
+        priority: Priority,
+    ) -> bool {
+        let account = self.account();
+        let in_memory = account.memory_room(priority);
+        let in_store = account.store_room(|| journal.space(), priority);
+        account.admit(Resource::Memory, INDEX_ENTRY_BYTES, in_memory)
+            && account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
     }
 
     /// Records the number of index entries, even above the limit.
     pub(super) fn set_index_entries(&mut self, entries: usize) {
         let bytes = entries * INDEX_ENTRY_BYTES;
         if bytes != self.index_bytes {
-            let total = &self.overhead.budget.index_bytes;
+            let total = &self.overhead.budget.shared.index_bytes;
             total.fetch_add(bytes, Relaxed);
             total.fetch_sub(self.index_bytes, Relaxed);
             self.index_bytes = bytes;
@@ -68,7 +109,7 @@ impl QueueReservation {
 
     /// Returns whether the index may grow. It must leave half of its size free for other queues.
     pub(super) fn has_index_room(&self) -> bool {
-        let budget = &self.overhead.budget;
+        let budget = &self.overhead.budget.shared;
         budget.index_bytes.load(Relaxed) + self.index_bytes / 2
             < max_index_bytes(budget.quota.limit())
     }
@@ -78,13 +119,15 @@ impl QueueReservation {
     pub(crate) fn force_reserve(&mut self, message: &Message) -> PayloadReservation {
         let (per_copy, content) = split_cost(message);
         self.referenced += message.cost();
-        self.overhead.set(self.overhead.bytes + per_copy);
-        if self.referenced <= FREE_BYTES {
+        let new = self.overhead.bytes + per_copy;
+        self.overhead.borrow_for(self.referenced.max(new));
+        self.overhead.resize(new);
+        if self.referenced <= self.overhead.allowance() {
             return PayloadReservation::default();
         }
         let budget = &self.overhead.budget;
         let reserve = |content| {
-            budget.quota.add(content);
+            budget.resize(0, content);
             true
         };
         let payload_reservation = message.charge.acquire(budget, content, reserve);
@@ -96,21 +139,29 @@ impl QueueReservation {
     pub(crate) fn release(&mut self, message: &Message) {
         self.referenced = self.referenced.saturating_sub(message.cost());
         let remaining = self.overhead.bytes.saturating_sub(split_cost(message).0);
-        self.overhead.set(remaining);
+        self.overhead.resize(remaining);
+        self.overhead.repay_if_small(self.referenced);
     }
 
     /// Releases the per-copy costs of all copies.
     pub(crate) fn clear(&mut self) {
         self.referenced = 0;
         self.set_index_entries(0);
+        self.set_stored(0, 0);
         self.overhead.set(0);
+    }
+}
+
+impl Drop for QueueReservation {
+    fn drop(&mut self) {
+        self.clear();
     }
 }
 
 /// Returns the per-copy cost and the shared cost of a message.
 fn split_cost(message: &Message) -> (usize, usize) {
     match message.cost() {
-        cost if cost <= SMALL_BYTES => (cost, 0),
+        cost if cost <= SMALL_BYTES => (cost.max(COPY_BYTES), 0),
         cost => (COPY_BYTES, cost),
     }
 }
@@ -122,6 +173,7 @@ impl MemoryBudget {
             overhead: self.reservation(),
             referenced: 0,
             index_bytes: 0,
+            stored: (0, 0),
         }
     }
 }

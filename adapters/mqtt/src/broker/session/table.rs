@@ -19,6 +19,7 @@ use weida_engine::adapter::ClientSession;
 use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::deadlines::Deadlines;
+use super::eviction::RevokedSessions;
 use super::key::{BuildIdentityHasher, TableKey};
 use super::shares::return_to_groups;
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
@@ -40,6 +41,7 @@ pub(crate) struct SessionTable {
     pub(crate) stores_all_wills: bool,
     /// The connections that were lost with the previous gateway, until their events are published.
     pub(crate) interrupted: Mutex<Vec<Arc<ConnectionHandle>>>,
+    pub(super) revoked: Mutex<RevokedSessions>,
     pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
     pub(super) takeover_timeout: Duration,
@@ -125,6 +127,7 @@ impl SessionTable {
             deadlines: Arc::default(),
             stores_all_wills: false,
             interrupted: Mutex::default(),
+            revoked: Mutex::default(),
             transient: Persister::new(journal, None),
             takeovers_per_minute: limits.takeovers_per_minute.get(),
             takeover_timeout: Duration::from_secs(5),
@@ -144,6 +147,11 @@ impl SessionTable {
     /// Returns whether a session with this key exists.
     pub(crate) fn contains(&self, key: &TableKey) -> bool {
         self.stripe(key).contains_key(key)
+    }
+
+    /// Returns the size of the will that the session with this key is charged for, if it exists.
+    pub(crate) fn charged_will_bytes(&self, key: &TableKey) -> Option<usize> {
+        Some(self.stripe(key).get(key)?.session.charged_will_bytes())
     }
 
     /// Returns the journal that persists sessions.

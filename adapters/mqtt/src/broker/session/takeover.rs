@@ -122,6 +122,7 @@ impl SessionGuard {
         let session = self.client_handle.session();
         let _batch = session.journal().atomic_batch();
         session.set_persistent(on_disconnect.expiry_secs > 0);
+        session.charge_will(on_disconnect.will.as_deref());
         let will = session.persister().save_will(on_disconnect.will.as_deref());
         let record = self
             .client_handle

@@ -33,6 +33,12 @@ pub(super) const BROKER_PRINCIPAL_PREFIX: &str = "broker:";
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
+const PAGE_BYTES: u64 = 4 << 20;
+/// The most bytes that are loaded only because a crash has left unknown which copies were in flight.
+/// Further ones stay in the store. They keep their packet identifiers, but get no DUP flag.
+const MAX_PRESUMED_SENT_BYTES: usize = 16 << 20;
+/// The memory of a loaded copy beside the cost of its message.
+const LOADED_COPY_BYTES: usize = 256;
 /// Missing spare copies per write.
 const SPARES_PER_BATCH: usize = 1024;
 
@@ -161,6 +167,7 @@ impl LoadedStore {
             bodies: BodyRefCounts::default(),
             shared_queues: HashMap::new(),
             ownerless: HashMap::new(),
+            presumed_sent_bytes: 0,
             placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         };
         for table in [Table::Queue, Table::Group] {
@@ -225,7 +232,10 @@ impl StoreScanner<'_> {
         &mut self,
         range: &mut KeyRange,
     ) -> Result<Option<Vec<(Bytes, T)>>, StoreError> {
-        let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
+        let rows = self
+            .store
+            .scan_page(range.clone(), PAGE_ROWS, PAGE_BYTES)
+            .await?;
         let Some((last, _)) = rows.last() else {
             return Ok(None);
         };
@@ -438,6 +448,8 @@ struct CopyLoader<'a> {
     bodies: BodyRefCounts,
     shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     ownerless: HashMap<StoredKey, StoredSession>,
+    /// The usage of [`MAX_PRESUMED_SENT_BYTES`].
+    presumed_sent_bytes: usize,
     /// Placeholder message for copies that only wait for PUBCOMP.
     placeholder: Arc<Message>,
 }
@@ -468,10 +480,11 @@ impl CopyLoader<'_> {
         }
         let share = row.share.as_deref().and_then(|bytes| bytes.try_into().ok());
         let pubrec_received = matches!(row.body, QueueBody::Released);
-        let sent = session.as_ref().is_some_and(|session| {
-            let sent = session.row.sent;
-            sent.is_none_or(|sent| seq < sent)
-        });
+        let first_unsent = session.as_ref().map_or(Some(0), |session| session.row.sent);
+        let sent = match first_unsent {
+            Some(first_unsent) => seq < first_unsent,
+            None => self.presumed_sent_bytes < MAX_PRESUMED_SENT_BYTES,
+        };
         let in_memory = table == Table::Group || pubrec_received || sent || share.is_some();
         let message = match row.body {
             QueueBody::Released => Arc::clone(&self.placeholder),
@@ -530,6 +543,9 @@ impl CopyLoader<'_> {
             };
             session.copies.push((BacklogEntry::Stored(copy), false));
             return Ok(true);
+        }
+        if first_unsent.is_none() {
+            self.presumed_sent_bytes += message.cost() + LOADED_COPY_BYTES;
         }
         if let Some(share) = share {
             session.shares.insert(seq, StoredKey(share));

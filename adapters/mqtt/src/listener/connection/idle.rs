@@ -94,7 +94,6 @@ impl IdleConnection {
     fn into_driver(self) -> ConnectionDriver {
         let server = self.server;
         let session = Arc::clone(self.client_handle.session());
-        let is_anonymous = session.key().principal.is_anonymous();
         ConnectionDriver {
             stream: self.stream,
             connection: self.connection,
@@ -114,7 +113,7 @@ impl IdleConnection {
             outgoing: OutgoingMessages::new(&session),
             acks: UnackedPublishes::new(&session, &server.metrics),
             waiter: CommitWaiter::new(server.sessions.journal()),
-            share: server.tenant.budget(is_anonymous).reservation(),
+            share: session.budget().reservation(),
             server,
             session,
             read: ReadBuffer::new(),

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{BATCH_BYTES, BUDGET_POLL_INTERVAL, CloseReason, ConnectionDriver};
-use crate::broker::session::FREE_BYTES;
+use crate::broker::session::{FREE_BYTES, SMALL_BYTES};
 use crate::codec::{ReasonCode, pending_packet_bytes, pending_topic};
 use crate::metrics::CloseCause;
 
@@ -24,7 +24,7 @@ const MIN_GROWTH: usize = 64;
 /// a connection that is not read does not notice that its client is gone.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The progress of a packet of which more than [`FREE_BYTES`] have been read.
+/// The progress of a packet of which more bytes than the allowance have been read.
 #[derive(Debug)]
 pub(super) struct UnfinishedPacket {
     /// The buffered bytes when the packet last made progress.
@@ -48,14 +48,18 @@ impl ConnectionDriver {
     pub(super) fn charge_budget(&mut self) -> Result<(), CloseReason> {
         self.read.shrink();
         let read = self.read.bytes.len();
-        let is_unfinished = read > FREE_BYTES && !self.has_buffered_input;
         let buffered = read
             + self.write.copied_bytes()
             + self.handler.backlog_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
         // Rounded, so that the shared counter does not change with every packet.
-        self.share
-            .set(buffered.next_multiple_of(ACCOUNTING_STEP_BYTES));
+        let step = if buffered > FREE_BYTES {
+            ACCOUNTING_STEP_BYTES
+        } else {
+            SMALL_BYTES
+        };
+        self.share.set(buffered.next_multiple_of(step));
+        let is_unfinished = read > self.share.allowance() && !self.has_buffered_input;
         self.share
             .set_unfinished(if is_unfinished { read } else { 0 });
         let total = if is_unfinished {

@@ -17,8 +17,7 @@ use crate::broker::session::message::Message;
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{
-    Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, UserProperties, Utf8Bytes,
-    Violation,
+    Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, Utf8Bytes, Violation,
 };
 use crate::config::V3DenyAction;
 use crate::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
@@ -477,20 +476,8 @@ fn not_authorized() -> PublishRejection {
 /// Copies the topic and properties, so that they do not keep the read buffer alive.
 fn detached(mut publish: Publish) -> Publish {
     publish.topic = publish.topic.detached();
-    let Some(message) = publish.properties.message.allocated_mut() else {
-        return publish;
-    };
-    message.content_type = message.content_type.as_ref().map(|text| text.detached());
-    message.response_topic = message
-        .response_topic
-        .as_ref()
-        .map(|topic| topic.detached());
-    message.correlation_data = message
-        .correlation_data
-        .as_ref()
-        .map(|data| Bytes::copy_from_slice(data));
-    if !message.user_properties.is_empty() {
-        message.user_properties = UserProperties::detached(&message.user_properties);
+    if let Some(message) = publish.properties.message.allocated_mut() {
+        message.detach();
     }
     publish
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 use weida_engine::Untrusted;
+use weida_engine::access::account::{Priority, Resource, room};
 use weida_engine::access::auth::LimitReached;
 use weida_engine::metrics::RefusedOp;
 
@@ -13,10 +14,10 @@ use super::{CloseReason, ConnectionDriver};
 use crate::broker::acl::SubscribeAccess;
 use crate::broker::router::TooManySubscriptions;
 use crate::broker::session;
-use crate::broker::session::JournalToken;
+use crate::broker::session::{Cost, JournalToken};
 use crate::codec::{
     AckProperties, Packet, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeProperties,
-    Subscription, Unsuback, Unsubscribe,
+    Subscription, TopicFilter, Unsuback, Unsubscribe,
 };
 use crate::metrics::{Operation, RejectionCause};
 
@@ -24,8 +25,7 @@ use crate::metrics::{Operation, RejectionCause};
 const MAX_FILTERS_PER_PACKET: usize = 10_000;
 /// Number of rejected filters per connection that are logged at info level.
 const MAX_LOGGED_FILTERS: u8 = 16;
-/// A session with more filters than this may not use the last quarter of `max_filters_total`, so
-/// that a few large sessions cannot keep all others from subscribing.
+/// The connection yields after a SUBSCRIBE with more filters than this.
 const FEW_FILTERS: usize = 128;
 
 impl ConnectionDriver {
@@ -138,14 +138,18 @@ impl ConnectionDriver {
                 return Err((ReasonCode::NotAuthorized, RejectionCause::NotAuthorized));
             }
         };
-        let mut subscriptions = self.session.subscriptions();
-        let exists = subscriptions.contains(filter);
+        let exists = self.session.subscriptions().contains(filter);
         let at_limit = |key| {
             self.server.admission.record_refusal(LimitReached::Key(key));
             (ReasonCode::QuotaExceeded, RejectionCause::Limit)
         };
-        if !exists && subscriptions.len() >= self.server.limits.max_filters_per_session.get() {
+        let count = self.session.subscriptions().len();
+        if !exists && count >= self.server.limits.max_filters_per_session.get() {
             return Err(at_limit("limits.max_filters_per_session"));
+        }
+        let check = || self.check_account(filter);
+        if !exists && !self.server.make_room(self.session.account(), check) {
+            return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
         }
         let mut options = subscription.options;
         options.max_qos = options.max_qos.min(self.server.protocol_limits.max_qos);
@@ -154,10 +158,7 @@ impl ConnectionDriver {
             options.no_local = !filter.is_shared();
             options.retain_as_published = true;
         }
-        let mut max_total = self.server.limits.max_filters_total.get();
-        if subscriptions.len() >= FEW_FILTERS {
-            max_total -= max_total / 4;
-        }
+        let max_total = self.server.limits.max_filters_total.get();
         let entry = session::Subscription {
             session: Arc::clone(&self.session),
             options,
@@ -170,7 +171,10 @@ impl ConnectionDriver {
             .router
             .subscribe(filter, entry.clone(), max_total)
             .map_err(|TooManySubscriptions| at_limit("limits.max_filters_total"))?;
-        subscriptions.insert(filter);
+        self.session.subscriptions().insert(filter);
+        if !exists {
+            self.session.charge_filter(filter.as_bytes());
+        }
         let token = self.session.persister().save_subscription(filter, &entry);
         *commit = token.max(*commit);
         let replay = match options.retain_handling {
@@ -182,6 +186,22 @@ impl ConnectionDriver {
             self.outgoing.replays.start(filter, entry);
         }
         Ok(granted_code(options.max_qos))
+    }
+
+    /// Checks that the login's account has room for a new subscription.
+    fn check_account(&self, filter: &TopicFilter) -> Result<(), Resource> {
+        let account = self.session.account();
+        let own = account.held(Resource::Subscriptions);
+        let used = self.server.router.len();
+        let max = self.server.limits.max_filters_total.get();
+        // The account also counts the login's subscriptions in other listener groups.
+        if self.server.has_several_logins() && room(own.min(used), used, max, Priority::Normal) == 0
+        {
+            return Err(Resource::Subscriptions);
+        }
+        let is_durable = self.session.persister().is_durable();
+        let journal = is_durable.then(|| self.session.journal());
+        Cost::of_filter(filter.as_bytes()).check(account, journal, Priority::Normal)
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), CloseReason> {
@@ -198,6 +218,7 @@ impl ConnectionDriver {
                         .delete_subscription(filter.as_bytes());
                     commit = commit.max(token);
                     self.outgoing.replays.cancel(&filter);
+                    self.session.refund_filter(filter.as_bytes());
                     removed.push(filter);
                     ReasonCode::Success
                 }

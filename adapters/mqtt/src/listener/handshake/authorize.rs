@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::Untrusted;
+use weida_engine::access::account::{Account, Priority, Resource};
 use weida_engine::access::auth::{Identity, LimitReached, Permit, Registration};
 use weida_net::TlsClient;
 
@@ -18,7 +19,7 @@ use super::Handshake;
 use crate::broker::acl::AccessDenied;
 use crate::broker::auth::{self, ClientAddr, Credentials};
 use crate::broker::session::{
-    AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, Session, SessionGuard,
+    AcquireError, CommitWaiter, Cost, DisconnectPolicy, JournalToken, Session, SessionGuard,
     SessionRequest, StoreHealth,
 };
 use crate::codec::{Connect, ReasonCode, Will};
@@ -92,7 +93,8 @@ impl Handshake<'_> {
         server.claim_ownerless_queue(&login);
         let key = server.session_key(&login);
         let table_key = server.table_key(&key);
-        let is_new = !server.sessions.contains(&table_key);
+        let old_will = server.sessions.charged_will_bytes(&table_key);
+        let is_new = old_will.is_none();
         let has_permission = !access.is_empty();
         let is_full = server.is_full() || server.tenant.slots.is_full();
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
@@ -114,11 +116,20 @@ impl Handshake<'_> {
             StoreHealth::Full | StoreHealth::Healthy => Ok(()),
         };
         check_store()?;
+        let settings = server.session_settings(&login.identity);
+        let is_stored = expiry_secs > 0 && settings.durable;
+        if !self.make_room(
+            settings.budget.account(),
+            Cost::of_connect(will, old_will),
+            is_stored,
+        ) {
+            return Err(Some(ConnectRejection::LIMIT));
+        }
         let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
             has_evicted: is_full,
-            settings: server.session_settings(principal),
+            settings,
             key,
             info: server.connection_info(login, access, Some(remote)),
             table_key,
@@ -160,19 +171,30 @@ impl Handshake<'_> {
         })
     }
 
-    /// Frees a session for a client with permissions. Clients without any are evicted first, then
-    /// anonymous ones. Returns whether there was such a client.
+    /// Returns whether `account` has room for `cost`, if necessary after evicting sessions.
+    fn make_room(&self, account: &Account, cost: Cost, is_stored: bool) -> bool {
+        let journal = &**self.server.sessions.journal();
+        let check = || cost.check(account, is_stored.then_some(journal), Priority::Essential);
+        let _batch = journal.atomic_batch();
+        self.server.make_room(account, check)
+    }
+
+    /// Frees a session for a client with permissions. The sessions of removed and banned logins are
+    /// evicted first, then clients without any permission, then anonymous ones. Returns whether there
+    /// was such a session.
     fn evict_for(&self, identity: &Identity) -> bool {
         let server = self.server;
-        if server.admission.evict_one() {
-            return true;
-        }
         let is_listener_full = server.is_full();
         let frees_a_slot = |session: &Session| {
             let login = session.login();
             !is_listener_full
                 || login.is_some_and(|login| login.session_ref.listener == server.name)
         };
+        let batch = server.sessions.journal().atomic_batch();
+        if server.evict_revoked(frees_a_slot) || server.admission.evict_one() {
+            return true;
+        }
+        drop(batch);
         !identity.principal().is_anonymous()
             && server
                 .sessions
@@ -240,6 +262,13 @@ impl Handshake<'_> {
             }
             AcquireError::Limit(limit) => {
                 server.admission.record_refusal(limit);
+                if limit == LimitReached::Principal {
+                    request
+                        .settings
+                        .budget
+                        .account()
+                        .record_refusal(Resource::Sessions);
+                }
                 ConnectRejection::LIMIT
             }
         })
@@ -251,6 +280,7 @@ fn detached(will: &Will) -> Will {
     let mut will = will.clone();
     will.topic = will.topic.detached();
     will.payload = bytes::Bytes::copy_from_slice(&will.payload);
+    will.properties.message.detach();
     will
 }
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::{Instant, sleep};
-use weida_engine::config::{Count, Size};
+use weida_engine::config::Size;
 use weida_mqtt::codec::{
-    Encoder, Packet, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
-    TopicFilter, Version,
+    Encoder, Packet, QoS, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter, Version,
 };
 
 use crate::listener::common::{Client, TestServer, config};
@@ -106,18 +105,4 @@ async fn thousands_of_filters_get_their_retained_messages() {
     consume(&mut hub, &[100; 3000]).await;
     hub.subscribe("#", QoS::AtMostOnce).await;
     consume(&mut hub, &vec![100; 12_000]).await;
-}
-
-#[tokio::test]
-async fn large_sessions_leave_subscriptions_for_small_ones() {
-    let mut config = config();
-    config.limits.max_filters_total = Count::new(400);
-    let server = TestServer::with_config(config).await;
-    let mut hub = server.client("hub").await;
-    assert_eq!(subscribe_all(&mut hub, 0..400).await, 300);
-    let mut device = server.client("device").await;
-    assert_eq!(
-        device.subscribe("cmd", QoS::AtMostOnce).await,
-        ReasonCode::Success
-    );
 }

@@ -126,8 +126,9 @@ async fn retained_message_is_withheld_until_its_publisher_is_authorized_again() 
 async fn withheld_retained_messages_give_way_to_new_ones() {
     let mut before = config("a/#");
     let mut after = config("b/#");
-    before.limits.max_retained = Count::new(2);
-    after.limits.max_retained = Count::new(2);
+    // One login may have two of them.
+    before.limits.max_retained = Count::new(3);
+    after.limits.max_retained = Count::new(3);
     let server = TestServer::with_config(before).await;
     let mut client = Client::connect(server.addr, ann()).await;
     client.retain("a/1", b"x").await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use tokio::time::timeout;
 use tracing::info;
+use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
     ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
@@ -126,6 +127,9 @@ impl PeerAuthenticator {
         let principal = identity.principal().clone();
         if gate.has_used_share(&principal) {
             gate.admission.record_refusal(LimitReached::Principal);
+            gate.security
+                .accounts()
+                .record_refusal(&principal, Resource::Sessions);
             let reason = "the principal has `limits.max_sessions_per_principal` sessions";
             return Err(Denial::new(RefusedCause::Limit, reason));
         }

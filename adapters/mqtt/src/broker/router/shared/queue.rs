@@ -5,6 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use weida_engine::access::account::Priority;
+
 use super::ShareSettings;
 use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation};
 use crate::config::QueueFull;
@@ -19,6 +21,8 @@ pub(super) struct ShareQueue {
     reservation: QueueReservation,
     settings: ShareSettings,
     persister: Persister,
+    /// Whether the last new copy was stored.
+    is_durable: bool,
     /// The range of sequence numbers assigned so far.
     seqs: Range<u64>,
 }
@@ -54,6 +58,7 @@ impl ShareQueue {
             reservation: settings.budget.queue_reservation(),
             settings: settings.clone(),
             persister,
+            is_durable: false,
             seqs: start..start,
         }
     }
@@ -64,6 +69,7 @@ impl ShareQueue {
             self.seqs.start = copy.seq;
         }
         self.seqs.end = copy.seq + 1;
+        self.is_durable = true;
         copy.payload_reservation = self.reservation.force_reserve(&copy.message);
         self.count(&copy);
         self.copies.push_back(copy);
@@ -80,6 +86,7 @@ impl ShareQueue {
         mut copy: MessageCopy,
         durable: bool,
     ) -> (bool, JournalToken) {
+        self.is_durable = durable;
         let drops_oldest = self.drops_oldest();
         while !self.reserve(&mut copy) {
             let oldest = if drops_oldest { self.pop_front() } else { None };
@@ -123,6 +130,7 @@ impl ShareQueue {
     pub(super) fn pop_front(&mut self) -> Option<MessageCopy> {
         let copy = self.copies.pop_front()?;
         self.bytes -= copy.message.cost();
+        self.charge_store(self.copies.len());
         self.reservation.release(&copy.message);
         self.settings.metrics.share_messages.sub(1);
         Some(copy)
@@ -165,8 +173,18 @@ impl ShareQueue {
 
     fn fits(&self, bytes: usize) -> bool {
         let limits = &self.settings.queue;
+        let journal = &*self.settings.journal;
         self.copies.len() < limits.messages
             && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes)
+            && (!self.is_durable || self.reservation.may_store(bytes, journal, Priority::Normal))
+    }
+
+    fn charge_store(&mut self, copies: usize) {
+        if self.is_durable {
+            self.reservation.set_stored(copies, self.bytes);
+        } else {
+            self.reservation.set_stored(0, 0);
+        }
     }
 
     fn drops_oldest(&self) -> bool {
@@ -202,6 +220,7 @@ impl ShareQueue {
 
     fn count(&mut self, copy: &MessageCopy) {
         self.bytes += copy.message.cost();
+        self.charge_store(self.copies.len() + 1);
         self.settings.metrics.share_messages.add(1);
     }
 }

@@ -8,7 +8,7 @@ use super::{
     BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, JournalToken,
     MessageCopy, OutboundQueue, Persister, reject,
 };
-use crate::broker::session::FREE_BYTES;
+use crate::broker::session::SMALL_BYTES;
 use crate::config::QueueFull;
 
 /// The time between two searches for expired copies in a queue that has grown in the store.
@@ -55,10 +55,10 @@ impl OutboundQueue {
         }
     }
 
-    /// Spills the committed copies of an absent client, down to the free allowance.
+    /// Spills the committed copies of an absent client, down to the least allowance.
     pub(super) fn spill_if_offline(&mut self) {
         if self.client == ClientState::Offline {
-            while self.reservation.referenced > FREE_BYTES && self.spill_one() {}
+            while self.reservation.referenced > SMALL_BYTES && self.spill_one() {}
         }
     }
 

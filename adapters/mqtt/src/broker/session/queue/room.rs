@@ -1,7 +1,10 @@
-//! Divides the store and the memory among the queues of stored sessions.
+//! Decides whether the queue of a stored session has room in the store and in memory.
 //!
 //! By default such a queue has no message limit, and the byte limits of all queues together exceed
 //! the store. The longest queues therefore count as full first, while there is room for the others.
+//! All queues of a login are full when its account is.
+
+use weida_engine::access::account::{Priority, Resource};
 
 use super::{MessageCopy, OutboundQueue};
 use crate::broker::session::PayloadReservation;
@@ -32,6 +35,20 @@ impl OutboundQueue {
             && (is_flowing || !self.crowds_store(is_short))
     }
 
+    /// Returns whether the login's account has room for a copy of `bytes` behind `count` others.
+    pub(super) fn fits_account(&self, count: usize, bytes: usize) -> bool {
+        if !self.persister.is_durable() {
+            return true;
+        }
+        let priority = if count < self.limits.messages && self.is_responsive() {
+            Priority::Essential
+        } else {
+            Priority::Normal
+        };
+        let journal = &**self.persister.journal();
+        self.reservation.may_store(bytes, journal, priority)
+    }
+
     /// Returns whether the queue has used its share of the store's free room.
     fn crowds_store(&self, is_short: bool) -> bool {
         let Some(space) = self.persister.journal().space() else {
@@ -47,11 +64,20 @@ impl OutboundQueue {
         let shares = self.metrics.sessions_offline.get().clamp(1, MAX_SHARES);
         let for_others = MIN_FREE_PERCENT * percent + self.unacked_bytes as u64 * shares;
         // A full store refuses the publisher, which then keeps its message.
-        (FULL_PERCENT * percent..for_others.min(MAX_FREE_PERCENT * percent)).contains(&free)
+        let crowded = FULL_PERCENT * percent..for_others.min(MAX_FREE_PERCENT * percent);
+        if (crowded.start..crowded.end + percent).contains(&free) {
+            self.reservation.account().report_shortage(Resource::Store);
+        }
+        crowded.contains(&free)
     }
 
-    /// Charges the copies beyond the length that every queue may have.
-    pub(super) fn update_index_usage(&mut self) {
+    /// Charges the login for the stored copies, and the index for those beyond the length that every
+    /// queue may have.
+    pub(super) fn update_stored_usage(&mut self) {
+        if self.persister.is_durable() {
+            self.reservation
+                .set_stored(self.unacked, self.unacked_bytes);
+        }
         if self.grows_in_store() {
             let entries = self.unacked.saturating_sub(self.limits.messages);
             self.reservation.set_index_entries(entries);

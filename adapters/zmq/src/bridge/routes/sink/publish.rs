@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_engine::{Delivery, DropCause, Outcome, RouteId};
+use weida_engine::{Delivery, DropCause, Outcome, Principal, RouteId};
 
 use super::subscriptions::SubscriptionTable;
 use crate::bridge::BATCH_MESSAGES;
@@ -123,6 +123,16 @@ impl PubSink {
         {
             return Err(RejectReason::NotAllowed);
         }
+        self.subscriptions.open(peer.connection, || {
+            let gate = &self.socket_context.gate;
+            let session = &self.socket_context.peer_session(peer).session;
+            let login = session
+                .principal
+                .clone()
+                .unwrap_or_else(Principal::anonymous);
+            let tenant = gate.settings.tenant.as_deref().map(Arc::from);
+            gate.security.accounts().get(tenant, &login)
+        });
         let changed = self.subscriptions.add(peer.connection, prefix)?;
         if changed && !self.sync_filters() {
             return Err(RejectReason::UpstreamRefused);

@@ -1,9 +1,11 @@
 //! Tracks the subscriptions of a PUB socket's peers and derives the weida filters that cover them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use weida_core::Filter;
+use weida_engine::access::account::{Account, Priority, Resource, room};
 use weida_engine::config::Limits;
 use weida_engine::{Route, TopicSyntax, WEIDA};
 
@@ -16,12 +18,56 @@ use crate::bridge::metrics::RejectReason;
 /// requested instead. A weida publisher accepts 256 filters per connection.
 const MAX_FILTERS: usize = 128;
 
+/// The memory of a subscription beside its text, here and in the socket.
+const SUBSCRIPTION_BYTES: usize = 512;
+
+/// The subscriptions of one connection, as its login is charged for them.
+#[derive(Debug)]
+struct Charges {
+    account: Arc<Account>,
+    subscriptions: usize,
+    bytes: usize,
+}
+
+impl Charges {
+    const fn cost(prefix: &[u8]) -> usize {
+        SUBSCRIPTION_BYTES + 4 * prefix.len()
+    }
+
+    /// Returns whether the login may add a subscription to the socket's `total`.
+    fn admit(&self, prefix: &[u8], total: usize, max: usize) -> bool {
+        let account = &self.account;
+        let own = account.held(Resource::Subscriptions).min(total);
+        let memory = account.memory_room(Priority::Normal);
+        account.admit(
+            Resource::Subscriptions,
+            1,
+            room(own, total, max, Priority::Normal),
+        ) && account.admit(Resource::Memory, Self::cost(prefix), memory)
+    }
+
+    fn set(&mut self, subscriptions: usize, bytes: usize) {
+        self.account
+            .resize(Resource::Subscriptions, self.subscriptions, subscriptions);
+        self.account.resize(Resource::Memory, self.bytes, bytes);
+        self.subscriptions = subscriptions;
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Charges {
+    fn drop(&mut self) {
+        self.set(0, 0);
+    }
+}
+
 /// The subscriptions of all peers of one socket.
 #[derive(Debug)]
 pub(crate) struct SubscriptionTable {
     limits: Limits,
     /// The subscribed prefixes of each connection.
     by_connection: HashMap<u64, BTreeSet<Bytes>>,
+    charges: HashMap<u64, Charges>,
     /// The number of connections subscribed to each prefix.
     prefixes: BTreeMap<Bytes, usize>,
     total: usize,
@@ -60,10 +106,20 @@ impl SubscriptionTable {
         Self {
             limits: limits.clone(),
             by_connection: HashMap::new(),
+            charges: HashMap::new(),
             prefixes: BTreeMap::new(),
             total: 0,
             sources: routes.into_iter().map(source).collect(),
         }
+    }
+
+    /// Charges the connection's next subscription, and all while it has any, to `account`.
+    pub(crate) fn open(&mut self, connection: u64, account: impl FnOnce() -> Arc<Account>) {
+        self.charges.entry(connection).or_insert_with(|| Charges {
+            account: account(),
+            subscriptions: 0,
+            bytes: 0,
+        });
     }
 
     /// Adds a subscription. Returns whether it requires a new weida filter, or the reason to reject
@@ -74,8 +130,11 @@ impl SubscriptionTable {
             return Ok(false);
         }
         let connection_count = prefixes.map_or(0, BTreeSet::len);
+        let max_total = self.limits.max_filters_total.get();
+        let charges = self.charges.get(&connection);
         if connection_count >= self.limits.max_filters_per_session.get()
-            || self.total >= self.limits.max_filters_total.get()
+            || self.total >= max_total
+            || charges.is_some_and(|charges| !charges.admit(prefix, self.total, max_total))
         {
             return Err(RejectReason::Limit);
         }
@@ -91,6 +150,12 @@ impl SubscriptionTable {
             .or_default()
             .insert(prefix.clone());
         self.total += 1;
+        if let Some(charges) = self.charges.get_mut(&connection) {
+            charges.set(
+                charges.subscriptions + 1,
+                charges.bytes + Charges::cost(prefix),
+            );
+        }
         Ok(added)
     }
 
@@ -128,6 +193,12 @@ impl SubscriptionTable {
         }
         if prefixes.is_empty() {
             self.by_connection.remove(&connection);
+            self.charges.remove(&connection);
+        } else if let Some(charges) = self.charges.get_mut(&connection) {
+            charges.set(
+                charges.subscriptions - 1,
+                charges.bytes - Charges::cost(prefix),
+            );
         }
         self.total -= 1;
         let was_last = match self.prefixes.get_mut(prefix) {
@@ -169,6 +240,7 @@ impl SubscriptionTable {
             .iter()
             .map(|prefix| self.remove(connection, prefix))
             .collect();
+        self.charges.remove(&connection);
         removed.contains(&true)
     }
 
@@ -305,6 +377,33 @@ mod tests {
             subscriptions.add(3, &prefix("eu.b.")),
             Err(RejectReason::Limit)
         );
+    }
+
+    #[test]
+    fn one_login_leaves_subscriptions_and_memory_for_another() {
+        let accounts = Arc::<weida_engine::access::account::Accounts>::default();
+        for (max_filters, memory, expected) in
+            [(400, 1 << 30, [300, 75]), (9999, 532_000, [750, 187])]
+        {
+            accounts.set_max_memory(memory);
+            let limits = Limits {
+                max_filters_total: Count::new(max_filters),
+                ..Limits::default()
+            };
+            let mut table = SubscriptionTable::new(&limits, [&route("#", "{topic}")]);
+            let granted = [(1, "thief"), (2, "device")].map(|(connection, name)| {
+                table.open(connection, || {
+                    accounts.get(None, &weida_engine::Principal::user(name))
+                });
+                let add = |number: &u32| {
+                    table
+                        .add(connection, &prefix(&format!("{number}.")))
+                        .is_ok()
+                };
+                (1000..).take_while(add).count()
+            });
+            assert_eq!(granted, expected);
+        }
     }
 
     #[test]

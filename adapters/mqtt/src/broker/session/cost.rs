@@ -1,0 +1,176 @@
+//! Charges a session, its subscriptions and its will to the account of its login.
+//!
+//! The sizes are estimates from above. For example, filters with a common prefix share its nodes in
+//! the trie, but each is charged for all its levels.
+
+use weida_engine::access::account::{Account, Priority, Resource};
+
+use super::{Journal, Session, message, will_to_publish};
+use crate::codec::Will;
+
+/// The memory of an idle connection and its session, with their allowances.
+const SESSION_BYTES: usize = 4 << 10;
+/// The memory of a subscription beside its text: in the trie, the store's index and a replay.
+const FILTER_BYTES: usize = 448;
+/// The memory of a node of the trie.
+const LEVEL_BYTES: usize = 176;
+/// The memory of a shared subscription's group.
+const GROUP_BYTES: usize = 2 << 10;
+/// The size of a row of a subscription beside its text. Each has a spare copy.
+const FILTER_ROW_BYTES: usize = 64;
+const SESSION_ROW_BYTES: usize = 128;
+
+/// What a part of a session takes from its login's account.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Cost {
+    memory: usize,
+    /// The bytes in the store, if the session is stored.
+    store: usize,
+}
+
+/// What a session has been charged.
+#[derive(Debug, Default)]
+pub(super) struct Charges {
+    total: Cost,
+    subscriptions: u32,
+    will_bytes: u32,
+}
+
+impl Cost {
+    pub(super) const SESSION: Self = Self {
+        memory: SESSION_BYTES,
+        store: 2 * SESSION_ROW_BYTES,
+    };
+
+    /// Returns what a CONNECT adds. `old_will` is the size of the will of an existing session.
+    pub(crate) fn of_connect(will: Option<&Will>, old_will: Option<usize>) -> Self {
+        let growth = will_bytes(will).saturating_sub(old_will.unwrap_or(0));
+        let session = match old_will {
+            Some(_) => Self::default(),
+            None => Self::SESSION,
+        };
+        Self {
+            memory: session.memory + growth,
+            store: session.store + growth,
+        }
+    }
+
+    pub(crate) fn of_filter(filter: &[u8]) -> Self {
+        let levels = filter.split(|byte| *byte == b'/').count();
+        let mut memory = FILTER_BYTES + levels * LEVEL_BYTES + 4 * filter.len();
+        if filter.starts_with(b"$share/") {
+            memory += GROUP_BYTES;
+        }
+        Self {
+            memory,
+            store: 2 * (FILTER_ROW_BYTES + filter.len()),
+        }
+    }
+
+    /// Checks that `account` has room. `journal` is `None` unless the session is stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns the resource of which the login has used its share.
+    pub(crate) fn check(
+        self,
+        account: &Account,
+        journal: Option<&dyn Journal>,
+        priority: Priority,
+    ) -> Result<(), Resource> {
+        if self.memory > account.memory_room(priority) {
+            return Err(Resource::Memory);
+        }
+        if self.store > account.store_room(|| journal?.space(), priority) {
+            return Err(Resource::Store);
+        }
+        Ok(())
+    }
+}
+
+fn will_bytes(will: Option<&Will>) -> usize {
+    will.map_or(0, |will| message::cost(&will_to_publish(will.clone())))
+}
+
+impl Session {
+    /// Returns the account of the session's login.
+    pub(crate) fn account(&self) -> &Account {
+        self.budget.account()
+    }
+
+    /// Replaces the charge `old` with `new`, even above the login's share.
+    pub(super) fn recharge(&self, old: Cost, new: Cost) {
+        let total = &mut self.charges.lock().total;
+        let before = *total;
+        total.memory = (total.memory + new.memory).saturating_sub(old.memory);
+        total.store = (total.store + new.store).saturating_sub(old.store);
+        let account = self.account();
+        account.resize(Resource::Memory, before.memory, total.memory);
+        if self.persister.is_durable() {
+            account.resize(Resource::Store, before.store, total.store);
+        }
+    }
+
+    /// Charges a new subscription.
+    pub(crate) fn charge_filter(&self, filter: &[u8]) {
+        self.recharge(Cost::default(), Cost::of_filter(filter));
+        self.charges.lock().subscriptions += 1;
+        self.account().resize(Resource::Subscriptions, 0, 1);
+    }
+
+    /// Undoes [`charge_filter`](Self::charge_filter).
+    pub(crate) fn refund_filter(&self, filter: &[u8]) {
+        self.recharge(Cost::of_filter(filter), Cost::default());
+        let count = &mut self.charges.lock().subscriptions;
+        if *count > 0 {
+            *count -= 1;
+            self.account().resize(Resource::Subscriptions, 1, 0);
+        }
+    }
+
+    /// Charges the will of a new connection in place of the previous one. The charge stays after the
+    /// will is published, so that the client can connect again even if the account is full.
+    pub(crate) fn charge_will(&self, will: Option<&Will>) {
+        self.charge_will_bytes(will_bytes(will));
+    }
+
+    pub(crate) fn charge_will_bytes(&self, bytes: usize) {
+        let new = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let old = std::mem::replace(&mut self.charges.lock().will_bytes, new);
+        let cost = |bytes: u32| Cost {
+            memory: bytes as usize,
+            store: bytes as usize,
+        };
+        self.recharge(cost(old), cost(new));
+    }
+
+    pub(crate) fn charged_will_bytes(&self) -> usize {
+        self.charges.lock().will_bytes as usize
+    }
+
+    /// Returns the approximate size of the session and its queue in the store.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        if !self.persister.is_durable() {
+            return 0;
+        }
+        let (_, queued) = self.outbound().backlog();
+        queued + self.charges.lock().total.store
+    }
+
+    /// Refunds everything, when the session ends or is dropped.
+    pub(super) fn refund_all(&self) {
+        let charges = std::mem::take(&mut *self.charges.lock());
+        let account = self.account();
+        account.resize(Resource::Memory, charges.total.memory, 0);
+        account.resize(Resource::Subscriptions, charges.subscriptions as usize, 0);
+        if self.persister.is_durable() {
+            account.resize(Resource::Store, charges.total.store, 0);
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.refund_all();
+    }
+}

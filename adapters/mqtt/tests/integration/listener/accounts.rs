@@ -1,0 +1,236 @@
+//! One login must not use up what another needs, and a removed or banned one gives way.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_engine::access::account::Resource;
+use weida_engine::access::auth::Ban;
+use weida_engine::config::{Count, Size};
+use weida_engine::{MemoryStore, Principal, Store as _};
+use weida_mqtt::codec::{QoS, ReasonCode};
+use weida_mqtt::config::Config;
+use weida_testkit::wait_for;
+
+use crate::listener::common::users::config;
+use crate::listener::common::{Client, Disk, TestServer, advance_clock, persistent_options};
+
+const QOS1: QoS = QoS::AtLeastOnce;
+
+async fn log_in(server: &TestServer, user: &str, id: &str) -> Client {
+    Client::connect(server.addr, persistent_options(id).login(user, user)).await
+}
+
+fn small_disk() -> Disk {
+    let mut disk = Disk::new();
+    disk.0 = Arc::new(MemoryStore::new(1 << 20, 2 << 20));
+    disk
+}
+
+fn limited(limit: fn(&mut Config)) -> Config {
+    let mut config = config("#");
+    limit(&mut config);
+    config
+}
+
+fn assert_refused(server: &TestServer, user: &str, resource: Resource) {
+    let refusals = server.security.accounts().refusals();
+    assert_eq!(refusals, [(Principal::user(user), resource)]);
+}
+
+fn ban_ann(server: &TestServer) {
+    let clients = "user:ann".parse().unwrap();
+    let until = None;
+    server.security.set_bans([Ban { clients, until }]);
+}
+
+/// Subscribes until that is refused, and returns the number of subscriptions.
+async fn subscribe_until_refused(client: &mut Client) -> usize {
+    for count in 0..2000 {
+        let code = client.subscribe(&format!("a/b/c/{count}"), QOS1).await;
+        if code != ReasonCode::GrantedQos1 {
+            assert_eq!(code, ReasonCode::QuotaExceeded);
+            return count;
+        }
+    }
+    panic!("no subscription was refused");
+}
+
+/// Checks that `bob` can connect, subscribe, and get a command that was sent while it was offline.
+async fn assert_bob_is_served(server: &TestServer) {
+    let offline = server.metrics.sessions_offline.get();
+    let mut device = log_in(server, "bob", "device").await;
+    assert_eq!(device.subscribe("cmd", QOS1).await, ReasonCode::GrantedQos1);
+    device.disconnect(ReasonCode::Success).await;
+    server.wait_offline(offline + 1).await;
+    let mut office = log_in(server, "bob", "office").await;
+    office.publish_acked("cmd", &[0; 100_000]).await;
+    let mut device = log_in(server, "bob", "device").await;
+    assert_eq!(device.next_message().await.payload.len(), 100_000);
+}
+
+/// A limit on subscriptions, and its resource. Each allows about 400.
+type SubscriptionLimit = (fn(&mut Config), Resource);
+const SUBSCRIPTION_LIMITS: [SubscriptionLimit; 2] = [
+    (
+        |config| config.limits.session_memory = 480_000,
+        Resource::Memory,
+    ),
+    (
+        |config| config.limits.max_filters_total = Count::new(400),
+        Resource::Subscriptions,
+    ),
+];
+
+#[tokio::test]
+async fn subscriptions_of_one_login_leave_room_also_after_a_restart() {
+    for (limit, resource) in SUBSCRIPTION_LIMITS {
+        let disk = Disk::new();
+        let server = TestServer::with_disk(limited(limit), &disk).await;
+        let mut thief = log_in(&server, "ann", "thief").await;
+        let count = subscribe_until_refused(&mut thief).await;
+        assert!((290..=300).contains(&count), "{count}");
+        assert_refused(&server, "ann", resource);
+        thief.unsubscribe(&["a/b/c/200"]).await;
+        assert_eq!(
+            thief.subscribe("a/b/c/new", QOS1).await,
+            ReasonCode::GrantedQos1
+        );
+        server.stop().await;
+
+        let server = TestServer::with_disk(limited(limit), &disk).await;
+        let mut thief = log_in(&server, "ann", "second").await;
+        assert_eq!(subscribe_until_refused(&mut thief).await, 0);
+        assert_bob_is_served(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn subscriptions_beyond_all_memory_are_not_restored() {
+    let disk = Disk::new();
+    let server = TestServer::with_disk(config("#"), &disk).await;
+    let mut client = log_in(&server, "ann", "ann").await;
+    client.subscribe("t", QOS1).await;
+    server.stop().await;
+    let config = limited(|config| config.limits.session_memory = 1);
+    let server = TestServer::with_disk(config, &disk).await;
+    assert!(!log_in(&server, "ann", "ann").await.session_present());
+}
+
+#[tokio::test]
+async fn wills_of_one_login_leave_room() {
+    let config = limited(|config| config.limits.session_memory = 1 << 20);
+    let server = TestServer::with_config(config).await;
+    let will = "w".repeat(60_000);
+    let connect = async |number: u64| {
+        let options = persistent_options(&number.to_string()).login("ann", "ann");
+        let client = Client::try_connect(server.addr, options.will("w", &will, Some(600))).await;
+        client.connack_reason().unwrap()
+    };
+    for number in 0..14 {
+        assert_eq!(connect(number).await, ReasonCode::Success);
+    }
+    assert_eq!(connect(14).await, ReasonCode::QuotaExceeded);
+    assert_refused(&server, "ann", Resource::Memory);
+    assert_eq!(connect(0).await, ReasonCode::Success, "an existing session");
+    server.wait_offline(14).await;
+    assert_bob_is_served(&server).await;
+}
+
+#[tokio::test]
+async fn retained_messages_of_one_login_leave_room() {
+    type Limit = fn(&mut Config);
+    let limits: [(Limit, _, _); 3] = [
+        (
+            |config| config.limits.max_retained = Count::new(8),
+            Resource::Retained,
+            6,
+        ),
+        (
+            |config| config.limits.max_retained_bytes = Size::new(810_000),
+            Resource::RetainedBytes,
+            6,
+        ),
+        (|_| {}, Resource::Store, 15),
+    ];
+    for (limit, resource, expected) in limits {
+        let server = TestServer::with_disk(limited(limit), &small_disk()).await;
+        let mut thief = log_in(&server, "ann", "thief").await;
+        let payload = vec![0; 100_000];
+        let mut count = 0;
+        while thief.retain(&format!("t/{count}"), &payload).await == ReasonCode::Success {
+            count += 1;
+        }
+        assert_eq!(count, expected, "{resource:?}");
+        assert_refused(&server, "ann", resource);
+        assert_eq!(thief.retain("t/0", &payload).await, ReasonCode::Success);
+        let mut device = log_in(&server, "bob", "device").await;
+        assert_eq!(device.retain("state", &payload).await, ReasonCode::Success);
+    }
+}
+
+/// Queues one message of 15 kB for each of `count` new offline sessions of `user`.
+async fn fill_queues(server: &TestServer, user: &str, count: u64) {
+    let mut office = log_in(server, "bob", "office").await;
+    for number in 0..count {
+        let topic = format!("{user}/{number}");
+        let mut client = log_in(server, user, &topic).await;
+        client.subscribe(&topic, QOS1).await;
+        let online = server.metrics.sessions.get();
+        client.disconnect(ReasonCode::Success).await;
+        wait_for("the disconnect", || server.metrics.sessions.get() < online).await;
+        let code = office.publish_acked(&topic, &[0; 15_000]).await;
+        assert_eq!(code, ReasonCode::Success);
+    }
+}
+
+#[tokio::test]
+async fn queues_of_one_login_leave_room_in_the_store_and_give_way_after_a_ban() {
+    let disk = small_disk();
+    let server = TestServer::with_disk(config("#"), &disk).await;
+    fill_queues(&server, "ann", 99).await;
+    let stored = disk.0.space().unwrap().bytes;
+    assert!((1_400_000..1_550_000).contains(&stored), "{stored}");
+    assert!(server.metrics.queue_messages.get() < 99);
+    assert_refused(&server, "ann", Resource::Store);
+
+    advance_clock(Duration::from_secs(10)).await;
+    ban_ann(&server);
+    advance_clock(Duration::from_secs(10)).await;
+    assert_eq!(server.metrics.sessions_evicted.get(), 0);
+    fill_queues(&server, "bob", 25).await;
+    wait_for("an eviction", || server.metrics.sessions_evicted.get() > 0).await;
+}
+
+#[tokio::test]
+async fn sessions_of_a_revoked_login_give_way_at_the_limit_and_not_before() {
+    let revocations: [fn(&TestServer); 2] = [ban_ann, |server| server.users.remove("ann")];
+    for revoke in revocations {
+        let config =
+            limited(|config| config.listeners[0].common.max_sessions = Some(Count::new(4)));
+        let server = TestServer::with_config(config).await;
+        for id in ["a", "b", "c"] {
+            drop(log_in(&server, "ann", id).await);
+        }
+        server.wait_offline(3).await;
+        revoke(&server);
+        let mut fleet = Vec::new();
+        for (id, evicted) in [("x", 0), ("y", 1), ("z", 2)] {
+            fleet.push(log_in(&server, "bob", id).await);
+            assert_eq!(server.metrics.sessions_evicted.get(), evicted);
+        }
+    }
+}
+
+#[tokio::test]
+async fn subscriptions_of_a_banned_login_give_way() {
+    for (limit, _) in SUBSCRIPTION_LIMITS {
+        let server = TestServer::with_config(limited(limit)).await;
+        subscribe_until_refused(&mut log_in(&server, "ann", "thief").await).await;
+        server.wait_offline(1).await;
+        advance_clock(Duration::from_secs(1)).await;
+        ban_ann(&server);
+        let count = subscribe_until_refused(&mut log_in(&server, "bob", "hub").await).await;
+        assert!(count >= 290, "{count}");
+        assert_eq!(server.metrics.sessions_evicted.get(), 1);
+    }
+}
