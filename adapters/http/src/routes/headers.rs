@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use http::header::{CONNECTION, CONTENT_TYPE};
+use http::header::{CONNECTION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use weida_engine::message::fields::LONG_CONTENT_TYPE;
 use weida_engine::message::header_value::{self, fits_line};
@@ -16,6 +16,26 @@ pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent"
 pub(crate) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 /// The message header that holds the status code of a reply from an HTTP server.
 pub(crate) const STATUS: &str = "http-status";
+
+/// The content codings of IANA's registry, and the compressions that servers take besides them.
+const CONTENT_CODINGS: [&str; 16] = [
+    "aes128gcm",
+    "br",
+    "bzip2",
+    "compress",
+    "dcb",
+    "dcz",
+    "deflate",
+    "exi",
+    "gzip",
+    "lz4",
+    "pack200-gzip",
+    "snappy",
+    "x-compress",
+    "x-gzip",
+    "xz",
+    "zstd",
+];
 
 /// The characters of a field name that CGI and PHP do not distinguish from `-`.
 const DASHES: [char; 2] = ['_', '.'];
@@ -110,12 +130,32 @@ pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), Too
         return Err(TooManyHeaders);
     }
     for header in headers.outgoing() {
-        if let Some(field) = name(header.name).filter(|name| !is_local(name.as_str())) {
-            let appended = fields.try_append(field, value(&header.to_text(fits_line)));
-            appended.map_err(|_| TooManyHeaders)?;
+        let Some(field) = name(header.name).filter(|name| !is_local(name.as_str())) else {
+            continue;
+        };
+        let mut text = header.to_text(fits_line);
+        if field == CONTENT_ENCODING {
+            text = content_codings(&text).into();
+            if text.is_empty() {
+                continue;
+            }
         }
+        let appended = fields.try_append(field, value(&text));
+        appended.map_err(|_| TooManyHeaders)?;
     }
     Ok(())
+}
+
+/// Returns the content codings (RFC 9110 §8.4.1) in a message's `content-encoding`.
+///
+/// AMQP clients also name a character set there: Celery writes `utf-8` or `binary`, and Spring
+/// `UTF-8`, `gzip:UTF-8` or `gzip, UTF-8`. A server answers 415 to a coding that it does not know.
+fn content_codings(text: &str) -> String {
+    let is_coding = |name: &&str| {
+        let mut codings = CONTENT_CODINGS.iter();
+        codings.any(|coding| coding.eq_ignore_ascii_case(name))
+    };
+    Vec::from_iter(text.split([',', ':']).map(str::trim).filter(is_coding)).join(", ")
 }
 
 /// Returns the end-to-end fields as message headers.
@@ -194,6 +234,24 @@ mod tests {
         let headers = read(&fields).unwrap();
         let values = Vec::from_iter(headers.outgoing().map(|header| header.bytes()));
         assert_eq!(values.concat(), b"\xff\xff");
+    }
+
+    #[test]
+    fn content_encoding_is_sent_only_for_a_content_coding() {
+        for (name, text, expected) in [
+            ("content-encoding", "UTF-8", None),
+            ("Content-Encoding", "binary", None),
+            ("content-encoding", "gzip", Some("gzip")),
+            ("content-encoding", "gzip:UTF-8", Some("gzip")),
+            ("content-encoding", "br,GZIP, utf-8", Some("br, GZIP")),
+        ] {
+            let mut headers = Headers::new();
+            headers.push(name, text).unwrap();
+            let mut fields = HeaderMap::new();
+            write(&headers, &mut fields).unwrap();
+            let sent = fields.get(CONTENT_ENCODING);
+            assert_eq!(sent.map(|value| value.to_str().unwrap()), expected);
+        }
     }
 
     #[test]
