@@ -13,8 +13,8 @@ pub(crate) const TOPICS: TopicSyntax = weida_engine::message::names::syntax::MQT
 /// The reason why a path is not a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidPath {
-    #[error("the path is the topic, as in `POST /plant/7/temp`, and must not be empty")]
-    Empty,
+    #[error("the path is the topic, as in `POST /plant/7/temp`, and must start with `/`")]
+    Start,
     #[error("the path must be percent-encoded UTF-8 without control characters")]
     Encoding,
     #[error("the path must not have a `.` or `..` segment")]
@@ -22,10 +22,11 @@ pub(crate) enum InvalidPath {
 }
 
 /// Returns the topic for a path. A segment stays one level, even if it contains an encoded `/`.
+/// The path `/`, to which many trackers report, has the empty topic.
 pub(crate) fn from_path(path: &str) -> Result<String, InvalidPath> {
-    let path = path.strip_prefix('/').filter(|path| !path.is_empty());
-    let mut topic = String::with_capacity(path.map_or(0, str::len));
-    for (index, segment) in path.ok_or(InvalidPath::Empty)?.split('/').enumerate() {
+    let path = path.strip_prefix('/').ok_or(InvalidPath::Start)?;
+    let mut topic = String::with_capacity(path.len());
+    for (index, segment) in path.split('/').enumerate() {
         let level = percent::decode(segment).filter(|level| !level.contains(char::is_control));
         let level = level.ok_or(InvalidPath::Encoding)?;
         // A proxy in front of the listener would apply its rules to another path.

@@ -293,13 +293,13 @@ async fn message_that_gets_503_is_not_delivered_later() {
 async fn invalid_requests_reach_no_route() {
     let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '1KiB'").await;
     for (path, status) in [
-        ("/", 400),
         ("/in/%zz", 400),
         ("/in/%00", 400),
         ("/in/a/../secret", 400),
         ("/in/%73ecret/a", 403),
         ("/$SYS/a", 403),
         ("/other", 404),
+        ("/", 404),
     ] {
         assert_eq!(listener.post(path, "").await, status, "{path}");
     }
