@@ -39,6 +39,8 @@ group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq ra
 group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
 # Nor is this: only `compat-tests/long old-kafka` installs it.
 group_needs[old-kafka]="python old-kafka"
+# Nor this, for `compat-tests/long activemq`.
+group_needs[activemq]="jdk artemis activemq"
 # Nor this, for `compat-tests/long helm compose`.
 group_needs[deploy]="python $node haproxy rabbitmq"
 
@@ -91,6 +93,8 @@ prerequisite artemis Maven 150 "org.apache.activemq:apache-artemis:2.44.0:tar.gz
 prerequisite broker-j Maven 30 \
     "$(echo org.apache.qpid:qpid-broker-{core,plugins-{amqp-{1-0,0-8}-protocol,{memory,derby}-store}}:9.2.1)" \
     "java/broker-j-9.2.1"
+prerequisite activemq Maven 25 "$(echo org.apache.activemq:activemq-{broker,kahadb-store,amqp}:6.3.3)" \
+    "java/activemq-6.3.3"
 # Kafka brings slf4j-api 1.7, which ignores a binding of version 2.
 prerequisite kafka Maven 55 \
     "$(echo org.apache.kafka:kafka{_2.13,-tools}:4.4.0) org.slf4j:slf4j-simple:1.7.36" \
@@ -115,7 +119,7 @@ prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-gnu"
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
-    [kafka]=jdk [old-kafka]=jdk
+    [activemq]=jdk [kafka]=jdk [old-kafka]=jdk
 )
 
 has_command() { PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null; }

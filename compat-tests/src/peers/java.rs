@@ -17,6 +17,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 const JVM_OPTIONS: [&str; 3] = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
 const ARTEMIS: &str = "artemis-2.44.0";
+const CLASSIC: &str = "activemq-6.3.3";
 const BROKER_J: &str = "broker-j-9.2.1";
 
 fn installed(peer: &str) -> PathBuf {
@@ -109,6 +110,42 @@ fn edit_broker_xml(folder: &Path, old: &str, new: &str) {
     let text = std::fs::read_to_string(&path).unwrap();
     assert!(text.contains(old), "broker.xml has no {old}");
     std::fs::write(path, text.replace(old, new)).unwrap();
+}
+
+/// ActiveMQ Classic with default settings and a store in memory. It accepts anonymous clients.
+pub struct Classic {
+    pub process: Process,
+    pub amqp: SocketAddr,
+    _folder: TempDir,
+}
+
+impl Classic {
+    pub async fn start() -> Self {
+        const MAIN: &str = r#"public class Main {
+            public static void main(String[] arguments) throws Exception {
+                var broker = new org.apache.activemq.broker.BrokerService();
+                broker.setUseJmx(false);
+                broker.setPersistent(false);
+                broker.addConnector(arguments[0]);
+                broker.start();
+                System.out.println("broker started");
+                broker.waitUntilStopped();
+            }
+        }"#;
+        let amqp = free_address();
+        let folder = tempfile::tempdir().unwrap();
+        let main = folder.path().join("Main.java");
+        std::fs::write(&main, MAIN).unwrap();
+        let process = java(CLASSIC)
+            .arg(main)
+            .arg(format!("amqp://{amqp}?transport.transformer=jms"))
+            .ready(Ready::Line("broker started".to_owned()));
+        Self {
+            process: process.spawn().await.unwrap(),
+            amqp,
+            _folder: folder,
+        }
+    }
 }
 
 /// Qpid Broker-J with a Derby store. It accepts anonymous clients.

@@ -1,10 +1,11 @@
-//! The gateway as an AMQP 1.0 client of Artemis and Broker-J.
+//! The gateway as an AMQP 1.0 client of Artemis, ActiveMQ Classic and Broker-J.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use weida_compat_tests::peers::java::{Artemis, BrokerJ, Jms};
+use weida_compat_tests::peers::java::{Artemis, BrokerJ, Classic, Jms};
+use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{
     Gateway, TIMEOUT, bin, eventually_some, free_address, http_get, mosquitto, run_command,
@@ -209,4 +210,28 @@ async fn broker_j_loses_nothing_at_a_full_queue_or_a_topic() {
     let message = jms.receive("archive").await;
     assert_eq!(message[0], "1");
     assert!(!message.concat().contains("routing_key"), "{message:?}");
+}
+
+/// Only `compat-tests/long activemq` runs this.
+#[tokio::test]
+async fn all_routes_run_at_activemq_classic() {
+    let (broker, mut jms) = tokio::join!(Classic::start(), Jms::start());
+    let routes = [
+        ("first", "address = 'topic://prices'", "queue = 'a'"),
+        ("second", "queue = 'a'", "queue = 'b'"),
+        ("third", "queue = 'b'", "queue = 'c'"),
+    ];
+    let config = bus(broker.amqp, &routes).replace("url =", "amqp.container_id = 'plant'\nurl =");
+    let folder = tempfile::tempdir().unwrap();
+    let names = routes.map(|(name, ..)| name);
+    let mut gateway = start(folder.path(), &config, &names).await;
+
+    // The container ID is stable, so the subscription keeps this message.
+    gateway.process.stop(TIMEOUT).await.unwrap();
+    jms.connect(broker.amqp).await;
+    jms.run(&["send", "topic:prices", "1"]).await;
+    let _gateway = start(folder.path(), &config, &names).await;
+    jms.run(&["consumer", "c", "queue:c"]).await;
+    assert_eq!(jms.receive("c").await[0], "1");
+    report("routes from and to ActiveMQ Classic", "passed");
 }

@@ -35,8 +35,9 @@ pub struct ConnectorConfig {
 /// The client of one AMQP 1.0 broker.
 pub struct Connector {
     broker: Broker,
-    /// Each source has a store for its position in a stream.
-    endpoints: Vec<(RouteEndpoint, Option<PositionStore>)>,
+    /// Each has its [own container ID](Dialer::own_id), and each source has a store for its
+    /// position in a stream.
+    endpoints: Vec<(RouteEndpoint, String, Option<PositionStore>)>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -56,15 +57,22 @@ impl Connector {
         let mut endpoints = Vec::new();
         for source in config.sources {
             let positions = PositionStore::new(cx, &broker, &source.route, &source.address);
+            let own_id = format!("{container_id}.from.{}", source.route.id);
             let receiver = NodeReader::new(source, &broker, cx, &metrics, &origin)?;
-            endpoints.push((RouteEndpoint::Source(Box::new(receiver)), Some(positions)));
+            endpoints.push((
+                RouteEndpoint::Source(Box::new(receiver)),
+                own_id,
+                Some(positions),
+            ));
         }
         for sink in config.sinks {
+            let own_id = format!("{container_id}.to.{}", sink.route.id);
             let sender = NodeWriter::new(sink, container_id, cx, &metrics)?;
-            endpoints.push((RouteEndpoint::Sink(Box::new(sender)), None));
+            endpoints.push((RouteEndpoint::Sink(Box::new(sender)), own_id, None));
         }
         if endpoints.is_empty() {
-            endpoints.push((RouteEndpoint::Unused, None));
+            let own_id = format!("{container_id}.broker.{}", broker.name);
+            endpoints.push((RouteEndpoint::Unused, own_id, None));
         }
         Ok(Self {
             broker,
@@ -102,7 +110,7 @@ impl Connector {
             .iter()
             .map(|_| metrics.status.connection())
             .collect();
-        for (number, ((mut endpoint, positions), status)) in
+        for (number, ((mut endpoint, own_id, positions), status)) in
             endpoints.into_iter().zip(statuses).enumerate()
         {
             let broker = Broker::clone(&broker);
@@ -117,6 +125,8 @@ impl Connector {
                 broker,
                 endpoint,
                 drain,
+                own_id,
+                is_classic: false,
             };
             let task = async move {
                 let reconnecting =

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use weida_engine::ConnectionState;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
 
-use crate::amqp10::client::connection::{BrokerConnection, ClientError};
+use crate::amqp10::client::connection::{BrokerConnection, ClientError, Product};
 use crate::amqp10::config::broker::Broker;
 use crate::amqp10::routes::client::{NodeReader, NodeWriter, ServeEnd};
 
@@ -35,6 +35,57 @@ pub(crate) struct Dialer {
     pub(crate) endpoint: RouteEndpoint,
     /// How long messages in flight may take to finish on shutdown.
     pub(crate) drain: Duration,
+    /// The container ID at ActiveMQ Classic, which admits one connection for each.
+    pub(crate) own_id: String,
+    /// Whether the last connection was to ActiveMQ Classic.
+    pub(crate) is_classic: bool,
+}
+
+impl Dialer {
+    /// Opens a connection with the container ID that suits the broker. Only the broker's `open`
+    /// tells which one that is, so the first connection may be replaced.
+    ///
+    /// Other brokers get the configured ID, because it names their durable subscriptions.
+    async fn open(
+        &mut self,
+        url: &BrokerUrl,
+        interrupted: &watch::Receiver<()>,
+    ) -> Result<BrokerConnection, Disconnect> {
+        let open = |as_classic| {
+            let id = if as_classic {
+                &self.own_id
+            } else {
+                self.broker.container_id()
+            };
+            BrokerConnection::open(&self.broker, id, url, interrupted.clone())
+        };
+        let mut as_classic = self.is_classic;
+        let mut connection = open(as_classic).await?;
+        // The `open` with which Classic refuses an ID that is in use names no product.
+        let suits = |connection: &BrokerConnection, as_classic| {
+            if connection.is_refused() {
+                as_classic
+            } else {
+                as_classic == (connection.product() == Product::ActiveMq)
+            }
+        };
+        // After a refusal, a broker that turns out not to be Classic gets its own ID again.
+        for _ in 0..2 {
+            if suits(&connection, as_classic) {
+                break;
+            }
+            connection.end_sessions().await;
+            connection.close().await;
+            as_classic = !as_classic;
+            connection = open(as_classic).await?;
+        }
+        if !suits(&connection, as_classic) && !connection.is_refused() {
+            let reason = "the address leads to different kinds of brokers";
+            return Err(Disconnect::new(DisconnectKind::Refused, reason));
+        }
+        self.is_classic = as_classic;
+        Ok(connection)
+    }
 }
 
 impl weida_net::Connector for Dialer {
@@ -44,10 +95,7 @@ impl weida_net::Connector for Dialer {
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
         let (interrupt, interrupted) = watch::channel(());
-        Ok((
-            BrokerConnection::open(&self.broker, url, interrupted).await?,
-            interrupt,
-        ))
+        Ok((self.open(url, &interrupted).await?, interrupt))
     }
 
     async fn serve(&mut self, opened: Self::Connection, link: OpenConnection<'_>) -> Disconnect {

@@ -63,8 +63,9 @@ impl ConnectorConfig {
 }
 
 async fn connect(broker: &Broker) -> Result<BrokerConnection, ComponentError> {
+    let id = broker.container_id();
     broker
-        .connect_any(|url| BrokerConnection::open(broker, url, watch::channel(()).1))
+        .connect_any(|url| BrokerConnection::open(broker, id, url, watch::channel(()).1))
         .await
 }
 

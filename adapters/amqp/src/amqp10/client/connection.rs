@@ -139,6 +139,8 @@ pub(crate) struct BrokerConnection {
     session: u16,
     attach_timeout: Duration,
     product: Product,
+    /// Whether the broker's `open` has announced that it closes the connection.
+    is_refused: bool,
     /// Changes when an operator requests a reconnect.
     reconnect: watch::Receiver<()>,
 }
@@ -147,6 +149,7 @@ impl BrokerConnection {
     /// Dials, logs in, opens, and begins a session.
     pub(crate) async fn open(
         broker: &Broker,
+        container_id: &str,
         url: &BrokerUrl,
         reconnect: watch::Receiver<()>,
     ) -> Result<Self, Disconnect> {
@@ -156,7 +159,7 @@ impl BrokerConnection {
             let progress = stream.progress();
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
-                container_id: broker.container_id().into(),
+                container_id: container_id.into(),
                 idle_timeout: broker.amqp.idle_timeout.get(),
                 // The route's session, and one for each reply address.
                 channel_max: 63,
@@ -177,12 +180,14 @@ impl BrokerConnection {
                 session: 0,
                 attach_timeout: broker.amqp.attach_timeout.get(),
                 product: Product::Other,
+                is_refused: false,
                 reconnect,
             };
             loop {
                 match connection.next().await {
                     Ok(Event::Opened(open)) => {
                         connection.product = Product::of(open.product.as_deref());
+                        connection.is_refused = open.is_refusal;
                         break;
                     }
                     Ok(_) => {}
@@ -208,6 +213,11 @@ impl BrokerConnection {
     /// Returns the broker's software.
     pub(crate) const fn product(&self) -> Product {
         self.product
+    }
+
+    /// Returns whether the broker has announced that it closes the connection.
+    pub(crate) const fn is_refused(&self) -> bool {
+        self.is_refused
     }
 
     /// Returns the address of a queue at this broker.

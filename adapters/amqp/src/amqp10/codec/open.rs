@@ -2,6 +2,7 @@
 
 use super::decode_error::DecodeError;
 use super::reader::{Fields, Reader};
+use super::value::Value;
 use super::writer::Writer;
 
 /// The `open` performative, which negotiates the connection's parameters.
@@ -19,6 +20,8 @@ pub struct Open {
     pub idle_timeout_millis: Option<u32>,
     /// The `product` connection property of the peer. It is never written.
     pub product: Option<Box<str>>,
+    /// Whether the peer announces that a `close` with an error follows. It is never written.
+    pub is_refusal: bool,
 }
 
 impl Open {
@@ -34,19 +37,27 @@ impl Open {
             channel_max: u16::MAX,
             idle_timeout_millis: None,
             product: None,
+            is_refusal: false,
         }
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut fields = reader.list()?;
-        Ok(Self {
+        let mut open = Self {
             container_id: fields.required_string("container-id")?,
             hostname: fields.string()?,
             max_frame_size: fields.number("max-frame-size")?.unwrap_or(u32::MAX),
             channel_max: fields.number("channel-max")?.unwrap_or(u16::MAX),
             idle_timeout_millis: fields.number("idle-time-out")?,
-            product: product(&mut fields),
-        })
+            product: None,
+            is_refusal: false,
+        };
+        if let Some(properties) = properties(&mut fields) {
+            open.product = product(&properties);
+            let failed = properties.get("amqp:connection-establishment-failed");
+            open.is_refusal = failed == Some(&Value::Boolean(true));
+        }
+        Ok(open)
     }
 
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
@@ -60,12 +71,15 @@ impl Open {
     }
 }
 
-/// Reads the `product` property, which follows two lists of locales and two of capabilities.
-fn product(fields: &mut Fields<'_>) -> Option<Box<str>> {
+/// Reads the properties, which follow two lists of locales and two of capabilities.
+fn properties(fields: &mut Fields<'_>) -> Option<Value> {
     for _ in 0..4 {
         fields.value().ok()?;
     }
-    let properties = fields.value().ok()?;
+    fields.value().ok()
+}
+
+fn product(properties: &Value) -> Option<Box<str>> {
     // The name that Qpid Broker-J states depends on how it was packaged.
     if properties.get("qpid.instance_name").is_some() {
         return Some("Broker-J".into());

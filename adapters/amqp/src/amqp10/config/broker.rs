@@ -40,7 +40,7 @@ pub struct AmqpOptions {
     /// The SASL mechanism. The default is `PLAIN` with `username`, and otherwise `ANONYMOUS`.
     pub mechanism: Option<Mechanism>,
     /// The container ID. Gateways with the same one take over each other's links. The default is
-    /// `weida-` followed by the gateway's ID.
+    /// `weida-` followed by the gateway's ID. At ActiveMQ Classic, each route appends its `id`.
     pub container_id: Option<String>,
     /// How long the broker may be silent before the connection is closed.
     #[default(Time::new(30 * SECOND))]

@@ -163,6 +163,7 @@ pub(crate) fn any_performative() -> impl Strategy<Value = Performative> {
                     channel_max,
                     idle_timeout_millis,
                     product: None,
+                    is_refusal: false,
                 })
             }
         ),
