@@ -71,12 +71,24 @@ async fn probe_table(
         }
     };
     let mut problems = Vec::from_iter(table.check(config).err().map(explain));
+    let config = &with_column_names(config, &table);
     problems.extend(missing_permissions(&table, config));
     problems.extend(missing_values(&table, config));
     if problems.is_empty() {
         return vec![Ok(summary(&table, config))];
     }
     problems.into_iter().map(Err).collect()
+}
+
+/// Returns `config` with the table's spelling of each column.
+fn with_column_names(config: &SinkConfig, table: &Table) -> SinkConfig {
+    let columns = config.columns.iter();
+    let columns = columns.map(|(name, text)| (table.column_name(name), text.clone()));
+    SinkConfig {
+        columns: columns.collect(),
+        key: Vec::from_iter(config.key.iter().map(|name| table.column_name(name))).into(),
+        ..config.clone()
+    }
 }
 
 fn may_fill(column: &Column, config: &SinkConfig) -> bool {
@@ -171,7 +183,7 @@ fn remedy(mismatch: &Mismatch, table: &str, config: &SinkConfig) -> String {
     match mismatch {
         Mismatch::NoTable => create_table(table, config),
         Mismatch::NoColumn(name) => format!(
-            "correct the name, which is case-sensitive, or run: ALTER TABLE {table} ADD {};",
+            "correct the name, or run: ALTER TABLE {table} ADD {};",
             definition(name, config)
         ),
         Mismatch::Generated(_) => "remove it from `to.columns` and `to.key`".to_owned(),

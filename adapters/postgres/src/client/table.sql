@@ -20,6 +20,10 @@ SELECT json_build_object(
       'is_array', e.oid IS NOT NULL,
       'is_required', attnotnull,
       'has_default', atthasdef OR attidentity <> '' OR t.typdefault IS NOT NULL OR c.relkind = 'v',
+      'default', (
+        SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef
+        WHERE adrelid = c.oid AND adnum = attnum AND c.relkind <> 'v'),
+      'has_trigger', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND attnum = ANY (tgattr)),
       'is_serial', attidentity <> '' OR s.oid IS NOT NULL,
       'is_generated', attgenerated <> '',
       'denied_sequence',

@@ -97,6 +97,9 @@ impl Row {
             for (name, result) in evaluator.columns(envelope)? {
                 if let Some(position) = table.position(name) {
                     let column = &table.columns[position];
+                    if row.is_taken(position, name, column) {
+                        continue;
+                    }
                     let value = value::from_result(&result, column);
                     row.set(
                         position,
@@ -111,7 +114,7 @@ impl Row {
                     return Ok(());
                 };
                 let column = &table.columns[position];
-                if column.takes_field() {
+                if column.takes_field() && !row.is_taken(position, name, column) {
                     let value = value::from_json(json, column);
                     row.set(
                         position,
@@ -137,6 +140,16 @@ impl Row {
     fn find(&self, position: usize) -> Result<usize, usize> {
         self.values
             .binary_search_by_key(&position, |(column, _)| *column)
+    }
+
+    /// Returns whether `name` matches its column only in lower case, and the column has a value.
+    fn is_taken(&self, position: usize, name: &str, column: &Column) -> bool {
+        name != column.name && self.names(position)
+    }
+
+    /// Returns whether the row has a value or NULL for a column.
+    pub(crate) fn names(&self, position: usize) -> bool {
+        self.find(position).is_ok()
     }
 
     fn set(&mut self, position: usize, value: Option<Cow<'_, str>>) {
@@ -176,7 +189,7 @@ impl Row {
     /// Returns whether the row fills all columns of a unique index, so that a violation of it is a
     /// duplicate.
     pub(crate) fn fills(&self, index: &Index, table: &Table) -> bool {
-        let is_named = |name: &String| table.position(name).is_some_and(|at| self.find(at).is_ok());
+        let is_named = |name: &String| table.position(name).is_some_and(|at| self.names(at));
         index.is_unique && !index.columns.is_empty() && index.columns.iter().all(is_named)
     }
 
@@ -240,7 +253,7 @@ impl PayloadEncoder for RowPreview {
         let mut fields = Vec::new();
         let mut missing = Vec::from_iter(&self.key);
         let mut add = |name: &str, json: &str| {
-            missing.retain(|key| *key != name || json == "null");
+            missing.retain(|key| !key.eq_ignore_ascii_case(name) || json == "null");
             fields.push(format!("{}:{json}", serde_json::Value::from(name)));
             Ok(())
         };

@@ -4,6 +4,7 @@
 //! Neighbouring rows share a statement if that has the same result as writing them one by one.
 
 use std::collections::HashSet;
+use std::iter::zip;
 
 use super::row::Row;
 use super::table::{Column, Index, Table, TypeKind, quote, quote_all};
@@ -16,6 +17,84 @@ pub(crate) struct Statement<'a> {
     pub(crate) rows: usize,
     /// Whether the rows that the statement does not insert are duplicates.
     pub(crate) skips_duplicates: bool,
+    /// Whether the statement has a copy of a column's default, which a migration could outdate.
+    pub(crate) repeats_defaults: bool,
+}
+
+/// How the rows of one statement use a column.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    is_named: bool,
+    is_absent: bool,
+    is_null: bool,
+}
+
+impl Usage {
+    fn with(self, row: &Row, position: usize) -> Self {
+        let is_named = row.names(position);
+        Self {
+            is_named: self.is_named || is_named,
+            is_absent: self.is_absent || !is_named,
+            is_null: self.is_null || is_named && row.value(position).is_none(),
+        }
+    }
+}
+
+/// Whether rows with and without a column can share a statement. Those without it pass NULL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Absence {
+    /// They can, because no value has the same effect as NULL.
+    IsNull,
+    /// The statement replaces NULL with the default or the stored value, so no row may mean NULL.
+    IsReplaced,
+    /// They cannot.
+    Separates,
+}
+
+impl Absence {
+    fn of(column: &Column, table: &Table, is_upsert: bool) -> Self {
+        let is_indexed = |index: &Index| index.columns.contains(&column.name);
+        let can_copy_default = column.default.is_some() && !column.is_serial;
+        let separates = if is_upsert {
+            column.has_trigger || !column.allows("SELECT")
+        } else {
+            // The filled indexes decide what is a duplicate.
+            table.indexes.iter().any(is_indexed)
+        };
+        if separates || column.has_default && !can_copy_default {
+            Self::Separates
+        } else if is_upsert || column.has_default {
+            Self::IsReplaced
+        } else {
+            Self::IsNull
+        }
+    }
+
+    const fn allows(self, usage: Usage) -> bool {
+        match self {
+            Self::IsNull => true,
+            Self::IsReplaced => !(usage.is_absent && usage.is_null),
+            Self::Separates => !(usage.is_absent && usage.is_named),
+        }
+    }
+}
+
+/// A column that a statement names.
+struct Target<'a> {
+    column: &'a Column,
+    /// Whether NULL stands for a row without the column, and must be replaced.
+    is_optional: bool,
+}
+
+impl Target<'_> {
+    /// Returns the default that the statement has to repeat.
+    fn default(&self) -> Option<&str> {
+        if self.is_optional {
+            self.column.default.as_deref()
+        } else {
+            None
+        }
+    }
 }
 
 /// Returns the statements that insert `rows`, or update those that exist if there is a `key`.
@@ -24,75 +103,103 @@ pub(crate) fn statements<'a>(
     table: &Table,
     key: &[String],
 ) -> Vec<Statement<'a>> {
+    let key = Vec::from_iter(key.iter().map(|name| table.column_name(name)));
     let key_positions = Vec::from_iter(key.iter().filter_map(|name| table.position(name)));
-    // In the other columns, no value has the same effect as NULL.
-    let absence_matters = Vec::from_iter(table.columns.iter().map(|column| {
-        let is_indexed = |index: &Index| index.columns.contains(&column.name);
-        !key.is_empty() || column.has_default || table.indexes.iter().any(is_indexed)
-    }));
-    let shape = |row: &'a Row| {
-        row.positions()
-            .filter(|position| absence_matters[*position])
-    };
     let key_of = |row: &'a Row| Vec::from_iter(key_positions.iter().map(|at| row.value(*at)));
+    let absence = |column| Absence::of(column, table, !key.is_empty());
+    let absences = Vec::from_iter(table.columns.iter().map(absence));
     let mut statements = Vec::new();
     let mut rest = rows;
-    while let Some(first) = rest.first() {
+    while !rest.is_empty() {
         let mut keys = HashSet::new();
-        // A statement cannot change a row twice.
-        let neighbours = rest.iter().take_while(|row| {
-            shape(row).eq(shape(first)) && (key.is_empty() || keys.insert(key_of(row)))
+        let mut usages = vec![Usage::default(); absences.len()];
+        let mut next = usages.clone();
+        let mut count = 0;
+        for row in rest {
+            for (position, usage) in usages.iter().enumerate() {
+                next[position] = usage.with(row, position);
+            }
+            let fits = zip(&absences, &next).all(|(absence, usage)| absence.allows(*usage));
+            // A statement cannot change a row twice.
+            if !fits || !(key.is_empty() || keys.insert(key_of(row))) {
+                break;
+            }
+            std::mem::swap(&mut usages, &mut next);
+            count += 1;
+        }
+        let (run, later) = rest.split_at(count);
+        let positions = (0..usages.len()).filter(|position| usages[*position].is_named);
+        let targets = Vec::from_iter(positions.clone().map(|position| Target {
+            column: &table.columns[position],
+            is_optional: usages[position].is_absent && absences[position] == Absence::IsReplaced,
+        }));
+        let values_of = |position| Vec::from_iter(run.iter().map(|row| row.value(position)));
+        let (sql, skips_duplicates) = if key.is_empty() {
+            insert(table, &targets, run[0])
+        } else {
+            (upsert(table, &targets, &key), false)
+        };
+        statements.push(Statement {
+            sql,
+            parameters: positions.map(values_of).collect(),
+            rows: run.len(),
+            skips_duplicates,
+            repeats_defaults: targets.iter().any(|target| target.default().is_some()),
         });
-        let (run, later) = rest.split_at(neighbours.count());
-        statements.push(statement(run, table, key));
         rest = later;
     }
     statements
 }
 
-fn statement<'a>(rows: &[&'a Row], table: &Table, key: &[String]) -> Statement<'a> {
-    let mut is_named = vec![false; table.columns.len()];
-    for position in rows.iter().flat_map(|row| row.positions()) {
-        is_named[position] = true;
-    }
-    let positions = (0..is_named.len()).filter(|position| is_named[*position]);
-    let columns = Vec::from_iter(positions.clone().map(|position| &table.columns[position]));
-    let values_of = |position| Vec::from_iter(rows.iter().map(|row| row.value(position)));
-    let mut skips_duplicates = false;
-    let sql = if key.is_empty() {
-        let mut sql = format!(
-            "{} SELECT {}",
-            insert_into(table, &columns),
-            values(&columns)
-        );
-        if let Some(target) = conflict_target(rows[0], table) {
-            sql += &format!(" ON CONFLICT{target} DO NOTHING");
-            skips_duplicates = true;
-        }
-        sql
+/// Inserts rows that fill the same indexes as `first`. Also returns whether it skips duplicates.
+fn insert(table: &Table, targets: &[Target<'_>], first: &Row) -> (String, bool) {
+    let mut sql = if targets.iter().any(|target| target.is_optional) {
+        format!(
+            "{} SELECT {} FROM (SELECT {}) v({})",
+            insert_into(table, targets),
+            new_values(targets),
+            values(targets),
+            aliases(targets),
+        )
     } else {
-        upsert(table, &columns, key)
+        format!("{} SELECT {}", insert_into(table, targets), values(targets))
     };
-    Statement {
-        sql,
-        parameters: positions.map(values_of).collect(),
-        rows: rows.len(),
-        skips_duplicates,
+    let conflict = conflict_target(first, table);
+    if let Some(conflict) = &conflict {
+        sql += &format!(" ON CONFLICT{conflict} DO NOTHING");
     }
+    (sql, conflict.is_some())
 }
 
-fn insert_into(table: &Table, columns: &[&Column]) -> String {
-    let names = quote_all(columns.iter().map(|column| &column.name), ",");
+fn aliases(targets: &[Target<'_>]) -> String {
+    Vec::from_iter((0..targets.len()).map(|number| format!("c{number}"))).join(",")
+}
+
+/// Returns the select list that turns the [`aliases`] into the values of a new row.
+fn new_values(targets: &[Target<'_>]) -> String {
+    let values = targets.iter().enumerate().map(|(number, target)| {
+        let type_name = &target.column.type_name;
+        match target.default() {
+            Some(default) => format!("coalesce(c{number},({default})::{type_name})"),
+            None => format!("c{number}"),
+        }
+    });
+    Vec::from_iter(values).join(",")
+}
+
+fn insert_into(table: &Table, targets: &[Target<'_>]) -> String {
+    let names = quote_all(targets.iter().map(|target| &target.column.name), ",");
     let mut sql = format!("INSERT INTO {} AS t({names})", table.sql_name());
-    if columns.iter().any(|column| column.is_serial) {
+    if targets.iter().any(|target| target.column.is_serial) {
         sql += " OVERRIDING SYSTEM VALUE";
     }
     sql
 }
 
 /// Returns the select list that turns the parameters into rows.
-fn values(columns: &[&Column]) -> String {
-    let values = columns.iter().zip(1..).map(|(column, number)| {
+fn values(targets: &[Target<'_>]) -> String {
+    let values = targets.iter().zip(1..).map(|(target, number)| {
+        let column = target.column;
         // The types without a time zone would ignore an offset. The transaction's zone is UTC.
         let cast = match (column.kind, column.is_array) {
             (TypeKind::Timestamp, false) => "timestamptz",
@@ -136,22 +243,25 @@ fn conflict_target(row: &Row, table: &Table) -> Option<String> {
 /// `ON CONFLICT` alone would first build a complete new row. That fails if the message omits a
 /// required column, and uses up a number of each sequence. Here it only covers concurrent writers.
 /// If two rows spell one key differently, it fails the statement, and the sink splits the batch.
-fn upsert(table: &Table, columns: &[&Column], key: &[String]) -> String {
-    let mut aliases = Vec::new();
+/// So does a concurrent writer if a column is optional, because the new row no longer shows which
+/// of its values the message had.
+fn upsert(table: &Table, targets: &[Target<'_>], key: &[String]) -> String {
     let mut matches = Vec::new();
     let mut updates = Vec::new();
     let mut late_updates = Vec::new();
-    for (number, column) in columns.iter().enumerate() {
+    for (number, target) in targets.iter().enumerate() {
+        let column = target.column;
         let name = quote(&column.name);
         let is_key = key.contains(&column.name);
-        aliases.push(format!("c{number}"));
         if is_key {
             matches.push(format!("t.{name}=v.c{number}"));
         }
         // A message with only the key still runs the table's update triggers, if the server
         // allows assigning to the key.
         let is_assignable = !column.is_serial && column.allows("UPDATE");
-        if !is_key || (columns.len() == key.len() && is_assignable) {
+        if target.is_optional {
+            updates.push(format!("{name}=coalesce(v.c{number},t.{name})"));
+        } else if !is_key || (targets.len() == key.len() && is_assignable) {
             updates.push(format!("{name}=v.c{number}"));
             late_updates.push(format!("{name}=excluded.{name}"));
         }
@@ -167,14 +277,17 @@ fn upsert(table: &Table, columns: &[&Column], key: &[String]) -> String {
             format!("UPDATE {target} t SET {updates} FROM v WHERE {matches} RETURNING v.n");
         (update, format!("UPDATE SET {}", late_updates.join(",")))
     };
-    format!(
+    let mut sql = format!(
         "WITH v(n,{aliases}) AS (SELECT generate_subscripts($1,1),{values}),\
          u AS ({existing}) \
-         {insert} SELECT {aliases} FROM v WHERE n NOT IN (TABLE u) \
-         ON CONFLICT({key}) DO {action}",
-        aliases = aliases.join(","),
-        values = values(columns),
-        insert = insert_into(table, columns),
-        key = quote_all(key, ","),
-    )
+         {insert} SELECT {new_values} FROM v WHERE n NOT IN (TABLE u)",
+        aliases = aliases(targets),
+        values = values(targets),
+        insert = insert_into(table, targets),
+        new_values = new_values(targets),
+    );
+    if !targets.iter().any(|target| target.is_optional) {
+        sql += &format!(" ON CONFLICT({}) DO {action}", quote_all(key, ","));
+    }
+    sql
 }

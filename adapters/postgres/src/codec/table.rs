@@ -47,6 +47,10 @@ pub(crate) struct Column {
     pub(crate) is_array: bool,
     pub(crate) is_required: bool,
     pub(crate) has_default: bool,
+    /// The default in SQL, unless it comes from a domain, an identity or a view.
+    pub(crate) default: Option<String>,
+    /// Whether a trigger runs only for the updates that name the column.
+    pub(crate) has_trigger: bool,
     /// Whether a sequence provides the default, as in serial and identity columns.
     pub(crate) is_serial: bool,
     pub(crate) is_generated: bool,
@@ -130,8 +134,23 @@ impl Table {
         quote_all([&self.schema, &self.name], ".")
     }
 
+    /// Finds the column of exactly this name, or else that of the name in lower case, which is what
+    /// SQL makes of a name without quotes.
     pub(crate) fn position(&self, name: &str) -> Option<usize> {
-        self.columns.iter().position(|column| column.name == name)
+        let names = || self.columns.iter().map(|column| column.name.as_str());
+        let lower_case = name.bytes().map(|byte| byte.to_ascii_lowercase());
+        let exact = names().position(|column| column == name);
+        exact.or_else(|| {
+            names().position(|column| {
+                column.len() == name.len() && column.bytes().eq(lower_case.clone())
+            })
+        })
+    }
+
+    /// Returns the name of the column that `name` selects, or else `name`.
+    pub(crate) fn column_name(&self, name: &str) -> String {
+        let column = self.column(name);
+        column.map_or(name, |column| &column.name).to_owned()
     }
 
     pub(crate) fn column(&self, name: &str) -> Option<&Column> {
@@ -151,15 +170,16 @@ impl Table {
                 return Err(Mismatch::SerialKey(name.clone()));
             }
         }
+        let key = Vec::from_iter(config.key.iter().map(|name| self.column_name(name)));
         let is_key = |index: &Index| {
             index.can_be_named()
-                && index.columns.len() == config.key.len()
-                && index.columns.iter().all(|name| config.key.contains(name))
+                && index.columns.len() == key.len()
+                && index.columns.iter().all(|name| key.contains(name))
         };
         if config.key.is_empty() || self.indexes.iter().any(is_key) {
             Ok(())
         } else {
-            Err(Mismatch::NoIndex(quote_all(&config.key, ", ")))
+            Err(Mismatch::NoIndex(quote_all(&key, ", ")))
         }
     }
 }

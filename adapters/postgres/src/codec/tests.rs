@@ -199,11 +199,57 @@ fn table_must_have_what_the_route_names() {
         Err(Mismatch::NoIndex(_))
     ));
     assert!(matches!(
-        check("columns.A = '1'"),
+        check("columns.c = '1'"),
         Err(Mismatch::NoColumn(_))
     ));
     assert!(matches!(
         check("columns.twice = '1'"),
         Err(Mismatch::Generated(_))
     ));
+}
+
+#[test]
+fn name_finds_its_column_exactly_or_else_in_lower_case() {
+    for payload in [r#"{"A": 1}"#, r#"{"A": 2, "a": 1}"#, r#"{"a": 1, "A": 2}"#] {
+        let row = row(payload, &["A".to_owned()]).unwrap();
+        assert_eq!(row.value(1), Some("1"), "{payload}");
+        assert!(!row.has_unknown_field);
+    }
+    let quoted = json!({ "columns": [{ "name": "id" }, { "name": "Id" }, { "name": "Temp" }] });
+    let quoted: Table = serde_json::from_value(quoted).unwrap();
+    let positions = ["ID", "Id", "temp"].map(|name| quoted.position(name));
+    assert_eq!(positions, [Some(0), Some(1), None]);
+    assert_eq!(table(&["a"]).check(&sink("key = 'A'")), Ok(()));
+}
+
+#[test]
+fn rows_with_differing_fields_share_a_statement_until_one_means_null() {
+    let columns = |has_trigger| {
+        let select = ["SELECT"];
+        json!([
+            { "name": "id" },
+            { "name": "a", "privileges": select },
+            { "name": "b", "privileges": select, "has_trigger": has_trigger },
+            { "name": "unit", "privileges": select, "has_default": true, "default": "'C'" },
+        ])
+    };
+    let payloads = [
+        r#"{"a": 1, "b": 1}"#,
+        r#"{"a": 2, "unit": "F"}"#,
+        r#"{"a": 3}"#,
+        r#"{"a": 4, "b": null}"#,
+        r#"{"a": 5, "b": 1, "unit": null}"#,
+    ];
+    let rows = payloads.map(|payload| row(payload, &[]).unwrap());
+    let key = ["a".to_owned()];
+    for (key, has_trigger, expected) in [
+        (&[][..], true, &[4, 1][..]),
+        (&key, false, &[3, 1, 1]),
+        (&key, true, &[1, 2, 1, 1]),
+    ] {
+        let table = serde_json::from_value(json!({ "columns": columns(has_trigger) })).unwrap();
+        let statements = statements(&rows.each_ref(), &table, key);
+        let sizes = Vec::from_iter(statements.iter().map(|statement| statement.rows));
+        assert_eq!(sizes, expected, "{key:?}");
+    }
 }

@@ -118,6 +118,53 @@ async fn batch_with_a_key_equals_its_messages_one_by_one() {
 }
 
 #[tokio::test]
+async fn batch_of_differing_fields_equals_its_messages_one_by_one() {
+    let columns = "(id serial, deviceId int UNIQUE, a int, b varchar(3) DEFAULT 0, \
+                   c timestamp DEFAULT '2020-01-02 03:04', d time DEFAULT '05:06')";
+    let tables = ["added", "added_alone", "latest", "latest_alone"];
+    let create = tables.map(|name| format!("CREATE TABLE {name} {columns};"));
+    let db = Postgres::start(&create.concat()).await;
+    let key = "to.key = ['deviceId']";
+    let keys = Vec::from_iter(tables.into_iter().zip(["", "", key, key]));
+    let gateway = routes(db.address, &keys).start().await;
+    let payloads = Vec::from_iter((0..64).map(|n| {
+        let fields = [
+            format!(r#","a":{n}"#),
+            r#","b":"x""#.to_owned(),
+            format!(r#","c":{n},"d":"07:08""#),
+        ];
+        let fields = (0..3)
+            .filter(|bit| n >> bit & 1 == 1)
+            .map(|bit| &*fields[bit]);
+        let null = if n % 19 == 0 { r#","b":null"# } else { "" };
+        let device = n % 27;
+        format!(
+            r#"{{"deviceId":{device}{}{null}}}"#,
+            String::from_iter(fields)
+        )
+    }));
+    for table in ["added", "latest"] {
+        let alone = format!("{table}_alone");
+        send(gateway.mqtt_port, table, &payloads).await;
+        expect_count(
+            &gateway,
+            table,
+            "delivered",
+            if table == "added" { 27 } else { 64 },
+        )
+        .await;
+        for (index, payload) in payloads.iter().enumerate() {
+            send(gateway.mqtt_port, &alone, &[payload]).await;
+            if table == "latest" || index < 27 {
+                expect_count(&gateway, &alone, "delivered", index as u64 + 1).await;
+            }
+        }
+        let query = |table: &str| format!("SELECT deviceId, a, b, c, d FROM {table} ORDER BY id");
+        assert_eq!(db.sql(&query(table)).await, db.sql(&query(&alone)).await);
+    }
+}
+
+#[tokio::test]
 async fn only_an_index_that_the_message_fills_finds_duplicates() {
     let db = Postgres::start(
         "CREATE TABLE plain (id serial PRIMARY KEY, n int UNIQUE);

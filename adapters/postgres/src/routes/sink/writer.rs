@@ -268,6 +268,17 @@ impl Writer {
         }
         let rows = Vec::from_iter(batch.iter().map(|(_, row)| row));
         let statements = statements(&rows, &table, &self.config.key);
+        // A migration may have changed a default since the catalogue was read.
+        if self.recheck_at <= Instant::now()
+            && batch.last().map(|(delivery, _)| delivery.id) > self.refreshed_after
+            && statements
+                .iter()
+                .any(|statement| statement.repeats_defaults)
+        {
+            self.refresh_at = Instant::now();
+            self.outbox.put_back(batch);
+            return Ok(());
+        }
         let in_flight = InFlight::new(link.status.broker().in_flight(), rows.len());
         let started_at = Instant::now();
         let result = tokio::select! {
