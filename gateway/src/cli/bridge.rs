@@ -1,6 +1,7 @@
 //! `bridge`: runs one route that the arguments describe, without a configuration file.
 
 mod diagnostics;
+mod earlier_state;
 mod progress;
 
 use std::io::{self, Write as _};
@@ -178,6 +179,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     }
     let config = load(&draft, &input)?;
     save(&draft, &input, &dir)?;
+    earlier_state::report(&dir, &draft);
     serving::announce(&input.file);
     let mut telemetry = config.telemetry.clone();
     "warn".clone_into(&mut telemetry.level);

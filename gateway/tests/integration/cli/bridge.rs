@@ -172,6 +172,51 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn bridge_with_a_new_address_names_the_earlier_backlog() {
+    let source = Broker::start().await;
+    let destination = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
+    let arguments = |to: &str| {
+        format!(
+            "--from mqtt://{} --topic in --to mqtt://{to}",
+            source.public
+        )
+    };
+    let mut first = start_bridge(state.path(), &arguments("127.0.0.1:1")).await;
+    source.wait_for_filters(1).await;
+    let mut publisher = source.client().await;
+    send(&mut publisher, 0x32, b"\x00\x02in\x00\x0121.5").await;
+    let folders = std::fs::read_dir(state.path().join("weida-gateway"));
+    let earlier = folders.unwrap().next().unwrap().unwrap().path();
+    let file = earlier.join("gateway.toml");
+    let is_spooled = || async {
+        let mut status = std::process::Command::new(BINARY);
+        status.arg("--config").arg(&file);
+        let status = status.args(["store", "status", "--json"]).output().unwrap();
+        text(&status.stdout)
+            .contains("\"spooled\": 1")
+            .then_some(())
+    };
+    eventually_some(is_spooled, TIMEOUT).await.unwrap();
+    first.signal(Signal::Int).unwrap();
+    first.wait(TIMEOUT).await.unwrap().unwrap();
+
+    let moved = arguments(&destination.public.to_string());
+    let mut second = start_bridge(state.path(), &moved).await;
+    let flag = format!("--data-dir {}", earlier.display());
+    assert_prints(&second, "has left 1 undelivered message in").await;
+    assert_prints(&second, &flag).await;
+    second.signal(Signal::Int).unwrap();
+    second.wait(TIMEOUT).await.unwrap().unwrap();
+
+    let mut subscriber = destination.client().await;
+    send(&mut subscriber, 0x82, b"\x00\x01\x00\x02in\x00").await;
+    receive(&mut subscriber).await;
+    let _third = start_bridge(state.path(), &format!("{moved} {flag}")).await;
+    assert_eq!(receive(&mut subscriber).await, b"\x00\x02in21.5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bridges_run_concurrently_and_report_why_a_broker_is_disconnected() {
     let state = tempfile::tempdir().unwrap();
     let arguments =
