@@ -12,7 +12,7 @@
 //! | `types` | rejects operations that fail for every message |
 //! | `functions` | arithmetic and comparison of mixed numbers, compiled patterns and the step limit |
 //! | `interpreter` | calls the interpreter, and states the stack that it needs |
-//! | `library` | functions for binary data and maps |
+//! | `library` | functions for binary data, maps and hashes |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `protobuf` | decodes and encodes Protocol Buffers |
@@ -58,7 +58,7 @@ pub use split::Parts;
 pub use types::Types;
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 13] = [
+const VARIABLES: [&str; 14] = [
     "json",
     "cbor",
     "form",
@@ -70,6 +70,7 @@ const VARIABLES: [&str; 13] = [
     "query",
     "content_type",
     "principal",
+    "claims",
     "received_at",
     "lookup",
 ];

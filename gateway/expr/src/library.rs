@@ -1,4 +1,4 @@
-//! Functions for binary data and maps, for which CEL has no extension.
+//! Functions for binary data, maps and hashes, for which CEL has no extension.
 //!
 //! The names of those that read numbers are the ones of `Buffer` in Node.js.
 
@@ -6,12 +6,15 @@ use std::collections::{HashMap, HashSet};
 
 use cel::common::functions::Function;
 use cel::common::types::{
-    BYTES_TYPE, CelBytes, CelDouble, CelInt, CelList, CelMap, CelString, CelUInt, INT_TYPE,
-    LIST_TYPE, MAP_TYPE, STRING_TYPE,
+    BYTES_TYPE, CelBytes, CelDouble, CelInt, CelList, CelMap, CelString, CelUInt, DYN_TYPE,
+    INT_TYPE, LIST_TYPE, MAP_TYPE, STRING_TYPE,
 };
 use cel::common::value::{CowVal, Val};
 use cel::{DeclarationError, Env, ExecutionError};
 use data_encoding::HEXLOWER_PERMISSIVE as HEX;
+use sha2::{Digest as _, Sha256};
+
+use crate::output;
 
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
@@ -38,6 +41,7 @@ pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
     }
     env.add_overload("hex.encode", "bytes", vec![BYTES_TYPE], hex_encode)?;
     env.add_overload("hex.decode", "string", vec![STRING_TYPE], hex_decode)?;
+    env.add_overload("hash", "value", vec![DYN_TYPE], hash)?;
     env.add_member_overload("without", "name", MAP_TYPE, vec![STRING_TYPE], without)?;
     env.add_member_overload("without", "names", MAP_TYPE, vec![LIST_TYPE], without)?;
     env.add_member_overload("merge", "map", MAP_TYPE, vec![MAP_TYPE], merge)
@@ -47,7 +51,7 @@ pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
 /// lists and encoders. `distinct` and `lists.range` have no linear cost.
 pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
     match (is_method, name, arguments) {
-        (false, "base64.encode" | "base64.decode" | "hex.encode" | "hex.decode", 1)
+        (false, "base64.encode" | "base64.decode" | "hex.encode" | "hex.decode" | "hash", 1)
         | (true, "flatten" | "reverse" | "sort", 0)
         | (true, "merge" | "without", 1) => true,
         _ => is_method && is_bytes_method(name, arguments),
@@ -164,6 +168,23 @@ fn hex_decode<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         Ok(bytes) => Ok(CowVal::owned(CelBytes::from(bytes))),
         Err(error) => Err(ExecutionError::function_error("hex.decode", error)),
     }
+}
+
+/// Returns the first 63 bits of the SHA-256 of bytes, of a value's text, or else of its JSON.
+fn hash<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let value = args[0].as_ref();
+    let bytes = match output::text(value) {
+        Ok(text) => text.into_bytes(),
+        Err(_) => {
+            let encoded = output::payload(value, false);
+            encoded
+                .map_err(|error| ExecutionError::function_error("hash", error))?
+                .0
+        }
+    };
+    let digest = Sha256::digest(bytes);
+    let bits = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+    Ok(CowVal::owned(CelInt::from((bits >> 1).cast_signed())))
 }
 
 fn merge<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {

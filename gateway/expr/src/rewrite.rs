@@ -235,7 +235,7 @@ impl<'a> Rewriter<'a> {
             | ("join" | "indexOf" | "lastIndexOf", [argument, ..]) => {
                 return Ok(Some(literal(argument)?.len().max(1) as u64));
             }
-            ("format" | "base64.encode" | "hex.encode", _) => return Ok(Some(2)),
+            ("format" | "base64.encode" | "hex.encode" | "hash", _) => return Ok(Some(2)),
             ("formatTime", [format, ..]) | ("timestamp", [_, format, _])
                 if !time::is_format(&literal(format)?) =>
             {

@@ -7,6 +7,7 @@ use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError};
+use weida_engine::message::envelope::Claims;
 use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{Envelope, Principal};
 
@@ -32,6 +33,7 @@ pub(crate) struct Scope<'a> {
     cbor: OnceLock<Document>,
     form: OnceLock<Document>,
     query: OnceLock<Document>,
+    claims: OnceLock<Document>,
     segments: OnceLock<CelList<'static>>,
     headers: OnceLock<CelMap<'a>>,
 }
@@ -56,6 +58,7 @@ impl<'a> Scope<'a> {
             cbor: OnceLock::new(),
             form: OnceLock::new(),
             query: OnceLock::new(),
+            claims: OnceLock::new(),
             segments: OnceLock::new(),
             headers: OnceLock::new(),
         }
@@ -130,6 +133,10 @@ impl<'a> Scope<'a> {
                         .get_or_init(|| document::form(query.as_bytes(), projection)),
                 )
             }
+            "claims" => {
+                let projection = self.reads.field(name)?;
+                Some(self.claims.get_or_init(|| self.claims(projection)))
+            }
             "protobuf" => {
                 let message_type = self.message_type?;
                 // No bytes are a valid message, but a deletion is not one.
@@ -143,6 +150,42 @@ impl<'a> Scope<'a> {
             }
             _ => None,
         }
+    }
+
+    fn sender_claims(&self) -> Option<&Claims> {
+        self.envelope.session.as_ref()?.claims.as_deref()
+    }
+
+    /// Makes stores keep the claims that the route reads, for a replay and for `to.columns`.
+    pub(crate) fn keep_claims(&self) {
+        match self.reads.field("claims").zip(self.sender_claims()) {
+            Some((Projection::Whole, claims)) => {
+                claims.json().for_each(|(name, _)| claims.record_use(name));
+            }
+            Some((Projection::Fields(fields), claims)) => {
+                fields.iter().for_each(|(name, _)| claims.record_use(name));
+            }
+            None => {}
+        }
+    }
+
+    fn claims(&self, projection: &Projection) -> Document {
+        let claims = self.sender_claims();
+        // To treat such a claim as absent could let a message pass that the claim would stop.
+        if let (Projection::Fields(fields), Some(claims)) = (projection, claims)
+            && let Some((name, _)) = fields.iter().find(|(name, _)| !claims.knows(name))
+        {
+            let reason = format!("the claim {name:?} was not stored with the message");
+            return Err(EvalProblem::Operation(reason));
+        }
+        let members = claims.into_iter().flat_map(Claims::json);
+        let members = members.filter(|(name, _)| projection.field(name).is_some());
+        let members =
+            members.map(|(name, json)| format!("{}:{json}", serde_json::Value::from(name)));
+        let object = format!("{{{}}}", Vec::from_iter(members).join(","));
+        // The parser's error would quote the claims.
+        document::json(object.as_bytes(), projection)
+            .map_err(|_| EvalProblem::Operation("the claims nest too deeply".to_owned()))
     }
 
     fn segments(&self) -> CelList<'static> {
@@ -221,7 +264,7 @@ impl VariableResolver for Resolver<'_, '_> {
         let envelope = self.scope.envelope;
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
-            "json" | "cbor" | "form" | "query" | "protobuf" => {
+            "json" | "cbor" | "form" | "query" | "claims" | "protobuf" => {
                 CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?)
             }
             "payload" => CowVal::owned(CelBytes::from(&envelope.payload[..])),

@@ -2,14 +2,16 @@
 
 mod protobuf;
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tokio::time::Instant;
+use weida_engine::access::auth::Identity;
+use weida_engine::message::envelope::Claims;
 use weida_engine::message::names::syntax::MQTT;
-use weida_engine::{Envelope, Topic};
+use weida_engine::{Envelope, SessionRef, Topic};
 
 use crate::{
     CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types, Verdict, fuzzing,
@@ -78,6 +80,50 @@ fn form_has_its_parameters_as_text() {
         r#"["a ä",21.5,["x","y"],0]"#
     );
     assert!(eval("form.a", &"a&".repeat(10_001)).contains("more than 10000 parameters"));
+}
+
+#[test]
+fn hash_is_the_first_63_bits_of_sha_256() {
+    // The digest of "abc" starts with ba7816bf8f01cfea (FIPS 180-4).
+    let abc = (0xba78_16bf_8f01_cfea_u64 >> 1).to_string();
+    for text in ["hash('abc')", "hash(b'abc')", "hash(json.id)"] {
+        assert_eq!(eval(text, r#"{"id": "abc"}"#), abc, "{text}");
+    }
+    assert_eq!(eval("hash('abc') % 1000", ""), abc[abc.len() - 3..]);
+    let same = r#"[hash(json.n) == hash('7'), hash(json) == hash('{"a":1,"n":7}')]"#;
+    assert_eq!(eval(same, r#"{"n": 7.0, "a": 1}"#), "[true,false]");
+    assert_eq!(eval(same, r#"{"n": 7, "a": 1}"#), "[true,true]");
+}
+
+#[test]
+fn claims_keep_their_types_and_are_stored_only_if_the_route_reads_them() {
+    let evaluate = |text: &str, claims: Option<Arc<Claims>>| {
+        let expressions = Expressions {
+            when: Some(compile(text)),
+            ..Expressions::default()
+        };
+        let pipeline = Pipeline::new(expressions, None, 1 << 20).unwrap();
+        let mut envelope = message("");
+        envelope.session = Some(Arc::new(SessionRef {
+            adapter: "mqtt",
+            listener: "devices".into(),
+            principal: None,
+            claims,
+            client_id: "7".into(),
+            address: None,
+        }));
+        let verdict = pipeline.evaluate(&envelope, None).ok()?;
+        Some(matches!(verdict, Verdict::Forward(_)))
+    };
+    let token = serde_json::json!({ "realm": { "roles": ["admin"] }, "level": 3, "mail": "a@b" });
+    let identity = Identity::user("ann").with_json_claims(token.as_object().unwrap());
+    let live = identity.shared_claims();
+    let text = "'admin' in claims.realm.roles && claims.level > 2 && !has(claims.banned)";
+    assert_eq!(evaluate(text, Some(Arc::clone(&live))), Some(true));
+    let stored = Arc::new(Claims::from(live.to_row()));
+    assert_eq!(evaluate(text, Some(Arc::clone(&stored))), Some(true));
+    assert_eq!(evaluate("has(claims.mail)", Some(stored)), None);
+    assert_eq!(evaluate("has(claims.mail)", None), Some(false));
 }
 
 #[test]

@@ -113,7 +113,7 @@ pub(crate) fn check(tree: &IdedExpr) -> Checked {
             "payload" => Types::BYTES,
             "topic" | "content_type" | "principal" => Types::STRING,
             "segments" => Types::LIST,
-            "form" | "query" | "headers" | "lookup" => Types::MAP,
+            "form" | "query" | "headers" | "claims" | "lookup" => Types::MAP,
             "received_at" => Types::TIMESTAMP,
             _ => Types::ANY,
         },

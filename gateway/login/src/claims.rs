@@ -35,7 +35,8 @@ pub(crate) fn identity(user: &str, claims: &Map<String, Value>) -> Result<Identi
     }
     let mut flat = FlatClaims::default();
     flat.add("", claims)?;
-    Ok(Identity::user(user).with_claims(flat.values))
+    let identity = Identity::user(user).with_claims(flat.values);
+    Ok(identity.with_json_claims(claims))
 }
 
 #[derive(Default)]

@@ -98,6 +98,16 @@ impl Identity {
         self
     }
 
+    /// Sets the claims that expressions read, with the types and the nesting that they have in the
+    /// token.
+    #[must_use]
+    pub fn with_json_claims(mut self, claims: &serde_json::Map<String, serde_json::Value>) -> Self {
+        let claims = claims.iter();
+        let claims = claims.map(|(name, value)| (name.as_str().into(), value.to_string().into()));
+        self.claims_mut().json = claims.collect();
+        self
+    }
+
     fn claims_mut(&mut self) -> &mut Claims {
         Arc::make_mut(&mut Arc::make_mut(&mut self.0).claims)
     }

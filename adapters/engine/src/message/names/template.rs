@@ -10,8 +10,8 @@ use super::{NameError, TEXT, TopicSyntax, WEIDA, push_escaped};
 use crate::message::headers::Headers;
 use crate::message::reserved::PEER_NAME_HEADER;
 
-/// A placeholder is an expression if it contains one of these variables.
-const EXPRESSION_VARIABLES: [&str; 12] = [
+/// A placeholder is an expression if it contains one of these variables or functions.
+const EXPRESSION_WORDS: [&str; 14] = [
     "json",
     "cbor",
     "form",
@@ -24,6 +24,8 @@ const EXPRESSION_VARIABLES: [&str; 12] = [
     "principal",
     "received_at",
     "lookup",
+    "claims",
+    "hash",
 ];
 
 /// A parsed name template in the destination's syntax.
@@ -691,7 +693,7 @@ impl Part {
 
 fn is_expression(placeholder: &str) -> bool {
     let mut words = placeholder.split(|char: char| !char.is_ascii_alphanumeric() && char != '_');
-    !placeholder.contains('{') && words.any(|word| EXPRESSION_VARIABLES.contains(&word))
+    !placeholder.contains('{') && words.any(|word| EXPRESSION_WORDS.contains(&word))
 }
 
 /// Splits a template into segments. `parts` and `literal` hold the current segment.
