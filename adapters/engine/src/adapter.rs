@@ -45,7 +45,7 @@ use std::future::{Future, ready};
 
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
-    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
+    DeadLetterOverflow, Deletions, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
     PayloadEncoder, Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps,
     Subscriptions, Support, TextTemplate,
 };

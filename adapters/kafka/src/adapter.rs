@@ -9,8 +9,8 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
-    DeadLetterOverflow, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps, Place,
-    ProbeResult, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
+    DeadLetterOverflow, Deletions, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
+    Place, ProbeResult, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
 use weida_engine::{Level, RouteId, TaskScope, report};
@@ -101,6 +101,7 @@ impl Adapter for KafkaAdapter {
         SinkCaps {
             template: sink.topic.clone(),
             reserved: INTERNAL_TOPICS,
+            deletions: Deletions::Applied,
             confirms: Level::Accepted,
             max_ack: (
                 Level::Accepted,

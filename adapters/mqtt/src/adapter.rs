@@ -3,7 +3,7 @@
 mod broker;
 mod listener;
 
-use weida_engine::adapter::{AnyAdapter, Exchange, SinkCaps, SourceCaps, Support};
+use weida_engine::adapter::{AnyAdapter, Deletions, Exchange, SinkCaps, SourceCaps, Support};
 use weida_engine::engine::Unroutable;
 
 pub use self::broker::MqttBroker;
@@ -49,6 +49,7 @@ fn sink_caps(sink: &SinkConfig) -> SinkCaps {
     SinkCaps {
         template: sink.topic.clone(),
         reserved: RESERVED_TOPICS,
+        deletions: Deletions::Applied,
         ack_only: sink.reply == Some(ReplyMode::None),
         unroutable: Unroutable::Filter,
         ..caps

@@ -9,9 +9,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
-    Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
-    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, Place,
-    ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
+    EndContext, Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters,
+    Place, ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
@@ -164,6 +164,9 @@ impl Adapter for NatsAdapter {
             initial_status: Some(NOT_CONNECTED),
             ..SinkCaps::new(&NATS)
         };
+        if matches!(target, Target::Put { .. }) {
+            caps.deletions = Deletions::Applied;
+        }
         if matches!(target, Target::Subject | Target::Request(_)) {
             caps.reliable = Support::No(NOT_STORED);
             caps.unroutable = Unroutable::Filter;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::{
-    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext,
-    GatewaySettings, Incident, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support,
-    Task,
+    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec, Deletions,
+    EndContext, GatewaySettings, Incident, Instance, InstanceCaps, ProbeResult, SinkCaps,
+    SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::message::names::TEXT;
@@ -105,6 +105,7 @@ impl Adapter for PostgresAdapter {
             payload_encoder: Some(Arc::<RowPreview>::clone(&preview)),
             preview: Some(preview),
             fixed_destination: true,
+            deletions: Deletions::Filtered,
             names_senders: Support::No("a row has no headers"),
             confirms: Level::Stored,
             max_ack: (Level::Stored, "a commit does not say who has read a row"),

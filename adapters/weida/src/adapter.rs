@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weida_core::validate_endpoint_path;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    Instance, InstanceCaps, OwnPath, ProbeResult, RETURN_SUFFIX, Rejections, SinkCaps, SourceCaps,
-    Support, Task, WatchedCounter,
+    ComponentError, ComponentSpec, DeadLetterOverflow, Deletions, EndContext, Exchange,
+    GatewaySettings, Instance, InstanceCaps, OwnPath, ProbeResult, RETURN_SUFFIX, Rejections,
+    SinkCaps, SourceCaps, Support, Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
@@ -234,6 +234,7 @@ impl Adapter for WeidaAdapter {
             own_path: sink.own_path(),
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
+            deletions: Deletions::Applied,
             carries_timeout: pattern != SinkPattern::Request,
             initial_status: (!binds).then_some(NOT_CONNECTED),
             ..caps

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use cel::common::value::Val;
+use weida_engine::adapter::Deletions;
 use weida_engine::message::fields;
 use weida_engine::{
     ColumnEvaluator, ColumnValue, Envelope, Headers, HeadersError, NameEvaluator, NameRejected,
@@ -16,6 +17,8 @@ use crate::{Expression, Lookup, MessageType, output};
 
 /// The entry of [`Envelope::name_values`] that marks the parts of a message that `when` excludes.
 const EXCLUDED_PART: &str = "@excluded-part";
+
+const DELETION_IS_FILTERED: &str = "the route needs a payload, and a deletion has none";
 
 /// The expressions of a route, in the order of their evaluation. All read the original message,
 /// except that those after `split` read a part of it.
@@ -45,6 +48,8 @@ pub struct Expressions {
     pub input_type: Option<MessageType>,
     /// The type as which the result of the transform is written.
     pub output_type: Option<MessageType>,
+    /// What a deletion means to the destination.
+    pub deletions: Deletions,
 }
 
 /// The expressions of a route, prepared so that they decode a payload at most once.
@@ -231,8 +236,9 @@ impl Pipeline {
 
     /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
     ///
-    /// The deletion of a retained message or of a key has no payload. It is not split or
-    /// transformed, and skips the expressions that would decode its payload.
+    /// The deletion of a retained message or of a key has no payload. Toward a destination that
+    /// applies it, it is not split or transformed, and skips the expressions that need its payload.
+    /// Toward another one, it is filtered instead.
     ///
     /// # Errors
     /// Returns the first expression that fails.
@@ -253,13 +259,18 @@ impl Pipeline {
         } = &self.expressions;
         let mut run = self.run(envelope, steps);
         let is_deletion = run.is_deletion;
-        let is_excluded = match when {
-            _ if envelope.is_part => Self::is_excluded_part(envelope),
-            Some(when) => run.step(&"when", when, output::condition)? == Some(false),
-            None => false,
+        let is_applied = is_deletion && self.expressions.deletions == Deletions::Applied;
+        run.scope.keep_claims();
+        let is_selected = match when {
+            _ if envelope.is_part => Some(!Self::is_excluded_part(envelope)),
+            Some(when) => run.step(&"when", when, output::condition)?,
+            None => Some(true),
         };
-        if is_excluded {
+        if is_selected == Some(false) {
             return Ok(Verdict::Filter("`when` is false"));
+        }
+        if is_deletion && !is_applied && (is_selected.is_none() || self.always_needs_payload()) {
+            return Ok(Verdict::Filter(DELETION_IS_FILTERED));
         }
         if let Some(split) = split.as_ref()
             && self.may_split(envelope)
@@ -281,6 +292,9 @@ impl Pipeline {
         }
         changes.lacks_ordering_key =
             !run.name_values("ordering_key", ordering_key, &mut changes.name_values)?;
+        if changes.lacks_ordering_key && !is_applied {
+            return Ok(Verdict::Filter(DELETION_IS_FILTERED));
+        }
         if let Some(on_change) = on_change.as_ref()
             && !is_deletion
         {
@@ -301,11 +315,22 @@ impl Pipeline {
             changes.headers.push((name, value.flatten()));
         }
         if let Some(transform) = transform.as_ref()
-            && !is_deletion
+            && !is_applied
         {
             changes.payload = run.step(&"transform", transform, |value| self.encode(value))?;
+            if changes.payload.is_none() {
+                return Ok(Verdict::Filter(DELETION_IS_FILTERED));
+            }
         }
         Ok(Verdict::Forward(changes))
+    }
+
+    /// Returns whether the route builds its messages from the payload in a way that would not fail
+    /// for an empty one.
+    fn always_needs_payload(&self) -> bool {
+        let expressions = &self.expressions;
+        let mut builders = expressions.transform.iter().chain(&expressions.destination);
+        self.splits() || builders.any(|builder| builder.fields_of("payload").is_some())
     }
 
     /// Returns the name values and the value of `on_change` for a message that the route does not
@@ -476,7 +501,13 @@ impl Run<'_, '_> {
             shown = self.steps.is_some().then(|| output::display(value));
             convert(value)
         });
-        let is_skipped = self.is_deletion && matches!(result, Err(EvalProblem::Payload { .. }));
+        let is_skipped = self.is_deletion
+            && match &result {
+                Err(EvalProblem::Payload { .. }) => true,
+                // As in `double(string(payload))`.
+                Err(EvalProblem::Operation(_)) => expression.fields_of("payload").is_some(),
+                Ok(_) | Err(_) => false,
+            };
         if let Some(steps) = self.steps.as_mut()
             && !is_skipped
         {

@@ -148,6 +148,19 @@ pub enum DeadLetterOverflow {
     EvictLargestTopic,
 }
 
+/// What a [deletion](Envelope::is_deletion) means to a destination.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Deletions {
+    /// The destination deletes a value, or passes the deletion on. So it gets a deletion even if the
+    /// route's expressions cannot be evaluated without a payload.
+    Applied,
+    /// It is an empty message. The route filters it if an expression needs its payload.
+    #[default]
+    EmptyMessage,
+    /// It means nothing, and the route filters it.
+    Filtered,
+}
+
 /// The capabilities and defaults of a route's source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceCaps {
@@ -390,6 +403,8 @@ pub struct SinkCaps {
     /// The names and expressions in the key `columns` of the `to` table. The gateway compiles them
     /// into [`Route::column_evaluator`].
     pub columns: Vec<(String, String)>,
+    /// What a deletion means to the destination.
+    pub deletions: Deletions,
     /// Whether all messages go to one destination, regardless of their topic.
     pub fixed_destination: bool,
     /// The destination names that messages must not be mapped to.
@@ -480,6 +495,7 @@ impl SinkCaps {
             preview: None,
             outcome_expression: None,
             columns: Vec::new(),
+            deletions: Deletions::EmptyMessage,
             fixed_destination: false,
             reserved: ReservedNames::NONE,
             reliable: Support::Yes,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
-    Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
+    Adapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
     Support, Task,
 };
@@ -97,6 +97,11 @@ impl Adapter for HttpBroker {
             preview: Some(Arc::new(preview)),
             outcome_expression: sink.outcome(broker),
             fixed_destination: sink.path.as_ref().is_none_or(|path| !path.contains('{')),
+            deletions: match sink.batch {
+                // A batch has no headers that could mark one.
+                Some(_) => Deletions::Filtered,
+                None => Deletions::EmptyMessage,
+            },
             keeps_order: sink.ordered,
             names_senders: match sink.batch {
                 Some(_) => Support::No("a batch has no headers of its messages"),

@@ -105,6 +105,7 @@ pub(super) fn compile_route(
         lookup: lookup(draft, out),
         input_type,
         output_type,
+        deletions: draft.sink.deletions,
     };
     Pipeline::new(
         expressions,
