@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
-use weida_engine::message::fields::{self, AMQP_APP_ID, AMQP_TYPE, EXPIRY, TIME};
+use weida_engine::message::fields::{self, AMQP_APP_ID, AMQP_TYPE, EXPIRY, TIME, spelling};
 use weida_engine::message::identity::{Spelling, USER_ID_HEADER, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{Envelope, HeaderType, Headers, HeadersError, Trace};
@@ -46,6 +46,8 @@ pub(crate) const APP_ID_ANNOTATION: &str = "x-basic-app-id";
 
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
+/// The sender's spelling of a trace header that is not in lower case.
+const TRACE_NAME: &str = "amqp.trace-name";
 /// The headers without a prefix that hold a property. An application header may have such a name.
 const PROPERTIES: [&str; 8] = [
     MESSAGE_ID,
@@ -102,20 +104,35 @@ pub(crate) fn push_application_header(
     headers.push_received(name, (text, value_type), &PROPERTIES)
 }
 
-/// Returns the trace context among the sender's text headers, which `get` looks up. Invalid and
-/// oversized values are left out, and travel as ordinary headers.
-pub(crate) fn trace_context<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Box<Trace>> {
-    let parent = get(TRACEPARENT).filter(|text| TraceContext::parse_traceparent(text).is_ok())?;
-    let state = get(TRACESTATE).filter(|text| text.len() <= MAX_TRACESTATE_BYTES);
+/// Returns the trace context among the sender's text headers, which `get` looks up by their
+/// `names`. Invalid and oversized values are left out, and travel as ordinary headers. `headers`
+/// receives unusual spellings.
+pub(crate) fn trace_context<'a>(
+    names: impl Iterator<Item = &'a str> + Clone,
+    get: impl Fn(&str) -> Option<&'a str>,
+    headers: &mut Headers,
+) -> Option<Box<Trace>> {
+    let parent_name = spelling(TRACEPARENT, names.clone());
+    let parent = get(parent_name).filter(|text| TraceContext::parse_traceparent(text).is_ok())?;
+    let state_name = spelling(TRACESTATE, names);
+    let state = get(state_name).filter(|text| text.len() <= MAX_TRACESTATE_BYTES);
+    for name in [parent_name, state_name] {
+        if !matches!(name, TRACEPARENT | TRACESTATE) {
+            headers.push(TRACE_NAME, name).ok()?;
+        }
+    }
     Some(Box::new(Trace {
         parent: parent.to_owned(),
         state: state.map(str::to_owned),
     }))
 }
 
-/// Returns whether `trace` holds the header of this name.
-pub(crate) fn is_in_trace(trace: Option<&Trace>, name: &str) -> bool {
-    trace.is_some_and(|trace| name == TRACEPARENT || name == TRACESTATE && trace.state.is_some())
+/// Returns whether the result of [`trace_context`] holds the header of this name.
+pub(crate) fn is_in_trace(trace: Option<&Trace>, headers: &Headers, name: &str) -> bool {
+    let is = |known: &str| {
+        name.eq_ignore_ascii_case(known) && name == headers.recorded_spelling(TRACE_NAME, known)
+    };
+    trace.is_some_and(|trace| is(TRACEPARENT) || is(TRACESTATE) && trace.state.is_some())
 }
 
 /// The name of an envelope header, classified for an AMQP sink.
@@ -151,9 +168,10 @@ pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str
 /// Calls `push` for each header that the gateway adds to an outgoing message.
 pub(crate) fn add_gateway_headers(envelope: &Envelope, mut push: impl FnMut(&str, &str)) {
     if let Some(trace) = &envelope.trace {
-        push(TRACEPARENT, &trace.parent);
+        let spelled = |name| envelope.headers.recorded_spelling(TRACE_NAME, name);
+        push(spelled(TRACEPARENT), &trace.parent);
         if let Some(state) = &trace.state {
-            push(TRACESTATE, state);
+            push(spelled(TRACESTATE), state);
         }
     }
     for (name, value) in identity_headers(envelope, Spelling::Extension) {

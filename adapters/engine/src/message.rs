@@ -3,6 +3,7 @@
 //! An [`envelope`] holds a [`topic`], [`headers`] and a payload. A sink reports an [`outcome`] for
 //! it. [`names`] maps topics between protocols, and [`fields`] the properties that they share.
 
+pub mod cloud_events;
 pub mod envelope;
 pub mod fields;
 pub mod form;

@@ -11,12 +11,16 @@ use crate::error::EvalProblem;
 use crate::{MAX_PARTS, output};
 
 /// The headers by which destinations discard duplicates. Each part needs its own value.
-const ID_HEADERS: [&str; 5] = [
+const ID_HEADERS: [&str; 9] = [
     "message-id",
     "nats.msg-id",
     "nats-msg-id",
     "idempotency-key",
     "_AMQ_DUPL_ID",
+    "ce-id",
+    "ce_id",
+    "cloudEvents_id",
+    "cloudEvents:id",
 ];
 /// The number by which a weida queue discards duplicates. It cannot be subdivided.
 const SEQUENCE_HEADER: &str = "gateway.producer-sequence";
@@ -68,9 +72,12 @@ impl Parts {
     pub(crate) fn new(whole: &Envelope, payloads: Vec<Payload>, id_headers: &[String]) -> Self {
         let mut whole = whole.clone();
         let mut ids = Vec::new();
+        // In MQTT, the attributes of a CloudEvent have no prefix.
+        let event_id = whole.headers.get("specversion").map(|_| "id");
         whole.headers.retain(|name, value| {
             let mut known = ID_HEADERS
                 .into_iter()
+                .chain(event_id)
                 .chain(id_headers.iter().map(String::as_str));
             let is_id =
                 known.any(|known| canonical_name(known).eq_ignore_ascii_case(canonical_name(name)));

@@ -1,6 +1,7 @@
 //! Shows what a route's destination gets for a message. Taps and route tests share it.
 
 use weida_engine::adapter::{Preview, SinkCaps};
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::{Envelope, Headers, NameRejected, Route};
 
 use crate::config::RouteConfig;
@@ -16,6 +17,7 @@ const STAND_IN: &str = "0hidden0value0";
 pub(crate) struct Destination {
     pub(super) route: Route,
     pub(super) sink: SinkCaps,
+    pub(super) binding: Option<Binding>,
     /// The text for operators, such as `broker plant, queue readings`.
     pub(super) label: String,
 }
@@ -46,6 +48,7 @@ impl Destination {
         Self {
             route: config.route.clone(),
             sink: config.sink.clone(),
+            binding: Binding::of(to.adapter.protocol),
             label: parts.join(", "),
         }
     }
@@ -98,11 +101,13 @@ impl Destination {
     pub(crate) fn exact_preview(&self, envelope: &Envelope) -> Result<Preview, NoOutput> {
         let Self { route, sink, .. } = self;
         let name = route.destination_name(envelope, &sink.reserved);
-        let headers = envelope.headers.iter();
+        let translated = self.binding.map(|binding| envelope.to_binding(binding));
+        let outgoing = translated.as_deref().unwrap_or(envelope);
+        let headers = outgoing.headers.iter();
         let mut preview = Preview {
             name: name.map_err(NoOutput::Name)?,
             request: None,
-            content_type: envelope.content_type.as_deref().map(str::to_owned),
+            content_type: outgoing.content_type.as_deref().map(str::to_owned),
             headers: headers
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect(),

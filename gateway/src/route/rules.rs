@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
-use weida_engine::adapter::{HeaderChanges, RouteStats};
+use weida_engine::adapter::{Deletions, HeaderChanges, RouteStats};
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
     EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
@@ -47,6 +48,10 @@ pub struct RouteRules {
     query_values: Vec<Template>,
     /// Whether the destination's format contains the arrival time.
     pins_arrival: bool,
+    /// The source's form of CloudEvents. A message from a weida path already names its own.
+    binding: Option<Binding>,
+    /// Whether a deletion means nothing to the destination.
+    filters_deletions: bool,
     /// Whether the route has `report`.
     reports: bool,
     /// Whether an expression reads `query`, so that a replay needs it too.
@@ -95,6 +100,9 @@ impl RouteRules {
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
+            binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
+            filters_deletions: config.sink.deletions == Deletions::Filtered
+                && config.dead_letters_of.is_none(),
             reports: config.settings.report.is_some(),
             reads_query,
             changes_messages: config.transforms()
@@ -193,6 +201,9 @@ impl RouteRules {
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
         let is_final = envelope.original == Original::Unavailable;
+        if self.filters_deletions && envelope.is_deletion() {
+            return Err((Outcome::Filtered, "the destination cannot delete".into()));
+        }
         if !self.reads_query {
             remove_query(envelope);
         }
@@ -222,13 +233,21 @@ impl RouteRules {
             .as_mut()
             .and_then(|changes| changes.reported_value.take());
         envelope.read_expiry_header(now);
+        if let Some(binding) = self.binding
+            && !is_final
+        {
+            envelope.headers.mark_cloud_event(binding);
+        }
         if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
             envelope
                 .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
             // The route may have set that header itself.
             envelope.read_expiry_header(now);
         }
-        if self.route.is_request {
+        if envelope.is_one_way {
+            // The route has not checked a reply address in a header.
+            envelope.headers.mark_ordinary(&[REPLY_TO]);
+        } else if self.route.is_request {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
@@ -429,6 +448,8 @@ impl RouteRules {
         envelope
             .headers
             .retain(|name, _| !is_replaced(name) && !is_replaced(canonical_name(name)));
+        let names = set.keys().chain(compute.keys()).chain(&self.headers.remove);
+        envelope.headers.record_header_rules(names);
         for (name, value) in set {
             envelope.headers.push(name, value).map_err(|error| {
                 let reason = format!("cannot set header `{name}`: {error}");

@@ -81,6 +81,9 @@ pub struct Envelope {
     pub redeliverable: bool,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
     pub accepts_several_replies: bool,
+    /// Whether the message is on a request route although its sender expects no reply. A sink sends
+    /// it without a reply address if its destination takes such messages.
+    pub is_one_way: bool,
     /// Whether the route has split this message from another one, and must not split it again.
     pub is_part: bool,
     /// An ID that stays the same across retries, so that a destination can detect duplicates.
@@ -118,6 +121,7 @@ impl Envelope {
             waits_for_subscriber: false,
             redeliverable: false,
             accepts_several_replies: false,
+            is_one_way: false,
             is_part: false,
             id: MessageId::next(),
             received_at,

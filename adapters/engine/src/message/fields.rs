@@ -222,6 +222,14 @@ impl Headers {
         self.get(name).map(Cow::Borrowed)
     }
 
+    /// Returns the [`spelling`] of `name` that a source has kept in a header named `record`, so
+    /// that a sink of its protocol can restore it.
+    #[must_use]
+    pub fn recorded_spelling<'a>(&'a self, record: &str, name: &'a str) -> &'a str {
+        let records = self.iter().filter(|(other, _)| *other == record);
+        spelling(name, records.map(|(_, value)| value))
+    }
+
     /// Appends a header that the sender has set. `properties` lists the fields that the source
     /// takes from elsewhere, so that a header of such a name is an ordinary one.
     ///
@@ -363,6 +371,13 @@ impl Envelope {
 pub fn canonical_name(name: &str) -> &str {
     let aliased = NAMES.iter().find(|names| names.aliases.contains(&name));
     aliased.map_or(name, |names| names.name)
+}
+
+/// Returns how a sender has spelled the header `name`, whose letter case has no meaning. That is
+/// `name` itself, unless `names` has it only in another case.
+pub fn spelling<'a>(name: &'a str, names: impl Iterator<Item = &'a str>) -> &'a str {
+    let spellings = names.filter(|other| other.eq_ignore_ascii_case(name));
+    spellings.min_by_key(|other| *other != name).unwrap_or(name)
 }
 
 /// Iterates over all names of all fields.

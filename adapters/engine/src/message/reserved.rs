@@ -7,7 +7,7 @@
 //! | `weida-`, `x-weida-` | [identity](super::identity), loop marker, errors | removed | removed |
 //! | `gateway.` | client details for weida peers | removed | removed |
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.`, `kafka.` | protocol-specific fields | removed | kept |
-//! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
+//! | `weida.resent`, `weida.cloudevent` (whole names) | marks of a message | removed | kept |
 //!
 //! The loop marker (the list of gateways that a message has passed) is accepted from brokers and
 //! authenticated weida peers, whose adapters extract it before they call [`is_reserved`]. It is
@@ -39,6 +39,9 @@ pub const QUERY_HEADER: &str = "gateway.query";
 /// The header that marks a resent value. Like a protocol-specific field, it is kept in the spool
 /// and between gateways, and is neither accepted from nor written to other protocols.
 pub(crate) const RESENT_HEADER: &str = "weida.resent";
+
+/// The header that marks a [CloudEvent](super::cloud_events). It travels like [`RESENT_HEADER`].
+pub(crate) const CLOUD_EVENT_HEADER: &str = "weida.cloudevent";
 
 /// Prefixes that are reserved in both directions.
 const GATEWAY_PREFIXES: [&str; 3] = ["weida-", "x-weida-", "gateway."];
@@ -87,19 +90,21 @@ pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
 /// restores.
 #[must_use]
 pub fn is_protocol_field(name: &str) -> bool {
-    starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == RESENT_HEADER
+    starts_with_one_of(name, &PROTOCOL_PREFIXES)
+        || matches!(name, RESENT_HEADER | CLOUD_EVENT_HEADER)
 }
 
 /// Removes every spelling of the headers that a receiver would take for a verified sender.
 pub fn remove_verified_names(headers: &mut Headers) {
-    let is_verified = |name: &str| {
-        let mut verified = VERIFIED_NAMES.iter();
-        // CGI and PHP do not distinguish `_` and `.` from `-`.
-        verified.any(|start| starts_with(name, start, b"_."))
-    };
-    if headers.iter().any(|(name, _)| is_verified(name)) {
-        headers.retain(|name, _| !is_verified(name));
+    if headers.iter().any(|(name, _)| is_verified_name(name)) {
+        headers.retain(|name, _| !is_verified_name(name));
     }
+}
+
+pub(super) fn is_verified_name(name: &str) -> bool {
+    let mut verified = VERIFIED_NAMES.iter();
+    // CGI and PHP do not distinguish `_` and `.` from `-`.
+    verified.any(|start| starts_with(name, start, b"_."))
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {

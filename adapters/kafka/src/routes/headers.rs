@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, TIME};
 use weida_engine::message::header_value;
 use weida_engine::message::identity::{Spelling, identity_headers};
@@ -122,14 +123,19 @@ pub(super) fn restore_topic(envelope: &mut Envelope) {
 /// Stores a header in its own field of the envelope, and returns whether it has one. Repeated and
 /// invalid values stay ordinary headers.
 fn read_property(name: &str, text: &str, envelope: &mut Envelope) -> bool {
-    match (name, &mut envelope.trace) {
-        (TRACEPARENT, trace @ None) if TraceContext::parse_traceparent(text).is_ok() => {
+    match &mut envelope.trace {
+        trace @ None
+            if name.eq_ignore_ascii_case(TRACEPARENT)
+                && TraceContext::parse_traceparent(text).is_ok() =>
+        {
             let parent = text.to_owned();
             let state = None;
             *trace = Some(Box::new(Trace { parent, state }));
         }
-        (TRACESTATE, Some(trace))
-            if trace.state.is_none() && fit_tracestate(text) == Some(text) =>
+        Some(trace)
+            if name.eq_ignore_ascii_case(TRACESTATE)
+                && trace.state.is_none()
+                && fit_tracestate(text) == Some(text) =>
         {
             trace.state = Some(text.to_owned());
         }
@@ -217,6 +223,7 @@ pub(super) struct RecordEncoder {
 
 impl RecordEncoder {
     pub(super) fn encode(&mut self, topic: &str, envelope: &Envelope) -> Record {
+        let envelope = &*envelope.to_binding(Binding::Kafka);
         let text = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
         let mut record = Record::new(topic, envelope.payload.clone());
         let key = ordering_key(envelope);
@@ -327,7 +334,7 @@ mod tests {
                 header("tag", Some(b"b")),
                 header("Content-Type", Some(b"text/plain")),
                 header("binary", Some(b"\xff\0")),
-                header("traceparent", Some(PARENT)),
+                header("Traceparent", Some(PARENT)),
                 header("null", None),
                 header("reply-to", Some(b"answers")),
                 header(TIME, Some(b"7")),

@@ -7,8 +7,9 @@ use tokio::time::Instant;
 use tracing::debug;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::{
-    CORRELATION, DELETION, EXPIRY, Field, Header, LONG_CONTENT_TYPE, REPLY_TO,
+    CORRELATION, DELETION, EXPIRY, Field, Header, LONG_CONTENT_TYPE, REPLY_TO, spelling,
 };
 use weida_engine::message::header_value;
 use weida_engine::message::identity::{Spelling, identity_headers};
@@ -28,7 +29,8 @@ const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
 const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
 const KV_OPERATION: &str = "nats.kv-op";
-/// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties.
+/// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties
+/// and in lower case.
 const TRACE_POSITION: &str = "mqtt.trace";
 const MAX_CONTENT_TYPE: usize = 256;
 /// The fields that MQTT has itself. A User Property of such a name is an ordinary header.
@@ -91,7 +93,7 @@ pub(crate) struct MappedProperties<'a> {
     pub(crate) message: &'a MessageProperties,
     /// The QoS of the original publish, regardless of the route's.
     pub(crate) qos: QoS,
-    /// Whether this is a request route. The gateway then sends the reply itself, so the Response
+    /// Whether this is a request. The gateway then sends the reply itself, so the Response
     /// Topic and the Correlation Data are not forwarded.
     pub(crate) is_request: bool,
     /// Whether the RETAIN flag is set and the route forwards it.
@@ -150,7 +152,7 @@ impl MappedProperties<'_> {
         for (index, (name, value)) in message.user_properties.iter().enumerate() {
             match name {
                 _ if trace.as_ref().is_some_and(|trace| trace.contains(index)) => {
-                    if trace.as_ref().is_some_and(|trace| !trace.is_last) {
+                    if trace.as_ref().is_some_and(|trace| !trace.is_default) {
                         headers.push(TRACE_POSITION, name)?;
                     }
                 }
@@ -185,16 +187,19 @@ struct TraceProperties {
     trace: Trace,
     parent_index: usize,
     state_index: Option<usize>,
-    /// Whether they are where [`from_envelope`] puts them by default.
-    is_last: bool,
+    /// Whether they have the place and the spelling that [`from_envelope`] gives them by default.
+    is_default: bool,
 }
 
 impl TraceProperties {
     fn find(properties: &UserProperties) -> Option<Self> {
         let entries = || properties.iter().enumerate();
+        let names = || properties.iter().map(|(name, _)| name);
+        let parent_name = spelling("traceparent", names());
         let (parent_index, (_, parent)) =
-            entries().find(|(_, (name, value))| *name == "traceparent" && is_traceparent(value))?;
-        let states = entries().filter(|(_, (name, _))| *name == "tracestate");
+            entries().find(|(_, (name, value))| *name == parent_name && is_traceparent(value))?;
+        let state_name = spelling("tracestate", names());
+        let states = entries().filter(|(_, (name, _))| *name == state_name);
         let mut states = states.filter_map(|(at, (_, value))| Some((at, fit_tracestate(value)?)));
         let (state_index, state) = states.next().unzip();
         let last = state_index.unwrap_or(parent_index);
@@ -205,7 +210,9 @@ impl TraceProperties {
             },
             parent_index,
             state_index,
-            is_last: state_index.is_none_or(|index| index == parent_index + 1)
+            is_default: parent_name == "traceparent"
+                && state_name == "tracestate"
+                && state_index.is_none_or(|index| index == parent_index + 1)
                 && entries().skip(last + 1).all(|(_, (name, _))| name == VIA),
         })
     }
@@ -234,6 +241,7 @@ pub(super) struct ConvertedProperties {
 /// Converts an envelope's headers, trace context, authenticated peer and loop markers to
 /// properties.
 pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedProperties {
+    let envelope = &*envelope.to_binding(Binding::Mqtt);
     let mut builder = PropertiesBuilder::default();
     builder.properties.message_expiry_secs = envelope
         .expires_at
@@ -405,12 +413,9 @@ impl<'a> PropertiesBuilder<'a> {
     }
 
     fn push_trace(&mut self, name: &'a str) {
-        let value = match name {
-            "traceparent" => self.trace[0].take(),
-            "tracestate" => self.trace[1].take(),
-            _ => None,
-        };
-        if let Some(value) = value {
+        let mut names = ["traceparent", "tracestate"].into_iter();
+        let index = names.position(|known| known.eq_ignore_ascii_case(name));
+        if let Some(value) = index.and_then(|index| self.trace[index].take()) {
             self.push(name, value.as_str());
         }
     }
@@ -489,6 +494,19 @@ mod tests {
 
     fn user_properties(pairs: &[(&str, &str)]) -> UserProperties {
         UserProperties::from_valid(pairs.iter().copied())
+    }
+
+    #[test]
+    fn trace_context_is_read_in_any_case_and_keeps_its_spelling() {
+        let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let sent = MessageProperties {
+            user_properties: user_properties(&[("Traceparent", trace), ("TraceState", "a=1")]),
+            ..MessageProperties::default()
+        };
+        let mut mapped = envelope();
+        map_into(&sent, QoS::AtMostOnce, &mut mapped).unwrap();
+        assert_eq!(mapped.trace.as_ref().unwrap().state.as_deref(), Some("a=1"));
+        assert_eq!(from_envelope(&mapped, mapped.received_at).properties, sent);
     }
 
     #[test]

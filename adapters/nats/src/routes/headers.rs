@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
-use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, REPLY_TO, TIME};
+use weida_engine::message::cloud_events::Binding;
+use weida_engine::message::fields::{DELETION, EXPIRY, Field, Header, REPLY_TO, TIME, spelling};
 use weida_engine::message::header_value::{self, fits_line};
 use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
@@ -44,6 +45,8 @@ pub(super) const REVISION: &str = "revision";
 const EXPECTED_REVISION: &str = "Nats-Expected-Last-Subject-Sequence";
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";
+/// The sender's spelling of a trace header that is not in lower case, as Go's clients write it.
+const TRACE_NAME: &str = "nats.trace-name";
 const MAX_CONTENT_TYPE: usize = 256;
 
 /// The parts of a NATS message to map into an envelope, apart from topic and payload.
@@ -68,15 +71,21 @@ impl MappedProperties<'_> {
     pub(super) fn fill(&self, envelope: &mut Envelope) -> Result<u64, HeadersError> {
         let mut removed = 0;
         envelope.content_type = content_type(self.headers, &mut envelope.headers)?;
-        envelope.trace = self.trace();
+        let names = || self.headers.iter().map(|(name, _)| name);
+        let parent_name = spelling(TRACEPARENT, names());
+        let state_name = spelling(TRACESTATE, names());
+        envelope.trace = self.trace(parent_name, state_name);
         let trace = envelope.trace.as_deref();
         let has_parent = trace.is_some();
         let has_state = trace.is_some_and(|t| t.state.is_some());
         let mut has_msg_id = false;
         for (name, value) in self.headers.iter() {
             match name {
-                TRACEPARENT if has_parent => {}
-                TRACESTATE if has_state => {}
+                _ if has_parent && name == parent_name || has_state && name == state_name => {
+                    if !matches!(name, TRACEPARENT | TRACESTATE) {
+                        envelope.headers.push(TRACE_NAME, name)?;
+                    }
+                }
                 // A malformed value is ignored. The route checks this list of gateways for loops.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
                 _ if envelope.content_type.is_some() && is_content_type(name) => {}
@@ -142,10 +151,10 @@ impl MappedProperties<'_> {
     }
 
     /// Returns the trace context. Repeated or invalid trace headers stay ordinary headers.
-    fn trace(&self) -> Option<Box<Trace>> {
-        let (_, parent) = only_header(self.headers, |name| name == TRACEPARENT)?;
+    fn trace(&self, parent_name: &str, state_name: &str) -> Option<Box<Trace>> {
+        let (_, parent) = only_header(self.headers, |name| name == parent_name)?;
         TraceContext::parse_traceparent(parent).ok()?;
-        let state = only_header(self.headers, |name| name == TRACESTATE);
+        let state = only_header(self.headers, |name| name == state_name);
         let state = state.filter(|(_, state)| fit_tracestate(state) == Some(*state));
         Some(Box::new(Trace {
             parent: parent.to_owned(),
@@ -308,6 +317,7 @@ impl HeaderEncoder {
     /// Fails if NATS cannot represent a header, or if a header is a command to the server and
     /// the route does not allow it. Leaving such a header out would change the message's meaning.
     pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(), EncodeHeaderError> {
+        let envelope = &*envelope.to_binding(Binding::Nats);
         let is_cacheable = !envelope.id.is_replay();
         match &self.cached {
             Some((cached, count)) if is_cacheable && *cached == envelope.headers => {
@@ -344,9 +354,10 @@ impl HeaderEncoder {
             push(headers, kv::OPERATION, KeyChange::Delete.as_str())?;
         }
         if let Some(trace) = &envelope.trace {
-            push(headers, TRACEPARENT, &trace.parent)?;
+            let spelled = |name| envelope.headers.recorded_spelling(TRACE_NAME, name);
+            push(headers, spelled(TRACEPARENT), &trace.parent)?;
             if let Some(state) = &trace.state {
-                push(headers, TRACESTATE, state)?;
+                push(headers, spelled(TRACESTATE), state)?;
             }
         }
         for (name, value) in identity_headers(envelope, Spelling::Title) {

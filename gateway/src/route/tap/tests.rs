@@ -56,6 +56,7 @@ impl Fixture {
         let destination = Destination {
             route: Route::new("r".into(), Template::identity(&WEIDA)),
             sink,
+            binding: None,
             label: "broker b".to_owned(),
         };
         let engine = Engine::new("r".into(), None);

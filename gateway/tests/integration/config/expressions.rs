@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::form::attach_query;
 use weida_engine::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
 use weida_gateway::config::RouteConfig;
@@ -212,6 +213,91 @@ fn deletion_skips_the_expressions_that_need_its_payload() {
             assert!(envelope.payload.is_empty());
         }
     }
+}
+
+#[test]
+#[cfg(all(feature = "http", feature = "kafka", feature = "postgres"))]
+fn deletion_goes_only_where_it_means_something() {
+    const BROKERS: &str = "broker = [
+        { name = 'a', url = 'mqtt://localhost:1' },
+        { name = 'b', url = 'mqtt://localhost:2' },
+        { name = 'nats', url = 'nats://localhost:3' },
+        { name = 'rabbit', url = 'amqp://localhost:4' },
+        { name = 'kafka', url = 'kafka://localhost:5' },
+        { name = 'hook', url = 'http://localhost:6' },
+        { name = 'db', url = 'postgres://gateway@localhost:7/plant' },
+    ]";
+    // The payload toward a destination that deletes, and toward one that takes an empty message.
+    let rules = [
+        ("", Some(""), Some("")),
+        ("when = 'json.on'", Some(""), None),
+        ("when = 'double(string(payload)) > 30'", Some(""), None),
+        ("when = 'size(payload) == 0'", Some(""), Some("")),
+        ("when = 'size(payload) > 0'", None, None),
+        ("transform = 'json.after'", Some(""), None),
+        ("transform = '[string(payload)]'", Some(""), None),
+        ("transform = 'topic'", Some(""), Some("plant/1")),
+        ("split = 'json.items'", Some(""), None),
+        ("ordering_key = '{json.id}'", Some(""), None),
+    ];
+    let peer = format!("weida = '{PEER}'");
+    for (to, can_delete) in [
+        ("broker = 'b'", Some(true)),
+        ("broker = 'kafka', topic = 't'", Some(true)),
+        ("broker = 'nats', bucket = 'b'", Some(true)),
+        (&peer, Some(true)),
+        ("broker = 'nats'", Some(false)),
+        ("broker = 'rabbit', queue = 'q'", Some(false)),
+        ("broker = 'hook'", Some(false)),
+        ("broker = 'hook', batch = {}", None),
+        ("broker = 'db', table = 't'", None),
+    ] {
+        for (keys, if_deleting, if_empty) in rules {
+            let text = format!(
+                "{BROKERS}\n[[route]]\nname = 'r'\nfrom = {{ broker = 'a', topic = '#' }}\n\
+                 to = {{ {to} }}\n{keys}"
+            );
+            let route = load(&text).remove(0);
+            let mut envelope = message(&route, "plant/1", "");
+            envelope.mark_deletion().unwrap();
+            let result = apply(&route, &[], &mut envelope).map_err(|error| error.0);
+            let result = result.map(|_| str::from_utf8(&envelope.payload).unwrap());
+            let expected = match can_delete {
+                Some(true) => if_deleting,
+                Some(false) => if_empty,
+                None => None,
+            };
+            assert_eq!(result, expected.ok_or(Outcome::Filtered), "{to}; {keys}");
+        }
+    }
+}
+
+#[test]
+fn attribute_of_a_cloud_event_obeys_the_header_rules_of_an_earlier_route() {
+    let all = load(&format!(
+        "{BROKERS}to.weida = '{PEER}'
+        headers.set = {{ site = 'ulm', source = '/ulm', ce-tenant = 'shop' }}
+        headers.compute.ce-user = 'null'
+        headers.remove = ['ce-secret*']"
+    ));
+    let mut envelope = message(&all[0], "plant/1", "open");
+    for name in "specversion id source type tenant user secrets site".split(' ') {
+        envelope.headers.push(name, "sent").unwrap();
+    }
+    apply(&all[0], &all, &mut envelope).unwrap();
+    assert_eq!(envelope.headers.get("id"), Some("sent"));
+    let event = envelope.to_binding(Binding::Http);
+    let mut headers = Vec::from_iter(event.headers.iter());
+    headers.sort_unstable();
+    let expected = [
+        ("ce-id", "sent"),
+        ("ce-source", "/ulm"),
+        ("ce-specversion", "sent"),
+        ("ce-tenant", "shop"),
+        ("ce-type", "sent"),
+        ("site", "ulm"),
+    ];
+    assert_eq!(headers, expected);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::{AMQP_APP_ID, AMQP_TYPE, TIME};
 use weida_engine::message::header_value;
 use weida_engine::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
@@ -57,7 +58,9 @@ impl PropertyMapper<'_> {
             Some(via) if !is_new_attempt(message) => Via::parse(via).unwrap_or_default(),
             _ => Via::default(),
         };
-        envelope.trace = trace_context(|name| properties.text_header(name));
+        let names = properties.headers.iter().map(|(name, _)| &**name);
+        let text = |name: &str| properties.text_header(name);
+        envelope.trace = trace_context(names, text, &mut envelope.headers);
         let millis = properties.expiration.as_deref().map(str::parse);
         // 0 means "only if a consumer is ready", which the destination decides again.
         if let Some(Ok(millis @ 1..)) = millis {
@@ -187,7 +190,7 @@ impl<'a> HeaderWriter<'a> {
             }
             match &**name {
                 VIA | VIA_PROPERTY | ID | SENT_TO => {}
-                name if is_in_trace(trace, name) => {}
+                name if is_in_trace(trace, self.headers, name) => {}
                 name if is_forged(name) => self.dropped.reserved += 1,
                 name => {
                     let (text, value_type) = to_text(value);
@@ -230,6 +233,7 @@ pub(super) struct PropertyBuilder {
 impl PropertyBuilder {
     /// Returns the properties for an envelope, and the number of dropped headers.
     pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
+        let envelope = &*envelope.to_binding(Binding::Amqp);
         let content_type = envelope.content_type.as_deref();
         let (mut properties, dropped) = self.for_headers(&envelope.headers, content_type);
         if envelope.dead_letter.is_some() {

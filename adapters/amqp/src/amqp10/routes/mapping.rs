@@ -64,7 +64,7 @@ fn to_reply(mut message: Message) -> Result<Reply, HeadersError> {
     };
     let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
     mapper.fill(&message, &mut envelope)?;
-    let mut headers = std::mem::take(&mut envelope.headers);
+    let mut headers = envelope.headers.clone();
     // A reply has its trace context among its headers.
     let mut pushed = Ok(());
     add_gateway_headers(&envelope, |name, value| {

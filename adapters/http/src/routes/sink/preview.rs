@@ -6,6 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use weida_engine::adapter::{Preview, SinkPreview};
 use weida_engine::config::{BrokerConfig, is_secret};
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::{Envelope, NameRejected, Route};
 
 use super::request::{
@@ -75,6 +76,7 @@ impl RequestPreview {
         if let Some(format) = self.format {
             fields.insert(CONTENT_TYPE, batch_content_type(format));
         } else {
+            let envelope = &*envelope.to_binding(Binding::Http);
             headers::write(&envelope.headers, &mut fields)?;
             if self.method != Method::GET {
                 fields.insert(CONTENT_TYPE, message_content_type(envelope));

@@ -10,6 +10,7 @@ use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use weida_engine::adapter::PayloadEncoder as _;
 use weida_engine::config::mask_query;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::EXPIRY;
 use weida_engine::message::fields::canonical_name;
 use weida_engine::message::identity::{Spelling, identity_headers};
@@ -267,7 +268,8 @@ impl RequestEncoder {
         envelope: &Envelope,
         fields: &mut HeaderMap,
     ) -> Result<Bytes, EncodeError> {
-        headers::write(&envelope.headers, fields)?;
+        let outgoing = envelope.to_binding(Binding::Http);
+        headers::write(&outgoing.headers, fields)?;
         if let Some(millis) = envelope.missing_expiry_header() {
             fields.append(EXPIRY, headers::value(&millis));
         }
@@ -297,7 +299,7 @@ impl RequestEncoder {
         if self.method == http::Method::GET {
             return Ok(Bytes::new());
         }
-        fields.insert(CONTENT_TYPE, message_content_type(envelope));
+        fields.insert(CONTENT_TYPE, message_content_type(&outgoing));
         Ok(envelope.payload.clone())
     }
 

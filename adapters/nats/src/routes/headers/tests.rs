@@ -131,6 +131,14 @@ fn headers_round_trip() {
 }
 
 #[test]
+fn trace_context_is_read_in_any_case_and_keeps_its_spelling() {
+    let (mapped, _) = map(&[("Traceparent", PARENT), ("Tracestate", "a=1")]).unwrap();
+    assert_eq!(mapped.trace.as_ref().unwrap().state.as_deref(), Some("a=1"));
+    let expected = [&*format!("Traceparent: {PARENT}"), "Tracestate: a=1"];
+    assert_eq!(encode_lines(&mapped).unwrap(), expected);
+}
+
+#[test]
 fn server_commands_and_reserved_headers_are_removed() {
     let (mapped, removed) = map(&[
         ("Nats-Expected-Stream", "A"),

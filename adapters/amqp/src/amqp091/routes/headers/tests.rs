@@ -90,6 +90,15 @@ fn every_property_round_trips() {
 }
 
 #[test]
+fn trace_context_is_read_in_any_case_and_keeps_its_spelling() {
+    let mut sent = all_properties();
+    sent.headers.last_mut().unwrap().0 = "Traceparent".into();
+    let (converted, _) = convert(sent.clone()).unwrap();
+    assert!(converted.trace.is_some());
+    assert_eq!(build(&converted), sent);
+}
+
+#[test]
 fn message_that_the_broker_dead_lettered_loses_its_loop_marks() {
     let mut original = envelope(&[]);
     original.via = Via::from_received([weida_engine::GatewayId([1; 8])]);

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::{AMQP_APP_ID, AMQP_TYPE, TIME};
 use weida_engine::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
 
@@ -57,7 +58,12 @@ impl PropertyMapper<'_> {
         let mut dropped = DroppedHeaders::default();
         read_body(message, self.text_body, envelope)?;
         envelope.expires_at = expiry_time(message, envelope.received_at);
-        envelope.trace = trace_context(|name| message.application_properties.get(name)?.as_text());
+        let properties = &message.application_properties;
+        let names = pairs(properties)
+            .iter()
+            .filter_map(|(key, _)| key.as_text());
+        let text = |name: &str| properties.get(name)?.as_text();
+        envelope.trace = trace_context(names, text, &mut envelope.headers);
         let headers = &mut envelope.headers;
         self.push_properties(message, headers)?;
         for (name, value) in entries(&message.application_properties, &mut dropped.others) {
@@ -66,7 +72,8 @@ impl PropertyMapper<'_> {
                     envelope.via = Via::parse(text).unwrap_or_default();
                 }
                 _ if name == VIA || is_forged(name) => dropped.reserved += 1,
-                _ if is_in_trace(envelope.trace.as_deref(), name) || self.is_removed(name) => {}
+                _ if is_in_trace(envelope.trace.as_deref(), headers, name)
+                    || self.is_removed(name) => {}
                 _ => {
                     let (text, value_type) = to_text(value);
                     push_application_header(headers, name, &text, value_type)?;
@@ -164,15 +171,19 @@ impl PropertyMapper<'_> {
     }
 }
 
+fn pairs(section: &Value) -> &[(Value, Value)] {
+    match section {
+        Value::Map(pairs) => pairs,
+        _ => &[],
+    }
+}
+
 /// Iterates over the entries of a map section, and counts those without a text key in `dropped`.
 fn entries<'a>(
     section: &'a Value,
     dropped: &mut u64,
 ) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
-    let pairs = match section {
-        Value::Map(pairs) => &**pairs,
-        _ => &[],
-    };
+    let pairs = pairs(section);
     *dropped += pairs
         .iter()
         .filter(|(key, _)| key.as_text().is_none())
@@ -209,6 +220,7 @@ pub(crate) fn from_envelope(
     delivery_count: u32,
     now: Instant,
 ) -> Message {
+    let envelope = &*envelope.to_binding(Binding::Amqp);
     let content_type = envelope.content_type.as_deref();
     let mut message = from_headers(&envelope.headers, &envelope.payload, content_type);
     message.properties.subject = (!subject.is_empty()).then(|| subject.into());
