@@ -16,6 +16,7 @@ mod endurance;
 mod examples;
 mod fidelity;
 mod first_steps;
+mod home_assistant;
 mod identity;
 mod killed;
 mod large_messages;

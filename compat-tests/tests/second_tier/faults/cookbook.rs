@@ -335,6 +335,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("descriptor_file"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))
+        // `compat-tests/tests/second_tier/scenario/home_assistant.rs` runs this one.
+        .filter(|text| !text.contains("zigbee.example"))
         // `compat-tests/tests/first_tier/gateway/examples.rs` runs this one.
         .filter(|text| !text.contains("#[tokio::main]"))
         // `compat-tests/tests/second_tier/http.rs` runs these.

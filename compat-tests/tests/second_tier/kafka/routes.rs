@@ -407,4 +407,29 @@ async fn recipes_work(kafka: &Kafka) {
     let config = config.replace("kafkas://kafka.example:9093", &cluster);
     let _orders = postgres::builder(&config).start().await;
     postgres::expect_rows(&db, "TABLE orders ORDER BY id", &["1||9.5", "2||9.5"]).await;
+
+    client.create("shop.public.customers", 1).await;
+    let change = |op, id, name: Option<&str>| {
+        let row = json!({ "id": id, "name": name });
+        let side = if op == "d" { "before" } else { "after" };
+        json!({ "key": "k", "value": json!({ "op": op, side: row }).to_string() })
+    };
+    let changes = [
+        change("r", 1, Some("Ann")),
+        change("d", 1, None),
+        json!({ "key": "k", "value": null }),
+        change("c", 2, Some("Bo")),
+        change("u", 2, Some("Bob")),
+    ];
+    produce(client, "shop.public.customers", &changes).await;
+    let config = postgres::follow(
+        postgres::recipe("Copy a table from Debezium to PostgreSQL"),
+        &db,
+    )
+    .await;
+    let config = config.replace("kafkas://kafka.example:9093", &cluster);
+    let copy = postgres::builder(&config).start().await;
+    postgres::expect_rows(&db, "TABLE customers ORDER BY id", &["1|Ann|t", "2|Bob|f"]).await;
+    let route = api(&copy, "routes/customers").await;
+    assert_eq!([&route["filtered"], &route["dead_lettered"]], [1, 0]);
 }
