@@ -24,6 +24,9 @@ const FORWARDED_PRINCIPAL_HEADER: &str = "gateway.forwarded-principal";
 /// The key, number and name of a [`ProducerSequence`].
 pub(crate) const SEQUENCE_HEADER: &str = "gateway.producer-sequence";
 
+/// Carries [`Envelope::is_one_way`] in a request to another gateway.
+const ONE_WAY_HEADER: &str = "gateway.one-way";
+
 const INTERNAL_HEADERS: [&str; 6] = [
     PEER_NAME_HEADER,
     TOPIC_HEADER,
@@ -157,6 +160,7 @@ pub(crate) fn add_header(
     if !is_reserved(name, HeaderDirection::External) && !is_verified_field(name) {
         return envelope.headers.push_typed(name, value, kind);
     }
+    envelope.is_one_way |= name == ONE_WAY_HEADER;
     if name == PRINCIPAL_HEADER
         && envelope.peer.is_some_and(|peer| peer.key().is_some())
         && envelope.headers.get(FORWARDED_PRINCIPAL_HEADER).is_none()
@@ -189,6 +193,9 @@ pub(crate) fn outgoing_headers(envelope: &Envelope) -> Cow<'_, Headers> {
     let is_internal = |name: &str| INTERNAL_HEADERS.contains(&name) || name.starts_with("weida-");
     if headers.iter().any(|(name, _)| is_internal(name)) {
         (others.to_mut()).retain(|name, _| !is_internal(name));
+    }
+    if envelope.is_one_way {
+        push(others.to_mut(), ONE_WAY_HEADER, "1");
     }
     if let Some(info) = &envelope.dead_letter {
         for (name, value) in info.headers("gateway.") {

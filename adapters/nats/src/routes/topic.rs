@@ -36,10 +36,13 @@ pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> Rese
     }
 }
 
+/// The starts of the reply subjects that clients and servers use by default.
+pub(super) const STANDARD_INBOXES: [&str; 4] = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."];
+
 /// Returns the starts of the reply subjects that clients and servers use by default, of those that
 /// people commonly choose, and of the gateway's own.
 pub(crate) fn inbox_prefixes(own: &Subject) -> Vec<String> {
-    let standard = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."].map(String::from);
+    let standard = STANDARD_INBOXES.map(String::from);
     let common = ["inbox", "INBOX", "reply", "replies", "response"].map(String::from);
     [&standard[..], &common, &[format!("{own}.")]].concat()
 }

@@ -243,6 +243,25 @@ async fn system_and_excluded_reply_subjects_get_no_reply() {
     fixture.stop().await;
 }
 
+#[tokio::test]
+async fn request_route_takes_an_event_but_not_a_reply() {
+    let server = ScriptedServer::bind().await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let source = TestEndpoint::new(route("in", Pattern::Request), Table::new("subject = '>'"));
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
+    let mut peer = server.accept(INFO).await;
+    let sid = peer.wait_for_subscription(">").await;
+    for subject in ["_INBOX.x", "a.b"] {
+        peer.write(&server::message(subject, &sid, None, b"x"))
+            .await;
+    }
+    let _server_task = peer.serve_in_background();
+    let event = timeout(TIMEOUT, probe.next()).await.unwrap();
+    assert_eq!((event.topic.as_str(), event.is_one_way), ("a.b", true));
+    fixture.stop().await;
+}
+
 /// The requester's inbox remains valid when the gateway reconnects.
 #[tokio::test]
 async fn reply_is_sent_after_a_reconnect() {

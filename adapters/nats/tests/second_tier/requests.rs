@@ -11,7 +11,6 @@ use weida_engine::metrics::BROKER_CONNECTS;
 use weida_engine::{
     DropCause, MemoryRouteTable, Outcome, Refusal, Reply, ReplyQueues, RequestFailure,
 };
-use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 
 use crate::fixture::{
@@ -47,6 +46,11 @@ async fn weida_peers_get_replies_from_nats_responders(version: Version) {
     let client = connect_client(&server).await;
     let mut requests = client.0.subscribe("price.*").await.unwrap();
     client.sync().await;
+    let mut event = envelope("price.changed", "1");
+    event.is_one_way = true;
+    assert_eq!(request(&out, event).await, Outcome::Receipt);
+    assert_eq!(requests.next().await.unwrap().reply, None);
+
     let publisher = client.0.clone();
     let mut responder = JoinSet::new();
     responder.spawn(async move {
@@ -120,9 +124,7 @@ async fn nats_requesters_get_replies_from_weida_peers(version: Version) {
     );
     let seen = probe.seen();
     client.publish("temp.get", "not a request").await;
-    let counted = || fixture.count(&NO_REPLY_SUBJECT) == 1;
-    assert!(eventually(counted, TIMEOUT).await);
-    assert_eq!(probe.seen(), seen);
+    assert!(eventually(|| probe.seen() == seen + 1, TIMEOUT).await);
     fixture.stop().await;
 }
 

@@ -1,8 +1,10 @@
-//! Finds cycles among routes.
+//! Finds cycles among routes, and routes that repeat messages.
 //!
 //! Route B follows route A if B's source may receive the messages that A writes to its destination.
 //! Cycles through a broker are normal for a two-way bridge, and loop detection breaks them at run
 //! time.
+
+mod repeats;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -75,6 +77,7 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
         readers.retain(|reader| writer.forms_cycle_step(&edges[*reader]));
         successors.push(readers);
     }
+    repeats::check(routes, out);
     for cycle in find_cycles(&successors) {
         let name = |index: &usize| edges[*index].route.route.name.as_str();
         let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(name).collect();

@@ -452,6 +452,27 @@ fn route_back_to_its_own_broker_and_topic_is_a_warning() {
 }
 
 #[test]
+fn second_route_that_carries_the_same_requests_is_a_warning() {
+    let requests = route_between("'n', subject = 'orders.>'", "'m', reply = 'response-topic'");
+    for (subject, to, keys, is_reported) in [
+        ("orders.>", "'m'", "", true),
+        ("orders.new", "'m', reply = 'response-topic'", "", true),
+        ("events.>", "'m'", "", false),
+        ("orders.>", "'m', topic = 'audit/{topic}'", "", false),
+        ("orders.>", "'r', queue = 'audit'", "", false),
+        ("orders.>", "'m'", "when = 'json.is_event'", false),
+    ] {
+        let text = format!(
+            "{requests}[[route]]\nname = 'events'\nfrom = {{ broker = 'n', subject = '{subject}' }}\n\
+             to = {{ broker = {to} }}\n{keys}"
+        );
+        let expected = Vec::from_iter(is_reported.then_some("W024"));
+        let codes = crate::common::config::codes(check(&text));
+        assert_eq!(codes, expected, "{text}");
+    }
+}
+
+#[test]
 fn addresses_joined_by_commas_become_a_list() {
     let with = |url: &str| {
         let broker = format!("[[broker]]\nname = 'more'\nurl = {url}\n");

@@ -142,6 +142,23 @@ delivery = "at-most-once"
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_way_message_stays_one_way_between_two_request_routes() {
+    let hub = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ weida = '/r', pattern = 'reply' }}
+         to.listener = 'mqtt'{ANY_PEER}"
+    ))
+    .await;
+    let mut sink = hub.sink("r");
+    let site = TestTopology::start(&site_route(&hub, "r", "").replace("push", "request")).await;
+    let mut event = message("plant.7", "started");
+    event.is_one_way = true;
+    let (outcome, received) = tokio::join!(site.send("r", event), sink.accept());
+    assert!(received.is_one_way);
+    assert_eq!(received.headers.get("gateway.one-way"), None);
+    assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hub_sends_requests_over_the_connection_of_a_site() {
     let hub = TestTopology::start(&format!(
         "[[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = '#' }}

@@ -107,6 +107,64 @@ fn header_rules_and_deny_lists_hold_in_any_spelling() {
 }
 
 #[test]
+fn cloud_event_takes_the_form_of_each_binding() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in' }}\n\
+         to = {{ broker = 'hook' }}",
+        server.local_addr().unwrap()
+    ));
+    let text = |text: &str| [&[0, text.len() as u8], text.as_bytes()].concat();
+    let names = ["specversion", "id", "source", "type", "shard"];
+    let properties = names.map(|name| [vec![0x26], text(name), text("1")].concat());
+    let properties = properties.concat();
+    let head = [text("in"), vec![0, 1, properties.len() as u8]].concat();
+    let mut client = gateway.client("a");
+    client.send(0x32, &[head, properties].concat());
+    let mut head = respond(&server, 200);
+    head.retain(|line| line.ends_with(": 1"));
+    let expected = ["Specversion", "Id", "Source", "Type", "Shard"];
+    assert_eq!(head, expected.map(|name| format!("Ce-{name}: 1")));
+}
+
+#[test]
+fn tracker_reports_to_the_root_path() {
+    let server = TcpListener::bind(free_address()).unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
+         auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['+']\n\
+         [[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'web', topic = '+' }}\noverflow = 'spill'\n\
+         to = {{ broker = 'hook', path = '/trackers/{{query.id}}' }}",
+        server.local_addr().unwrap()
+    ));
+    let mut client = TcpStream::connect(gateway.address()).unwrap();
+    client.write_all(b"POST /?id=7 HTTP/1.1\r\n\r\n").unwrap();
+    assert_eq!(respond(&server, 200)[0], "POST /trackers/7 HTTP/1.1");
+    assert_eq!(read_head(&client)[0], "HTTP/1.1 202 Accepted");
+}
+
+#[test]
+fn one_way_message_on_a_request_route_outlives_its_sender() {
+    let address = free_address();
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://{address}'\nreconnect.max = '200ms'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in' }}\n\
+         to = {{ broker = 'hook', path = '/event', reply = true }}\ntimeout = '5m'"
+    ));
+    let mut client = gateway.client("a");
+    client.send(0x30, b"\0\x02in\0x");
+    client.send(0xc0, b"");
+    client.receive(0xd0);
+    drop(client);
+    // This takes over the session, so the first connection has ended.
+    let _next = gateway.client("a");
+    let server = TcpListener::bind(address).unwrap();
+    assert_eq!(respond(&server, 200)[0], "POST /event HTTP/1.1");
+}
+
+#[test]
 fn check_says_that_a_route_is_not_ordered() {
     let gateway = BlockingGateway::new(&format!(
         "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://localhost'\n[[route]]\nname = 'r'\n\

@@ -507,11 +507,12 @@ impl QueueConsumer {
         envelope: &mut Envelope,
     ) -> Result<(), (DropCause, String)> {
         let route = &self.config.route;
+        envelope.is_one_way = route.is_request && message.properties.reply_to.is_none();
         let mapper = PropertyMapper {
             message,
             rewrites_topic: !route.topic.is_identity(),
             add_client_headers: route.add_client_headers,
-            is_request: route.is_request,
+            is_request: route.is_request && !envelope.is_one_way,
         };
         let dropped = mapper.fill(envelope).map_err(|cause| {
             let reason = match cause {

@@ -442,7 +442,7 @@ impl OutgoingLinks {
         now: Instant,
     ) {
         let requests = (&shared.requests, shared.config.max_message_bytes());
-        let encoded = if source.is_request() {
+        let encoded = if source.is_request() && !delivery.envelope.is_one_way {
             source.encode_request(&mut delivery, requests, now)
         } else {
             OutgoingAddress::encode(&delivery, now)

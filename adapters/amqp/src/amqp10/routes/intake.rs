@@ -138,12 +138,13 @@ impl Intake<'_> {
                 Vec::from_iter(user.map(|user| (crate::headers::USER_ID, user)))
             }
         };
+        envelope.is_one_way = self.route.is_request && message.properties.reply_to.is_none();
         let mapper = PropertyMapper {
             text_body: self.text_body,
             client_headers: &client_headers,
             removed_headers: self.removed_headers,
             is_from_broker: !is_client,
-            is_request: self.route.is_request,
+            is_request: self.route.is_request && !envelope.is_one_way,
         };
         let dropped = mapper
             .fill(message, envelope)

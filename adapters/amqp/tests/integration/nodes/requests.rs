@@ -47,6 +47,23 @@ async fn requester_at_the_broker_gets_its_reply() {
 }
 
 #[tokio::test]
+async fn message_without_a_reply_address_is_one_way_and_keeps_its_correlation() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Accepted);
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Request)).await;
+    let mut event = message("price", "4.2");
+    event.properties.correlation_id = Value::String("7".into());
+    let id = peer.send(link, &event).await;
+    assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
+    let forwarded = probe.next().await;
+    assert!(forwarded.is_one_way);
+    assert_eq!(forwarded.headers.get("correlation-id"), Some("7"));
+    drop(peer);
+    harness.stop().await;
+}
+
+#[tokio::test]
 async fn request_for_a_reply_outside_the_prefix_is_rejected() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
@@ -116,6 +133,15 @@ async fn responder_at_the_broker_replies_to_a_route() {
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let absent = Outcome::Dropped(DropCause::NoSubscriber);
     assert_eq!(timeout(TIMEOUT, pending).await.unwrap(), absent);
+    // A one-way message ends when the broker accepts it.
+    let mut event = envelope("price", "4.2");
+    event.is_one_way = true;
+    let pending = probe.request(event, until);
+    let (link, delivery, event) = peer.next_delivery().await;
+    assert_eq!(event.properties.reply_to, None);
+    peer.settle(link, &delivery, DeliveryState::Accepted).await;
+    let outcome = timeout(TIMEOUT, pending).await.unwrap();
+    assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");
     drop(peer);
     harness.stop().await;
 }

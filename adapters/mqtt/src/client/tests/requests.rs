@@ -114,20 +114,57 @@ async fn broker_client_gets_the_reply_of_a_weida_peer() {
         );
         assert_eq!(forwarded.headers.get("mqtt.response-topic"), None);
     }
-    // A missing Response Topic and one under `$SYS` are rejected.
-    for (packet_id, topic) in [(3, None), (4, Some("$SYS/x"))] {
+    // A Response Topic under `$SYS` is rejected, and a message without one is no request.
+    for (packet_id, topic, reason) in [
+        (3, Some("$SYS/x"), ReasonCode::TopicNameInvalid),
+        (4, None, ReasonCode::Success),
+    ] {
         peer.write(&request(topic, packet_id)).await;
         loop {
             let Some(Packet::PubAck(ack)) = peer.next().await else {
                 panic!("expected PUBACK");
             };
             if ack.packet_id == id(packet_id) {
-                assert_eq!(ack.reason, ReasonCode::TopicNameInvalid);
+                assert_eq!(ack.reason, reason);
                 break;
             }
         }
     }
-    assert_eq!(probe.seen(), 2);
+    assert!(probe.next().await.is_one_way);
+    assert_eq!(probe.seen(), 3);
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_reply_is_not_forwarded_as_a_one_way_message() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Reply(Box::default()));
+    let sources = vec![request_source("ask")];
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.accept_connection(false).await;
+    peer.write(&request(Some("ask/back"), 1)).await;
+    let reply = next_publish(&mut peer).await;
+    peer.write(&Packet::Publish(reply)).await;
+    peer.write(&request(None, 9)).await;
+    for _ in 0..2 {
+        assert_eq!(probe.next().await.topic.as_str(), "ask/life");
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_way_message_ends_with_its_puback() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), request_sink("devices"));
+    let mut peer = fixture.accept_connection(false).await;
+    let mut event = envelope("press.7", "started");
+    event.is_one_way = true;
+    let outcome = out.request(event, Instant::now() + Duration::from_secs(5));
+    let publish = peer.expect_publish().await;
+    assert_eq!(publish.properties.message.response_topic, None);
+    let packet_id = publish.packet_id.unwrap();
+    peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
+        .await;
+    assert!(matches!(outcome.await, Outcome::Reply(_)));
     fixture.stop().await;
 }
 

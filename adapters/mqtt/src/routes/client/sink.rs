@@ -426,7 +426,7 @@ impl BrokerSinks {
         now: Instant,
     ) -> Option<RequestToken> {
         let sink = &self.sinks[self.current];
-        if !sink.config.awaits_replies() {
+        if !sink.config.awaits_replies() || delivery.envelope.is_one_way {
             return None;
         }
         let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
@@ -450,7 +450,8 @@ impl BrokerSinks {
         let route = &config.route;
         // Without a subscriber, a request gets no reply. A retained message is delivered once the
         // broker has stored it.
-        let needs_subscriber = request.is_some() || (config.needs_subscriber && !publish.retain);
+        let needs_subscriber = request.is_some()
+            || (config.needs_subscriber && !publish.retain && !delivery.envelope.is_one_way);
         PendingDelivery {
             sink: self.current,
             delivery,

@@ -21,8 +21,9 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
+    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, GatewayId,
+    Outcome, REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted,
+    Via,
 };
 
 use self::filters::SourceFilters;
@@ -34,7 +35,7 @@ use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violati
 use crate::config::client::{Broker, BrokerSource};
 use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::{RequestRoutes, Requester};
-use crate::routes::topic::{TopicCache, VIA};
+use crate::routes::topic::{REPLY_PREFIX, TopicCache, VIA};
 
 /// The backlog at which an at-most-once message suspends reading: in messages, and as a divisor of
 /// the route's window.
@@ -289,12 +290,17 @@ impl BrokerRouteSource {
         {
             return self.discard(publish, &Outcome::Filtered);
         }
-        if route.is_request {
+        if route.is_request && shared.is_reply(publish) {
+            return self.discard(publish, &Outcome::Filtered);
+        }
+        if route.is_request && publish.properties.message.response_topic.is_some() {
             let disposition = self.request(incoming, shared, request_routes);
             routed.disposition = routed.disposition.max(disposition);
             return;
         }
-        let tag = if self.defers_acks { incoming.tag } else { None };
+        // A request route acknowledges a one-way message at once, like a request.
+        let defers_ack = self.defers_acks && !route.is_request;
+        let tag = if defers_ack { incoming.tag } else { None };
         if tag.is_some() {
             self.overflowed |= self.handle.is_window_full();
             if self.overflowed {
@@ -306,7 +312,13 @@ impl BrokerRouteSource {
             routed.dropped = true;
             return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
         }
-        self.push(tag, incoming, shared, is_orphan);
+        if route.is_request {
+            // The tag keeps this source active, and the message advances only while it is polled.
+            self.next_request += 1;
+            self.push(Some(self.next_request), incoming, shared, is_orphan);
+        } else {
+            self.push(tag, incoming, shared, is_orphan);
+        }
         if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_THRESHOLD)
         {
             let until = incoming.now + shared.max_block;
@@ -334,13 +346,6 @@ impl BrokerRouteSource {
             !topic.is_reserved() && route.check_reply_address(address, address).is_ok()
         };
         let Some(requester) = Requester::new(publish, routes).filter(is_allowed) else {
-            let mut properties = publish.properties.message.user_properties.iter();
-            if properties.any(|(name, _)| name == VIA) {
-                // This is a gateway's reply on a topic that this route subscribes to, not a
-                // request.
-                self.discard(publish, &Outcome::Filtered);
-                return Disposition::Accepted;
-            }
             self.discard(publish, &Outcome::Dropped(DropCause::BadName));
             return Disposition::InvalidRequest;
         };
@@ -365,10 +370,12 @@ impl BrokerRouteSource {
         let route = &self.config.route;
         let topic = self.topics.get(&publish.topic);
         let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
+        let message = &publish.properties.message;
+        envelope.is_one_way = route.is_request && message.response_topic.is_none();
         let mapped = MappedProperties {
-            message: &publish.properties.message,
+            message,
             qos: publish.qos,
-            is_request: route.is_request,
+            is_request: route.is_request && !envelope.is_one_way,
             retained: publish.retain && route.retain == RetainPolicy::AsPublished,
             client_headers: &[],
         };
@@ -443,6 +450,17 @@ struct SourceShared {
     max_block: Duration,
     /// Replies that wait for capacity in the send window. They count as open requests.
     unsent_replies: usize,
+    /// The `weida-via` of the replies that this gateway publishes.
+    reply_marker: String,
+}
+
+impl SourceShared {
+    /// Returns whether `publish` is a reply from this gateway, or to any gateway.
+    fn is_reply(&self, publish: &Publish) -> bool {
+        let mut properties = publish.properties.message.user_properties.iter();
+        publish.topic.as_str().starts_with(REPLY_PREFIX)
+            || properties.any(|(name, value)| name == VIA && value == self.reply_marker)
+    }
 }
 
 /// The routes that read one connection.
@@ -471,6 +489,7 @@ impl BrokerSources {
     pub(crate) fn new(
         mut sources: Vec<BrokerRouteSource>,
         broker: &Broker,
+        gateway: GatewayId,
         replies: Option<&TopicFilter>,
         has_sinks: bool,
     ) -> Self {
@@ -514,6 +533,7 @@ impl BrokerSources {
                 session,
                 max_block,
                 unsent_replies: 0,
+                reply_marker: gateway.to_string(),
             },
             has_several_subscribers,
             blocked_until: None,

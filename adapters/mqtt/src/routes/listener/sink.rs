@@ -409,7 +409,9 @@ impl Egress {
             match self.outgoing.publish(&delivery.envelope, self.limits, now) {
                 Err((outcome, reason)) => self.sink.fail(delivery.id, outcome, reason),
                 Ok(publish)
-                    if route.is_request && self.config.to.reply != Some(ReplyMode::None) =>
+                    if route.is_request
+                        && self.config.to.reply != Some(ReplyMode::None)
+                        && !delivery.envelope.is_one_way =>
                 {
                     self.request(&delivery, publish, now);
                 }

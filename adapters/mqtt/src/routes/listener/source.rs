@@ -310,10 +310,8 @@ impl SessionIngress {
                 result.accepted += 1;
                 return Some(PublishVerdict::Accepted);
             }
-            let request = route
-                .is_request
-                .then(|| requester(route, publish, message.client, &mut request_routes));
-            match (request.transpose()).and_then(|requester| input.push(message, requester)) {
+            let requester = requester(route, publish, message.client, &mut request_routes);
+            match requester.and_then(|requester| input.push(message, requester)) {
                 Ok(verdict) => {
                     result.accepted += 1;
                     verdict
@@ -477,13 +475,12 @@ fn requester(
     publish: &Publish,
     client: &ConnectionHandle,
     routes: &mut RequestRoutes,
-) -> Result<Requester, PublishRejection> {
+) -> Result<Option<Requester>, PublishRejection> {
+    if !route.is_request {
+        return Ok(None);
+    }
     let Some(requester) = Requester::new(publish, routes) else {
-        let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
-        return Err(rejection.with_reason(
-            "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
-             subscribe to that topic for the reply",
-        ));
+        return Ok(None);
     };
     if !client
         .access()
@@ -491,7 +488,7 @@ fn requester(
     {
         return Err(not_authorized());
     }
-    Ok(requester)
+    Ok(Some(requester))
 }
 
 fn not_authorized() -> PublishRejection {

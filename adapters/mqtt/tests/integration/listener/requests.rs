@@ -59,26 +59,29 @@ async fn mqtt_requester_gets_the_reply_of_the_route() {
 }
 
 #[tokio::test]
-async fn request_without_a_response_topic_gets_a_reason_string() {
+async fn message_without_a_response_topic_passes_one_way() {
     let route_table = MemoryRouteTable::new();
-    let _probe = route_table.add_ingress("ask", Outcome::Receipt);
+    let probe = route_table.add_ingress("ask", Outcome::Receipt);
+    let out = route_table.add_egress("rpc", 4);
     let mut config = config();
     config.ingress = vec![request_route("ask", "ask/#", AckOn::Reply)];
+    config.egress = vec![egress("rpc", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
-    client
-        .publish("ask/life", b"question", QoS::AtLeastOnce)
-        .await;
-    let Some(weida_mqtt::codec::Packet::PubAck(ack)) = client.next().await else {
-        panic!("expected PUBACK")
-    };
-    assert_eq!(ack.reason, ReasonCode::TopicNameInvalid);
-    let reason_string = ack.properties.reason_string.unwrap();
-    assert_eq!(
-        reason_string.as_str(),
-        "this topic is a request route: publish with MQTT 5 and a Response Topic, \
-         and subscribe to that topic for the reply"
-    );
+    client.subscribe("rpc/#", QoS::AtMostOnce).await;
+    client.publish("ask/a", b"event", QoS::AtMostOnce).await;
+    client.publish("ask/b", b"event", QoS::AtLeastOnce).await;
+    assert_eq!(client.puback().await.1, ReasonCode::Success);
+    for _ in 0..2 {
+        assert!(probe.next().await.is_one_way);
+    }
+
+    let mut event = envelope("rpc.7", b"event");
+    event.is_one_way = true;
+    let outcome = out.request(event, Instant::now() + Duration::from_secs(3600));
+    let received = client.next_message().await;
+    assert_eq!(received.properties.message.response_topic, None);
+    assert!(matches!(outcome.await, Outcome::Reply(_)));
 }
 
 #[tokio::test]
@@ -269,8 +272,7 @@ async fn v311_clients_cannot_request_or_reply() {
     assert_eq!(received.properties.message.response_topic, None);
     assert_eq!(delivered.await, Outcome::Indeterminate);
     v4.publish("ask/x", b"?", QoS::AtLeastOnce).await;
-    assert_eq!(v4.wait_closed().await, None);
-    assert_eq!(ingress_probe.seen(), 0);
+    assert!(ingress_probe.next().await.is_one_way);
 }
 
 /// Only the owner may subscribe to the prefix, and publishing there needs an ACL rule.

@@ -1,4 +1,6 @@
 //! Sends a route's requests to responders, or serves them from a bucket.
+//!
+//! A one-way message gets no reply subject. The `PONG` that follows it confirms it.
 
 mod cbor;
 mod pending;
@@ -11,7 +13,9 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
-use weida_engine::{ConnectionState, Delivery, DropCause, Outcome, Refusal, SinkHandle};
+use weida_engine::{
+    ConnectionState, Delivery, DeliveryId, DropCause, Outcome, Refusal, SinkHandle,
+};
 use weida_net::Disconnect;
 
 use self::pending::{Expected, PendingRequests};
@@ -38,7 +42,16 @@ pub(crate) struct Requester {
     inbox_prefix: Subject,
     unsent: VecDeque<Delivery>,
     pending: PendingRequests,
+    unconfirmed: VecDeque<OneWayMessage>,
     max_pending: usize,
+}
+
+/// A one-way message that was written to the connection.
+struct OneWayMessage {
+    id: DeliveryId,
+    subject: Subject,
+    /// The number of the `PING` that follows it.
+    ping: u64,
 }
 
 impl Requester {
@@ -63,6 +76,7 @@ impl Requester {
             timeout: config.route.timeout.unwrap_or(DEFAULT_TIMEOUT),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
             unsent: VecDeque::new(),
+            unconfirmed: VecDeque::new(),
             max_pending: config.max_pending,
         }
     }
@@ -94,7 +108,10 @@ impl Requester {
                     self.sink.fail(delivery.id, outcome, reason);
                 }
             }
-            let remaining = self.pending.len() + self.unsent.len();
+            if (self.unconfirmed.back()).is_some_and(|last| last.ping == connection.next_ping()) {
+                connection.ping();
+            }
+            let remaining = self.pending.len() + self.unconfirmed.len() + self.unsent.len();
             context.metrics.in_flight.set(remaining);
             if let Some((disconnect, _)) = draining.take_if(|(_, at)| remaining == 0 || *at <= now)
             {
@@ -136,11 +153,16 @@ impl Requester {
         while let Some(event) = connection.next_event()? {
             match event {
                 Event::Message(reply) => self.pending.on_reply(reply, &context.metrics),
-                Event::Pong(_) => {}
+                Event::Pong(pong) => {
+                    let read = self.unconfirmed.partition_point(|sent| sent.ping <= pong);
+                    let read = self.unconfirmed.drain(..read);
+                    self.sink
+                        .complete(read.map(|sent| (sent.id, Outcome::Receipt)));
+                }
                 Event::Notice(notice) => {
                     is_lame_duck |= context.record(&notice).is_err();
                     match notice {
-                        ServerNotice::PublishDenied(subject) => self.pending.deny(&subject),
+                        ServerNotice::PublishDenied(subject) => self.deny(&subject),
                         ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),
                         ServerNotice::LameDuck | ServerNotice::Other(_) => {}
                     }
@@ -148,6 +170,18 @@ impl Requester {
             }
         }
         Ok(is_lame_duck)
+    }
+
+    /// Rejects a message to `subject`. The server sends one error for each denied publish.
+    fn deny(&mut self, subject: &str) {
+        let mut unconfirmed = self.unconfirmed.iter();
+        let position = unconfirmed.position(|sent| sent.subject.as_str() == subject);
+        let Some(sent) = position.and_then(|index| self.unconfirmed.remove(index)) else {
+            return self.pending.deny(subject);
+        };
+        let reason = format!("Permissions Violation for Publish to {subject:?}");
+        self.sink
+            .fail(sent.id, Outcome::Dropped(DropCause::NotAuthorized), reason);
     }
 
     /// Writes a request to the connection, or returns its outcome and the reason.
@@ -184,15 +218,24 @@ impl Requester {
             payload = query.as_bytes();
             expected = Expected::Value;
         }
+        let is_request = !envelope.is_one_way || self.get_subject.is_some();
         let publish = PublishRef {
             subject: &subject,
-            reply: Some((inbox, self.pending.next_token())),
+            reply: is_request.then(|| (inbox, self.pending.next_token())),
             headers,
             payload,
         };
         if let Err(error) = connection.publish(publish) {
             let reason = format!("request to subject {subject} failed: {error}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
+        }
+        if !is_request {
+            self.unconfirmed.push_back(OneWayMessage {
+                id: delivery.id,
+                subject,
+                ping: connection.next_ping(),
+            });
+            return Ok(());
         }
         let deadline = window.map_or(deadline, |window| deadline.min(now + window));
         self.pending
@@ -219,6 +262,9 @@ impl ConnectionHandler for Requester {
     fn disconnected(&mut self, _: &Disconnect, context: &ConnectionContext) {
         context.metrics.in_flight.set(0);
         self.pending.abandon();
+        let unconfirmed = self.unconfirmed.drain(..);
+        self.sink
+            .complete(unconfirmed.map(|sent| (sent.id, Outcome::Indeterminate)));
         let unsent = self.unsent.drain(..);
         self.sink
             .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));

@@ -29,6 +29,7 @@ use crate::codec::{HeaderList, MessageRef, PublishRef, QueueGroup, Subject, matc
 use crate::config::SourceConfig;
 use crate::metrics::BrokerMetrics;
 use crate::routes::reply::{from_failure, from_reply};
+use crate::routes::topic::STANDARD_INBOXES;
 
 /// Replies are dropped while the write buffer exceeds this size, which means that the server is not
 /// reading.
@@ -269,9 +270,16 @@ impl SubjectSource {
             .is_request
             .then(|| reply_subject(&self.route, message))
             .flatten();
-        if self.route.is_request && reply_subject.is_none() {
+        let is_one_way = self.route.is_request && message.reply.is_none();
+        if is_one_way && is_reply(message) {
+            return self
+                .source
+                .discard(message.payload.len(), &Outcome::Filtered);
+        }
+        if self.route.is_request && !is_one_way && reply_subject.is_none() {
             metrics.no_reply_subject.inc();
-            return;
+            let outcome = Outcome::Dropped(DropCause::BadName);
+            return self.source.discard(message.payload.len(), &outcome);
         }
         if self.is_full {
             let outcome = Outcome::Dropped(DropCause::QueueFull);
@@ -288,12 +296,13 @@ impl SubjectSource {
         };
         // A request may be retried if the route allows it.
         converted.envelope.at_most_once = !self.route.is_request;
-        converted.envelope.accepts_several_replies = self.route.is_request;
-        let tag = reply_subject.map(|subject| {
+        converted.envelope.accepts_several_replies = reply_subject.is_some();
+        converted.envelope.is_one_way = is_one_way;
+        let tag = self.route.is_request.then(|| {
             self.next_tag += 1;
-            self.reply_subjects.insert(self.next_tag, subject);
             self.next_tag
         });
+        self.reply_subjects.extend(tag.zip(reply_subject));
         converted.offer(&mut self.source, tag);
     }
 
@@ -383,6 +392,12 @@ async fn poll_previous(
         Some((connection, _)) => connection.drive_io().await,
         None => pending().await,
     }
+}
+
+/// Returns whether a message is addressed to an inbox, as a route that subscribes to `>` sees it.
+fn is_reply(message: MessageRef<'_>) -> bool {
+    let mut inboxes = STANDARD_INBOXES.iter();
+    inboxes.any(|prefix| message.subject.starts_with(prefix.as_bytes()))
 }
 
 /// Returns the subject for the reply, unless it is a system subject or the route rejects it.

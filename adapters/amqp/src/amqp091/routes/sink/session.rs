@@ -259,7 +259,11 @@ impl<'a> PublishSession<'a> {
     fn send(&mut self, delivery: &Delivery, mut message: Message) {
         let config = &self.sink.config;
         let handle = &self.sink.handle;
-        let replies = self.replies.as_mut();
+        let replies = if delivery.envelope.is_one_way {
+            None
+        } else {
+            self.replies.as_mut()
+        };
         let correlation_id =
             replies.map(|replies| replies.register(delivery.id, &mut message.properties, handle));
         let published = UnconfirmedMessage {

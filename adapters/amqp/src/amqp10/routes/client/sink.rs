@@ -375,7 +375,12 @@ impl SendingLink<'_> {
             // The same for every attempt, so that a consumer can recognize a duplicate.
             message.properties.message_id = Value::String(envelope.id.to_string().into());
         }
-        let correlation = self.replies.as_ref().map(|requests| {
+        let requests = if envelope.is_one_way {
+            None
+        } else {
+            self.replies.as_ref()
+        };
+        let correlation = requests.map(|requests| {
             let owner = (writer.sink.completer(), delivery.id);
             requests.register(&mut message, owner, config.route.max_message_bytes)
         });

@@ -70,9 +70,9 @@ pub(super) struct RouteInput {
     outdated: bool,
     headers: HeaderCache,
     acks: Vec<Ack>,
-    /// Open requests by tag. The serial number is set if the request's PUBLISH has not been
-    /// acknowledged yet.
-    requests: FxHashMap<AckTag, (Requester, Option<u64>)>,
+    /// The open messages of a request route by tag. A one-way message has no requester. The serial
+    /// number is set if the PUBLISH has not been acknowledged yet.
+    requests: FxHashMap<AckTag, (Option<Requester>, Option<u64>)>,
     next_request: AckTag,
     /// An upper bound on the QoS 0 messages in the backlog.
     waiting_qos0: usize,
@@ -135,7 +135,7 @@ impl RouteInput {
         }
         let mut tag = serial;
         let mut verdict = None;
-        if let Some(requester) = requester {
+        if self.route().is_request {
             if self.route().ack_on == AckOn::Sent {
                 verdict = Some(PublishVerdict::Accepted);
                 self.requests.insert(self.next_request, (requester, None));
@@ -194,10 +194,12 @@ impl RouteInput {
             ("gateway.principal", client.identity().principal().as_str()),
             ("mqtt.client-id", &key.client_id),
         ];
+        let properties = &publish.properties.message;
+        envelope.is_one_way = config.route.is_request && properties.response_topic.is_none();
         let mapped = MappedProperties {
-            message: &publish.properties.message,
+            message: properties,
             qos: publish.qos,
-            is_request: config.route.is_request,
+            is_request: config.route.is_request && !envelope.is_one_way,
             retained: publish.retain && config.route.retain == RetainPolicy::AsPublished,
             client_headers: if config.route.add_client_headers {
                 &client_headers
@@ -253,7 +255,8 @@ impl RouteInput {
             if ack.tag >= FIRST_REQUEST_TAG
                 && let Some((requester, unacknowledged)) = self.requests.remove(&ack.tag)
             {
-                if let Some(reply) = requester.into_reply(&ack.outcome) {
+                let reply = requester.and_then(|requester| requester.into_reply(&ack.outcome));
+                if let Some(reply) = reply {
                     let topic = reply.topic.clone();
                     let message = move || Arc::new(Message::new(reply, now));
                     routes
