@@ -34,6 +34,8 @@ const fn keys_for(writer: SinkPattern) -> Option<&'static str> {
 
 /// Returns the pattern of the first route that writes to `path`.
 fn writer_pattern(spec: &Spec, path: &str) -> Option<SinkPattern> {
+    // An invalid path has its own error.
+    validate_endpoint_path(path).ok()?;
     let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
     let writer = sinks.find(|sink| {
         let paths = peer_path::expand(&sink.weida, &spec.settings.peers);
