@@ -10,7 +10,7 @@ broker = [
     { name = 'a', url = 'mqtt://a' },
     { name = 'b', url = 'mqtt://b' },
     { name = 'nats', url = 'nats://nats' },
-    { name = 'rabbit', url = 'amqp://rabbit' },
+    { name = 'rabbit', url = 'amqps://rabbit' },
 ]";
 const A: &str = "broker = 'a', topic = 'plant/#'";
 const B: &str = "broker = 'b', topic = 'plant/#'";

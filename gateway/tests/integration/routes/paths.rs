@@ -208,3 +208,28 @@ async fn repeated_value_reaches_only_the_reader_that_has_asked() {
     assert_eq!(other.accept().await.payload, "1");
     sent.await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_way_bridge_through_two_paths_has_no_echo() {
+    let side = |name: &str, other: &str| {
+        format!(
+            "[[broker]]\nname = '{name}'\nurl = 'mqtt://{name}'
+             [[route]]\nname = 'from-{name}'
+             from = {{ broker = '{name}', topic = 'plant/#' }}\nto = {{ weida = '/{name}' }}
+             [[route]]\nname = 'to-{name}'
+             from = {{ weida = '/{other}', pattern = 'subscribe' }}\nto = {{ broker = '{name}' }}\n"
+        )
+    };
+    let gateway = TestTopology::start(&(side("a", "b") + &side("b", "a"))).await;
+    let mut at_a = gateway.sink("to-a");
+    let mut at_b = gateway.sink("to-b");
+    let sent = gateway.offer("from-a", [numbered(0)]);
+    let mut returned = numbered(0);
+    returned.via = at_b.accept().await.via.clone();
+    sent.await;
+
+    let sent = gateway.offer("from-b", [returned, numbered(1)]);
+    assert_eq!(at_a.accept().await.payload, "1");
+    sent.await;
+    assert_eq!(gateway.counters("to-a").filtered, 1);
+}

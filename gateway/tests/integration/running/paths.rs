@@ -1,7 +1,6 @@
 //! Routes that meet at a path, in a gateway with a store and without a weida listener.
 
 use serde_json::json;
-use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
 use weida_testkit::{Gateway, Signal, TIMEOUT, eventually_some, free_port};
 
@@ -136,38 +135,6 @@ async fn durable_subscription_collects_messages_while_its_route_is_disabled() {
     gateway.restart().await;
     let mut b = subscriber(&gateway, "b/#").await;
     expect(&mut b, "b/plant/7/temp", 0..10).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_way_bridge_through_two_paths_has_no_echo() {
-    let brokers = [
-        Gateway::run(&base_config("")).await,
-        Gateway::run(&base_config("")).await,
-    ];
-    let side = |name: &str, broker: &Gateway, other: &str| {
-        format!(
-            "[[broker]]\nname = '{name}'\nurl = 'mqtt://{}'
-             [[route]]\nname = 'from-{name}'
-             from = {{ broker = '{name}', topic = 'plant/#' }}\nto = {{ weida = '/{name}' }}
-             [[route]]\nname = 'to-{name}'
-             from = {{ weida = '/{other}', pattern = 'subscribe' }}\nto = {{ broker = '{name}' }}\n",
-            broker.mqtt_address()
-        )
-    };
-    let sides = side("a", &brokers[0], "b") + &side("b", &brokers[1], "a");
-    let process = "gateway.data_dir = 'data'\nadmin.bind = '127.0.0.1:0'\n";
-    let _bridge = Gateway::run(&format!("{process}{sides}")).await;
-    let mut at_a = subscriber(&brokers[0], "plant/#").await;
-    let mut at_b = subscriber(&brokers[1], "plant/#").await;
-    // An echo would arrive before the next message from the other side.
-    for (round, broker) in (0..4).zip(brokers.iter().cycle()) {
-        let numbers = 5 * round..5 * (round + 1);
-        tokio::join!(
-            send(broker, numbers.clone()),
-            expect(&mut at_a, TOPIC, numbers.clone()),
-            expect(&mut at_b, TOPIC, numbers),
-        );
-    }
 }
 
 #[test]
