@@ -95,6 +95,14 @@ pub(crate) enum Command {
     /// Prints the address that clients connect to as the first line of stdout.
     #[command(after_help = SERVE_EXAMPLE)]
     Serve(ServeArgs),
+    /// Create a key and print its fingerprint.
+    ///
+    /// The file holds the private key and its certificate, as `--identity` expects them. Give the
+    /// fingerprint to the peers that must recognize the key.
+    Keygen {
+        /// File to create (mode 0600). An existing file is never overwritten.
+        file: PathBuf,
+    },
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.

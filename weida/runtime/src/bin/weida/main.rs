@@ -9,6 +9,7 @@ mod consume;
 mod dish;
 mod exit;
 mod framing;
+mod keygen;
 mod lines;
 mod listen_addr;
 mod measure;
@@ -42,6 +43,7 @@ fn main() -> ExitCode {
             clap_complete::generate(*shell, &mut Args::command(), "weida", &mut script);
             text::to_stdout(&script)
         }
+        Command::Keygen { file } => keygen::run(file),
         command => run(command),
     };
     match result {
@@ -70,7 +72,7 @@ fn run(command: &Command) -> Result<(), CliError> {
             Command::Ping(args) => ping::run(args).await,
             Command::Bench(args) => bench::run(args).await,
             Command::Serve(args) => serve::run(args).await,
-            Command::Completions { .. } => Ok(()),
+            Command::Keygen { .. } | Command::Completions { .. } => Ok(()),
         }
     });
     // Do not wait for a blocked read of stdin.

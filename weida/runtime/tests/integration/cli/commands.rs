@@ -243,6 +243,34 @@ async fn identity_file_keeps_the_fingerprint_stable() {
 }
 
 #[tokio::test]
+async fn keygen_prints_the_fingerprint_of_a_private_key_and_never_overwrites() {
+    let dir = private_dir();
+    let key = dir.path().join("key.pem");
+    let path = key.to_str().unwrap();
+    let created = run(&["keygen", path]).await;
+    assert_eq!(created.status.code(), Some(0), "{}", stderr(&created));
+    let printed = String::from_utf8(created.stdout).unwrap();
+    let fingerprint = printed.strip_suffix('\n').unwrap();
+    let permissions = std::fs::metadata(&key).unwrap().permissions();
+    let mode = std::os::unix::fs::PermissionsExt::mode(&permissions);
+    assert_eq!(mode & 0o777, 0o600);
+    let server = ServerProcess::start(&["--echo", "--identity", path], "/echo").await;
+    let prefix = format!("weida://{fingerprint}@");
+    assert!(server.address.starts_with(&prefix), "{}", server.address);
+
+    let notes = dir.path().join("notes");
+    std::fs::write(&notes, "not a key").unwrap();
+    for (file, expected) in [(&key, fingerprint), (&notes, "already exists")] {
+        let before = std::fs::read(file).unwrap();
+        let output = run(&["keygen", file.to_str().unwrap()]).await;
+        assert_eq!(output.status.code(), Some(1));
+        assert!(stderr(&output).contains(expected), "{}", stderr(&output));
+        assert!(output.stdout.is_empty());
+        assert_eq!(std::fs::read(file).unwrap(), before);
+    }
+}
+
+#[tokio::test]
 async fn completions_name_every_command() {
     let output = run(&["completions", "bash"]).await;
     let script = String::from_utf8(output.stdout).unwrap();
