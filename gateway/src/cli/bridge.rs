@@ -2,6 +2,7 @@
 
 mod diagnostics;
 mod earlier_state;
+mod peers;
 mod progress;
 
 use std::io::{self, Write as _};
@@ -22,8 +23,9 @@ use weida_engine::adapter::setup::{EndSetup, Field, Selection};
 use self::progress::Progress;
 use super::check::guarantee;
 use super::draft::{
-    ALLOW_PLAINTEXT, Broker, ConfigDraft, Password, UrlArgument, is_incomplete, toml_entry,
-    url_forms, without_login,
+    ALLOW_PLAINTEXT, Broker, ConfigDraft, DEFAULT_PEERS_ADDRESS, PEER_URL_FORM, Password,
+    RouteEndpoint, UrlArgument, UrlError, WeidaAddress, is_incomplete, toml_entry, url_forms,
+    without_login,
 };
 use super::ports::reachable;
 use super::run::{block_on, finish, runtime};
@@ -38,7 +40,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    #[arg(long, value_name = "URL", help = format!("Broker to read from: {}", url_forms()))]
+    #[arg(long, value_name = "URL", help = from_help())]
     from: String,
     /// Topic filter to read, in the syntax of the source. Can be repeated.
     #[arg(long, value_name = "FILTER")]
@@ -57,7 +59,8 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
     /// Broker to write to, in the same form as --from, or an `http://` or `https://` URL to post
-    /// each message to.
+    /// each message to. A weida URL names a puller. A path such as `/plant` is served to weida
+    /// subscribers.
     #[arg(long, value_name = "URL")]
     to: String,
     /// Topic to publish to. `{topic}` stands for the message's own topic, which is the default.
@@ -91,9 +94,21 @@ pub(super) struct Arguments {
     /// the state directory. Default: a free port on 127.0.0.1, or on 0.0.0.0 in the image.
     #[arg(long, value_name = "ADDR")]
     admin: Option<SocketAddr>,
+    /// Listen address for a path in --from or --to. Anyone who can reach it can use the path.
+    /// Default: a free port on 127.0.0.1, which later starts reuse.
+    #[arg(long, value_name = "ADDR")]
+    weida: Option<SocketAddr>,
     /// Print the equivalent configuration file and exit.
     #[arg(long)]
     print: bool,
+}
+
+fn from_help() -> String {
+    format!(
+        "Broker to read from: {}. Or a weida publisher, as {PEER_URL_FORM}, or a path such as \
+         `/orders` that weida peers push to",
+        url_forms()
+    )
 }
 
 /// The source or the destination, with the names of its flags.
@@ -177,9 +192,27 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         serving::ensure_token(&dir).map_err(|error| write_error(&dir.join(TOKEN_FILE), &error))?;
         draft.admin.push(toml_entry("token_file", TOKEN_FILE));
     }
+    let mut moved_from = None;
+    if draft.has_paths() && arguments.weida.is_none() {
+        let previous = peers::previous_address(&input.file);
+        let address = peers::choose_address(previous).map_err(|error| {
+            terminal::fail_with(format!(
+                "found no free port on 127.0.0.1: {error}; choose an address with --weida"
+            ))
+        })?;
+        draft.peers = Some(peers::listener(address));
+        moved_from = previous.filter(|previous| *previous != address);
+    }
     let config = load(&draft, &input)?;
     save(&draft, &input, &dir)?;
     earlier_state::report(&dir, &draft);
+    // Only now is it certain that the port is not held by the same bridge.
+    if let Some(previous) = moved_from {
+        terminal::note(format!(
+            "warning: {previous} is now in use by another program, so weida peers need the new \
+             address below"
+        ));
+    }
     serving::announce(&input.file);
     let mut telemetry = config.telemetry.clone();
     "warn".clone_into(&mut telemetry.level);
@@ -194,24 +227,86 @@ impl Arguments {
     /// Builds the route. A password from a URL is added to the environment of `input`.
     fn build_draft(&self, input: &mut ConfigInput) -> Result<ConfigDraft, Exit> {
         let mut draft = ConfigDraft::default();
-        let source = self.broker(Side::From, &draft, input)?;
-        draft.brokers.push(source.clone());
-        let mut sink = self.broker(Side::To, &draft, input)?;
-        // If source and destination share one `[[broker]]` table, the gateway can detect its own
-        // messages and avoid a loop.
-        if source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
-            sink = source.clone();
-        } else {
-            draft.brokers.push(sink.clone());
-        }
-        if self.ca_file.is_some() && !source.url.scheme.tls && !sink.url.scheme.tls {
+        let from = self.endpoint(Side::From, &mut draft, input)?;
+        let to = self.endpoint(Side::To, &mut draft, input)?;
+        draft.add_route(from, to);
+        draft.peers = Some(peers::listener(self.weida.unwrap_or(DEFAULT_PEERS_ADDRESS)));
+        if self.ca_file.is_some() && !draft.brokers.iter().any(|broker| broker.url.scheme.tls) {
             return Err(terminal::usage(
-                "--ca-file needs a TLS scheme in --from or --to",
+                "--ca-file needs a broker with a TLS scheme in --from or --to",
             ));
         }
-        let from = source.source(self.selection(Side::From, &source)?);
-        draft.add_route(from, sink.sink(self.selection(Side::To, &sink)?));
+        if self.weida.is_some() && !draft.has_paths() {
+            return Err(terminal::usage(
+                "--weida needs a path such as /plant in --from or --to",
+            ));
+        }
         Ok(draft)
+    }
+
+    /// Returns the URL and the user name that the flags give for `side`.
+    fn target(&self, side: Side) -> (&str, Option<&str>) {
+        match side {
+            Side::From => (&self.from, self.from_user.as_deref()),
+            Side::To => (&self.to, self.to_user.as_deref()),
+        }
+    }
+
+    /// Returns one end of the route, and adds its broker to `draft`.
+    fn endpoint(
+        &self,
+        side: Side,
+        draft: &mut ConfigDraft,
+        input: &mut ConfigInput,
+    ) -> Result<RouteEndpoint, Exit> {
+        let (text, _) = self.target(side);
+        let address = WeidaAddress::parse(text).map_err(|error| self.url_error(side, error))?;
+        if let Some(address) = address {
+            return self.weida_endpoint(side, address);
+        }
+        let mut broker = self.broker(side, draft, input)?;
+        // If source and destination share one `[[broker]]` table, the gateway can detect its own
+        // messages and avoid a loop.
+        if let Some(source) = draft.brokers.first()
+            && source.url.is_same(&broker.url)
+            && (broker.user.is_none() || broker.user == source.user)
+        {
+            broker = source.clone();
+        } else {
+            draft.brokers.push(broker.clone());
+        }
+        let selection = self.broker_selection(side, &broker)?;
+        Ok(match side {
+            Side::From => broker.source(selection),
+            Side::To => broker.sink(selection),
+        })
+    }
+
+    fn weida_endpoint(&self, side: Side, address: WeidaAddress) -> Result<RouteEndpoint, Exit> {
+        let flag = side.as_str();
+        let (_, user) = self.target(side);
+        if user.is_some() {
+            return Err(terminal::usage(format!(
+                "--{flag}-user does not apply to weida, where a key identifies the bridge"
+            )));
+        }
+        let selection = self.selection(side);
+        if let Some((field, _)) = selection.0.iter().find(|(field, _)| *field != Field::Topic) {
+            return Err(terminal::usage(format!(
+                "{} does not apply to weida: the path in --{flag} names the endpoint",
+                side.flag(*field)
+            )));
+        }
+        Ok(address.endpoint(selection))
+    }
+
+    fn url_error(&self, side: Side, error: impl std::fmt::Display) -> Exit {
+        let (text, _) = self.target(side);
+        terminal::usage(format!(
+            "--{} {}: {error}",
+            side.as_str(),
+            without_login(text)
+        ))
     }
 
     fn broker(
@@ -220,10 +315,7 @@ impl Arguments {
         draft: &ConfigDraft,
         input: &mut ConfigInput,
     ) -> Result<Broker, Exit> {
-        let (text, user) = match side {
-            Side::From => (&self.from, &self.from_user),
-            Side::To => (&self.to, &self.to_user),
-        };
+        let (text, user) = self.target(side);
         let flag = side.as_str();
         let variable = side.password_variable();
         let parsed = match side {
@@ -231,7 +323,11 @@ impl Arguments {
             Side::To => UrlArgument::parse_destination(text),
         };
         let (url, login) = parsed.map_err(|error| {
-            terminal::usage(format!("--{flag} {}: {error}", without_login(text)))
+            if matches!(error, UrlError::Form | UrlError::Scheme) {
+                let forms = format!("{error}, {PEER_URL_FORM} (weida peer), or `/PATH`");
+                return self.url_error(side, forms);
+            }
+            self.url_error(side, error)
         })?;
         if user.is_some() && login.user.is_some() {
             return Err(terminal::usage(format!(
@@ -244,7 +340,7 @@ impl Arguments {
                 .environment
                 .push((variable.to_owned(), password.as_str().to_owned()));
         }
-        let mut broker = draft.new_broker(url, login.user.or_else(|| user.clone()));
+        let mut broker = draft.new_broker(url, login.user.or_else(|| user.map(str::to_owned)));
         let has_password = input.environment.iter().any(|(name, _)| name == variable);
         match (&broker.user, has_password) {
             (Some(_), true) => broker.password = Some(Password::Variable(variable.to_owned())),
@@ -267,7 +363,7 @@ impl Arguments {
         Ok(broker)
     }
 
-    fn selection(&self, side: Side, broker: &Broker) -> Result<Selection, Exit> {
+    fn selection(&self, side: Side) -> Selection {
         let (topics, queue, exchange, stream) = match side {
             Side::From => (
                 &self.topic[..],
@@ -291,7 +387,12 @@ impl Arguments {
         let values = given
             .into_iter()
             .flat_map(|(field, values)| values.iter().map(move |value| (field, value.clone())));
-        let selection = Selection(values.collect());
+        Selection(values.collect())
+    }
+
+    /// Returns the selection of `side`, if `broker` accepts it.
+    fn broker_selection(&self, side: Side, broker: &Broker) -> Result<Selection, Exit> {
+        let selection = self.selection(side);
         let setup = side.setup(broker);
         let product = broker.setup().product;
         let accepted: Vec<Field> = setup.keys.iter().map(|(field, _)| *field).collect();
@@ -335,7 +436,13 @@ impl Arguments {
             ));
         }
         for route in &draft.routes {
-            hash.update([route.from.entries.concat(), route.to.entries.concat()].join("\n"));
+            let mut ends = [route.from.entries.concat(), route.to.entries.concat()].join("\n");
+            // Correcting or rotating a peer's key must not abandon the spool and the bridge's key.
+            let urls = [route.from.peer(), route.to.peer()];
+            for key in urls.into_iter().flatten().filter_map(|url| url.peer) {
+                ends = ends.replace(&key.to_string(), "");
+            }
+            hash.update(ends);
         }
         if let Some(dir) = &self.data_dir {
             hash.update(absolute(dir).as_os_str().as_encoded_bytes());
@@ -484,9 +591,13 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         report = &mut gateway => return finish(&report),
         Ok(started) = started => started,
     };
+    let routes = draft.routes.iter();
+    let instructions: String = routes
+        .map(|route| peers::instructions(route, &started))
+        .collect();
     terminal::out(format!(
         "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n{token}  \
-         Config     {}\n",
+         Config     {}\n{instructions}",
         guarantees.join("\n"),
         reachable(started.admin),
         file.display()

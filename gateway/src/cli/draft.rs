@@ -1,6 +1,7 @@
 //! The configuration that `init` and `bridge` generate, and its TOML text.
 
 mod clients;
+mod peers;
 mod url;
 
 use std::fmt;
@@ -9,6 +10,9 @@ use std::path::PathBuf;
 use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
 
 pub(super) use self::clients::TestCommands;
+pub(super) use self::peers::{
+    DEFAULT_PEERS_ADDRESS, PEER_URL_FORM, PeerListener, WEIDA, WeidaAddress,
+};
 pub(super) use self::url::{Login, UrlArgument, UrlError, url_forms, without_login};
 
 /// A configuration that has not been checked yet.
@@ -18,8 +22,10 @@ pub(super) struct ConfigDraft {
     pub(super) gateway: Vec<String>,
     pub(super) brokers: Vec<Broker>,
     pub(super) routes: Vec<Route>,
-    /// The listeners and their ACL rules, as TOML.
+    /// The listener for clients and its ACL rule, as TOML.
     pub(super) listeners: String,
+    /// The listener for weida peers. It is written only if a route has a path.
+    pub(super) peers: Option<PeerListener>,
     /// The lines of `[admin]`.
     pub(super) admin: Vec<String>,
 }
@@ -57,6 +63,8 @@ pub(super) struct Route {
 pub(super) struct RouteEndpoint {
     /// Name of the broker or listener that the table refers to.
     pub(super) broker: Option<String>,
+    /// The weida path or peer, if the table refers to no broker.
+    pub(super) weida: Option<WeidaAddress>,
     pub(super) selection: Selection,
     /// The table's entries, each as `key = value`.
     pub(super) entries: Vec<String>,
@@ -68,6 +76,16 @@ pub(super) const ALLOW_PLAINTEXT: &str = "allow_plaintext_password = true";
 /// Formats `key = "value"`.
 pub(super) fn toml_entry(key: &str, value: impl fmt::Display) -> String {
     format!("{key} = {}", toml_string(&value.to_string()))
+}
+
+/// Formats `key = "value"`, or a list if there are several values. Returns `None` without a value.
+fn toml_values<'a>(key: &str, values: impl Iterator<Item = &'a str>) -> Option<String> {
+    let values: Vec<_> = values.map(toml_string).collect();
+    match &values[..] {
+        [] => None,
+        [value] => Some(format!("{key} = {value}")),
+        values => Some(format!("{key} = [{}]", values.join(", "))),
+    }
 }
 
 /// Returns `base`, or the first of `base-2`, `base-3` and so on that is not taken.
@@ -98,12 +116,21 @@ impl ConfigDraft {
         self.brokers.iter().find(|broker| broker.name == name)
     }
 
-    /// Adds a route that is named after its source and destination brokers.
+    /// Adds a route that is named after its source and destination.
     pub(super) fn add_route(&mut self, from: RouteEndpoint, to: RouteEndpoint) {
-        let [source, sink] = [&from, &to].map(|end| end.broker.as_deref().unwrap_or_default());
+        let [source, sink] = [&from, &to].map(|end| end.broker.as_deref().unwrap_or(WEIDA));
         let is_taken = |name: &str| self.routes.iter().any(|route| route.name == name);
         let name = unique_name(&format!("{source}-to-{sink}"), is_taken);
         self.routes.push(Route { name, from, to });
+    }
+
+    /// Returns whether a route reads or writes a weida path of the gateway.
+    pub(super) fn has_paths(&self) -> bool {
+        let mut ends = self
+            .routes
+            .iter()
+            .flat_map(|route| [&route.from, &route.to]);
+        ends.any(|end| end.path().is_some())
     }
 
     /// Returns a copy of the draft without the brokers that no route uses.
@@ -155,6 +182,11 @@ impl fmt::Display for ConfigDraft {
             format!("[[route]]\nname = \"{name}\"\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
         }));
         tables.extend((!self.listeners.is_empty()).then(|| self.listeners.clone()));
+        if let Some(peers) = &self.peers
+            && self.has_paths()
+        {
+            tables.push(peers.tables(&self.routes));
+        }
         tables.extend(table("admin", &self.admin));
         f.write_str(&tables.join("\n"))
     }
@@ -199,15 +231,11 @@ impl Broker {
             } else {
                 key
             };
-            let values: Vec<_> = selection.all(field).map(toml_string).collect();
-            match &values[..] {
-                [] => None,
-                [value] => Some(format!("{key} = {value}")),
-                values => Some(format!("{key} = [{}]", values.join(", "))),
-            }
+            toml_values(key, selection.all(field))
         });
         RouteEndpoint {
             broker: Some(self.name.clone()),
+            weida: None,
             entries: [self.reference()].into_iter().chain(entries).collect(),
             selection,
         }

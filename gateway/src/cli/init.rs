@@ -1,7 +1,7 @@
 //! `init`: writes a configuration for the user's brokers, tests it, and prints the next steps.
 //!
 //! The routes come from the interactive [`dialog`]. With `--join`, [`join`] instead generates
-//! routes between all brokers.
+//! routes between all brokers, and with `--to` from each of them to a weida path.
 
 mod container;
 mod detect;
@@ -21,7 +21,8 @@ use self::container::Container;
 use self::dialog::Dialog;
 use self::join::{Listeners, listener_flag, listener_help};
 use super::draft::{
-    ConfigDraft, Password, UrlArgument, UrlError, toml_entry, url_forms, without_login,
+    ConfigDraft, Password, UrlArgument, UrlError, WeidaAddress, toml_entry, url_forms,
+    without_login,
 };
 use super::serving::TOKEN_FILE;
 use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
@@ -43,6 +44,11 @@ pub(super) struct Arguments {
     /// Route only between each broker and weida peers. Implies --join.
     #[arg(long)]
     weida_only: bool,
+    /// Do not ask for routes: publish the messages of each broker at this weida path, such as
+    /// `/plant`. The flags that imply --join then only add their listeners.
+    #[arg(long, value_name = "PATH", value_parser = WeidaAddress::parse_path)]
+    #[arg(conflicts_with_all = ["join", "weida_only"])]
+    to: Option<WeidaAddress>,
     #[arg(long = listener_flag(), value_name = "ADDR", help = listener_help())]
     serve: Option<SocketAddr>,
     /// Listen address for weida peers. Any peer that can reach it can use the routes until you
@@ -89,6 +95,8 @@ struct GeneratedConfig {
     /// The passwords that the user typed, by broker name.
     passwords: Vec<(String, Zeroizing<String>)>,
     listeners: Listeners,
+    /// Whether the routes are those of `--join`.
+    is_joined: bool,
     /// The admin address, as seen from outside a container.
     admin: SocketAddr,
     container: Option<Container>,
@@ -125,6 +133,7 @@ impl GeneratedConfig {
             selectors: Vec::new(),
             passwords: Vec::new(),
             listeners: Listeners::default(),
+            is_joined: false,
             admin: arguments.admin.unwrap_or(default_admin),
             container: container.map(|image| Container::new(image, arguments.network.clone())),
         };
@@ -148,14 +157,18 @@ impl GeneratedConfig {
         let mut use_join_routes =
             arguments.join || implies_join || has_flags && !std::io::stdin().is_terminal();
         let mut dialog = Dialog::new(arguments);
-        if !(use_join_routes && has_flags) {
+        let has_routes = use_join_routes || arguments.to.is_some();
+        if !(has_routes && has_flags) {
             dialog.ask_for_brokers(&mut generated)?;
         }
         generated.check_logins(arguments)?;
         // With a single broker in a container, route between that broker and the gateway's own
         // listener.
         use_join_routes |= generated.container.is_some() && generated.draft.brokers.len() == 1;
-        if use_join_routes {
+        if let Some(path) = &arguments.to {
+            join::add_routes_to_path(&mut generated, arguments, path)?;
+        } else if use_join_routes {
+            generated.is_joined = true;
             join::add_routes(&mut generated, arguments)?;
         } else {
             if generated.draft.brokers.is_empty() {
@@ -164,6 +177,7 @@ impl GeneratedConfig {
             }
             dialog.ask_for_routes(&mut generated)?;
         }
+        join::add_peer_listener(&mut generated, arguments);
 
         let bind = generated.bind_address(generated.admin);
         generated.draft = generated.draft.without_unused_brokers();

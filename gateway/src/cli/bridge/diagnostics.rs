@@ -1,10 +1,11 @@
 //! Prints the diagnostics of the configuration that `bridge` generates, naming the command-line
 //! flags instead of the configuration keys.
 
+use weida_engine::adapter::setup::Field;
 use weida_engine::config::{Diagnostic, Diagnostics, Severity};
 
 use super::Side;
-use crate::cli::draft::ConfigDraft;
+use crate::cli::draft::{ConfigDraft, RouteEndpoint};
 use crate::cli::terminal;
 
 pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
@@ -50,29 +51,32 @@ fn flag(diagnostic: &Diagnostic, draft: &ConfigDraft) -> Option<String> {
     let lines: Vec<_> = text.lines().take(diagnostic.line).collect();
     let (line, _) = lines.last()?.split_once(" = ").unwrap_or_default();
     let mut tables = lines.iter().filter(|line| line.starts_with('['));
-    let side = match tables
-        .clone()
-        .filter(|table| **table == "[[broker]]")
-        .count()
-    {
-        1 => Side::From,
-        _ => Side::To,
+    let route = draft.routes.first()?;
+    let broker_tables = tables.clone().filter(|table| **table == "[[broker]]");
+    let side = if broker_tables.count() == 1 && route.from.broker.is_some() {
+        Side::From
+    } else {
+        Side::To
     };
-    let endpoint_flag = |side: Side, broker| {
+    let endpoint_flag = |side: Side, end: &RouteEndpoint| {
         let key = diagnostic.path.rsplit('.').next()?.split('[').next()?;
-        let mut keys = side.setup(broker).keys.iter();
-        let field = keys.find(|(_, name)| *name == key);
+        let keys = match &end.broker {
+            Some(name) => side.setup(draft.broker(name)?).keys,
+            None => &[(Field::Topic, "topic")],
+        };
+        let field = keys.iter().find(|(_, name)| *name == key);
         Some(field.map_or_else(
             || format!("--{}", side.as_str()),
             |(field, _)| side.flag(*field),
         ))
     };
     Some(match (*tables.next_back()?, line) {
-        ("[[route]]", "from") => endpoint_flag(Side::From, draft.brokers.first()?)?,
-        ("[[route]]", "to") => endpoint_flag(Side::To, draft.brokers.last()?)?,
+        ("[[route]]", "from") => endpoint_flag(Side::From, &route.from)?,
+        ("[[route]]", "to") => endpoint_flag(Side::To, &route.to)?,
         ("[[broker]]", "username") => format!("--{}-user", side.as_str()),
         ("[[broker]]", "tls") => "--ca-file".to_owned(),
         ("[[broker]]", _) => format!("--{}", side.as_str()),
+        ("[[listener]]", _) => "--weida".to_owned(),
         ("[admin]", _) => "--admin".to_owned(),
         ("[gateway]", _) => "--data-dir".to_owned(),
         _ => return None,

@@ -11,7 +11,8 @@ use zeroize::Zeroizing;
 use super::{Arguments, GeneratedConfig, detect, join, split_selector};
 use crate::cli::check::{connect, guarantee};
 use crate::cli::draft::{
-    ALLOW_PLAINTEXT, Broker, ConfigDraft, Login, Password, UrlArgument, is_incomplete, url_forms,
+    ALLOW_PLAINTEXT, Broker, ConfigDraft, DEFAULT_PEERS_ADDRESS, Login, Password, PeerListener,
+    RouteEndpoint, UrlArgument, WeidaAddress, is_incomplete, url_forms,
 };
 use crate::cli::{Exit, config_input, terminal};
 use crate::config::{Config, load_text};
@@ -162,6 +163,12 @@ impl<'a> Dialog<'a> {
         for (broker, number) in generated.draft.brokers.iter().zip(1..) {
             terminal::note(format!("  {number}. {} ({})", broker.name, broker.url));
         }
+        // A route to a path is checked with this listener. The final one is added after the dialog.
+        generated.draft.peers = Some(PeerListener {
+            bind: DEFAULT_PEERS_ADDRESS,
+            requires_key: true,
+            comment: String::new(),
+        });
         loop {
             let brokers = &generated.draft.brokers;
             let source = choose("\nRead from which broker?", brokers, 0)?;
@@ -172,15 +179,10 @@ impl<'a> Dialog<'a> {
                 }
                 _ => ask_for_selection(&setup.source, brokers.len() == 1)?,
             };
-            let sink = choose(
-                "Write to which broker?",
-                brokers,
-                (source + 1) % brokers.len(),
-            )?;
-            let to = ask_for_selection(&brokers[sink].setup().sink, sink == source)?;
+            let to = ask_for_destination(brokers, source)?;
             let is_default = from == default_selection(&setup.source, brokers.len() == 1);
             let mut draft = generated.draft.clone();
-            draft.add_route(brokers[source].source(from), brokers[sink].sink(to));
+            draft.add_route(brokers[source].source(from), to);
             if self.review(generated, &draft, is_default)? {
                 generated.draft = draft;
             } else {
@@ -305,21 +307,52 @@ fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection,
     }
 }
 
+/// Asks where a route from the broker at index `source` writes: to a broker or to a weida path.
+fn ask_for_destination(brokers: &[Broker], source: usize) -> Result<RouteEndpoint, Exit> {
+    let default = (source + 1) % brokers.len();
+    let question = if join::can_serve_peers() {
+        "Write to which broker, or to which weida path, such as /plant?"
+    } else {
+        "Write to which broker?"
+    };
+    loop {
+        let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
+        if answer.starts_with('/') {
+            match WeidaAddress::parse_path(&answer) {
+                Ok(path) => return Ok(path.endpoint(Selection::default())),
+                Err(error) => terminal::note(error),
+            }
+        } else if let Some(sink) = find_broker(&answer, brokers, default) {
+            let selection = ask_for_selection(&brokers[sink].setup().sink, sink == source)?;
+            return Ok(brokers[sink].sink(selection));
+        }
+    }
+}
+
 /// Asks for a broker by number or name, and returns its index.
 fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, Exit> {
     loop {
         let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
-        let matches =
-            |index: &usize| brokers[*index].name == answer || answer.parse() == Ok(index + 1);
-        match (0..brokers.len()).find(matches) {
-            Some(index) => return Ok(index),
-            None if answer.is_empty() => return Ok(default),
-            None => terminal::note(format!(
-                "Enter a name, or a number from 1 to {}.",
-                brokers.len()
-            )),
+        if let Some(index) = find_broker(&answer, brokers, default) {
+            return Ok(index);
         }
     }
+}
+
+/// Returns the index of the broker with this number or name, or else prints the valid answers.
+fn find_broker(answer: &str, brokers: &[Broker], default: usize) -> Option<usize> {
+    if answer.is_empty() {
+        return Some(default);
+    }
+    let matches = |index: &usize| brokers[*index].name == answer || answer.parse() == Ok(index + 1);
+    let found = (0..brokers.len()).find(matches);
+    if found.is_none() {
+        terminal::note(format!(
+            "Enter a name, or a number from 1 to {}.",
+            brokers.len()
+        ));
+    }
+    found
 }
 
 fn confirm(question: &str, default: bool) -> Result<bool, Exit> {

@@ -1,4 +1,5 @@
 //! The routes of `init --join`: from each broker to each other one, and to and from weida peers.
+//! Also those of `init --to`, and the listeners that `init` adds.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -6,15 +7,15 @@ use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{ListenerSetup, Selection, toml_string};
 
 use super::{Arguments, GeneratedConfig, container};
-use crate::cli::draft::{Broker, Route, RouteEndpoint, UrlArgument, toml_entry};
+use crate::cli::draft::{
+    Broker, DEFAULT_PEERS_ADDRESS, PeerListener, Route, RouteEndpoint, UrlArgument, WEIDA,
+    WeidaAddress, toml_entry,
+};
 use crate::cli::ports::reachable;
 use crate::cli::{Exit, terminal};
 
 /// The name of the listener for clients.
 const CLIENT_LISTENER: &str = "clients";
-/// The protocol and the name of the listener for weida peers.
-const PEER_LISTENER: &str = "weida";
-const DEFAULT_PEERS_PORT: u16 = 7443;
 
 /// The listeners that `init` adds, with their addresses as seen from outside a container.
 #[derive(Debug, Default)]
@@ -37,6 +38,11 @@ pub(super) fn can_serve_clients() -> bool {
     client_listener().is_some()
 }
 
+pub(super) fn can_serve_peers() -> bool {
+    let adapters = crate::registry::adapters();
+    adapters.iter().any(|adapter| adapter.protocol == WEIDA)
+}
+
 pub(super) fn listener_flag() -> &'static str {
     client_listener().map_or("serve", |(_, listener)| listener.flag)
 }
@@ -47,7 +53,7 @@ pub(super) fn listener_help() -> String {
     };
     format!(
         "Add a listener for {} clients on this address. Implies --join. Default: none, or \
-         127.0.0.1:{} with --image unless --weida-only is set",
+         127.0.0.1:{} with --image unless --weida-only or --to is set",
         adapter.title, listener.port
     )
 }
@@ -92,6 +98,7 @@ impl JoinedBroker {
     fn sink_with(&self, keys: Vec<String>) -> RouteEndpoint {
         RouteEndpoint {
             broker: Some(self.broker.name.clone()),
+            weida: None,
             selection: Selection::default(),
             entries: [vec![self.broker.reference()], keys].concat(),
         }
@@ -127,17 +134,23 @@ pub(super) fn add_routes(
     if !arguments.weida_only {
         add_routes_between(generated, &members);
     }
-    if crate::registry::adapters()
-        .iter()
-        .any(|adapter| adapter.protocol == PEER_LISTENER)
-    {
-        let default = (Ipv4Addr::LOCALHOST, DEFAULT_PEERS_PORT).into();
-        add_peers(
-            generated,
-            &members,
-            arguments.weida.unwrap_or(default),
-            has_brokers,
-        );
+    if can_serve_peers() {
+        add_peer_routes(generated, &members);
+    }
+    Ok(())
+}
+
+/// Adds a route from each broker, and from the listener for clients, to `path`.
+pub(super) fn add_routes_to_path(
+    generated: &mut GeneratedConfig,
+    arguments: &Arguments,
+    path: &WeidaAddress,
+) -> Result<(), Exit> {
+    let mut members = joined_brokers(generated)?;
+    members.extend(add_clients(generated, arguments, false)?);
+    for member in members {
+        let to = path.clone().endpoint(Selection::default());
+        generated.draft.add_route(member.live_source(), to);
     }
     Ok(())
 }
@@ -218,7 +231,8 @@ pub(super) fn add_clients(
     let port = if generated.draft.brokers.is_empty() {
         UrlArgument::at(&adapter, "localhost", None).map(|url| url.server.port)
     } else {
-        (generated.container.is_some() && !arguments.weida_only).then_some(listener.port)
+        let is_weida_only = arguments.weida_only || arguments.to.is_some();
+        (generated.container.is_some() && !is_weida_only).then_some(listener.port)
     };
     let default = port.map(|port| (Ipv4Addr::LOCALHOST, port).into());
     let Some(address) = arguments.serve.or(default) else {
@@ -235,8 +249,8 @@ pub(super) fn add_clients(
     let protocol = url.protocol;
     let bind = generated.bind_address(address);
     let all = toml_string(everything);
-    let warning =
-        record_anonymous_access_warning(generated, address, adapter.title, has_broker_access);
+    let access = full_access(has_broker_access);
+    let warning = record_anonymous_access_warning(generated, address, adapter.title, access);
     generated.draft.listeners += &format!(
         "[[listener]]\nname = \"{CLIENT_LISTENER}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
          auth = [\"anonymous\"]\n\n# {warning}\n[[acl]]\nprincipals = [\"anonymous\"]\n\
@@ -255,24 +269,12 @@ pub(super) fn add_clients(
     }))
 }
 
-/// Adds the listener for weida peers, who subscribe to `/NAME` and push to `/to-NAME`.
-fn add_peers(
-    generated: &mut GeneratedConfig,
-    members: &[JoinedBroker],
-    address: SocketAddr,
-    has_brokers: bool,
-) {
-    let mut publish = Vec::new();
-    let mut subscribe = Vec::new();
-    let peers = |path: String, pattern, allowed: &mut Vec<String>| {
-        allowed.push(toml_string(&path));
-        RouteEndpoint {
-            entries: vec![
-                toml_entry(PEER_LISTENER, path),
-                toml_entry("pattern", pattern),
-            ],
-            ..RouteEndpoint::default()
-        }
+/// Adds the routes for weida peers, who subscribe to `/NAME` and push to `/to-NAME`.
+fn add_peer_routes(generated: &mut GeneratedConfig, members: &[JoinedBroker]) {
+    let peers = |path: String, pattern| {
+        let mut end = WeidaAddress::Path(path).endpoint(Selection::default());
+        end.entries.push(toml_entry("pattern", pattern));
+        end
     };
     for member in members {
         let name = &member.broker.name;
@@ -280,32 +282,46 @@ fn add_peers(
         generated.draft.routes.push(Route {
             name: format!("{name}-in"),
             from: member.live_source(),
-            to: peers(format!("/{name}"), "publish", &mut subscribe),
+            to: peers(format!("/{name}"), "publish"),
         });
         if join.sink_keys.is_some() {
             generated.draft.routes.push(Route {
                 name: format!("{name}-out"),
-                from: peers(format!("/to-{name}"), "pull", &mut publish),
+                from: peers(format!("/to-{name}"), "pull"),
                 to: member.sink_with(join.peer_keys.iter().map(ToString::to_string).collect()),
             });
         }
     }
-    let bind = generated.bind_address(address);
-    let publish = publish.join(", ");
-    let subscribe = subscribe.join(", ");
-    let warning =
-        record_anonymous_access_warning(generated, address, "weida, any key", has_brokers);
-    let separator = if generated.draft.listeners.is_empty() {
-        ""
+}
+
+/// Adds the listener for weida peers, if a route has a path.
+pub(super) fn add_peer_listener(generated: &mut GeneratedConfig, arguments: &Arguments) {
+    if !generated.draft.has_paths() {
+        return;
+    }
+    let address = arguments.weida.unwrap_or(DEFAULT_PEERS_ADDRESS);
+    let draft = &generated.draft;
+    let access = if draft.routes.iter().all(|route| route.from.path().is_none()) {
+        "can subscribe to what the routes publish at their paths"
     } else {
-        "\n"
+        full_access(draft.brokers.iter().any(|broker| !broker.is_listener))
     };
-    generated.draft.listeners += &format!(
-        "{separator}[[listener]]\nname = \"{PEER_LISTENER}\"\nprotocol = \"{PEER_LISTENER}\"\nbind = \"{bind}\"\n\
-         require_client_identity = true\n\n# {warning}\n[[acl]]\nprincipals = [\"peer:*\"]\n\
-         listener = \"{PEER_LISTENER}\"\npublish = [{publish}]\nsubscribe = [{subscribe}]\n"
-    );
+    let comment = record_anonymous_access_warning(generated, address, "weida, any key", access);
+    generated.draft.peers = Some(PeerListener {
+        bind: generated.bind_address(address),
+        requires_key: true,
+        comment,
+    });
     generated.listeners.peers = Some(address);
+}
+
+/// Describes what the clients of a listener can do if they may both subscribe and publish.
+const fn full_access(has_broker_access: bool) -> &'static str {
+    if has_broker_access {
+        "can subscribe and publish on your brokers with the gateway's permissions"
+    } else {
+        "can subscribe and publish on the gateway"
+    }
 }
 
 /// Records who can use a listener without a login, and returns a comment for its ACL rule.
@@ -313,13 +329,8 @@ fn record_anonymous_access_warning(
     generated: &mut GeneratedConfig,
     address: SocketAddr,
     kind: &str,
-    has_broker_access: bool,
+    access: &str,
 ) -> String {
-    let access = if has_broker_access {
-        "can subscribe and publish on your brokers with the gateway's permissions"
-    } else {
-        "can subscribe and publish on the gateway"
-    };
     let clients = if address.ip().is_loopback() {
         "anyone on this machine"
     } else {

@@ -52,7 +52,7 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
         ));
     }
     print_tests(generated, &config, &gateway);
-    if generated.listeners.peers.is_some() {
+    if generated.is_joined && generated.listeners.peers.is_some() {
         print_peer_entry(generated, &config);
     }
     let status = match generated.container {
@@ -81,9 +81,13 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
             )
         }));
     }
-    if generated.listeners.peers.is_none() {
+    if !generated.is_joined || generated.listeners.peers.is_none() {
         for (route, commands) in &tests {
-            print_test(generated, route, None, commands);
+            if route.to.path().is_some() {
+                print_path_test(generated, config, gateway, route, commands);
+            } else {
+                print_test(generated, route, None, commands);
+            }
         }
         return;
     }
@@ -109,13 +113,29 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
     }
     let to_peers = tests.iter().find(|(route, _)| route.to.broker.is_none());
     if let (Some((route, commands)), None) = (to_peers, &generated.container) {
-        match peer_command(generated, config, route) {
-            Some(subscribe) => print_test(generated, route, Some(subscribe), commands),
-            None => terminal::note(format!(
-                "\nOnce it runs, `{gateway} identity show` prints the addresses for weida peers."
-            )),
-        }
+        print_path_test(generated, config, gateway, route, commands);
     }
+}
+
+/// Prints the test commands for a route to a weida path, or how to get its address.
+fn print_path_test(
+    generated: &GeneratedConfig,
+    config: &Config,
+    gateway: &str,
+    route: &Route,
+    commands: &TestCommands<'_>,
+) {
+    // A container creates its key in a volume of its own.
+    let gateway = if generated.container.is_some() {
+        format!("docker exec {NAME} weida-gateway")
+    } else if let Some(subscribe) = peer_command(generated, config, route) {
+        return print_test(generated, route, Some(subscribe), commands);
+    } else {
+        gateway.to_owned()
+    };
+    terminal::note(format!(
+        "\nOnce it runs, `{gateway} identity show` prints the addresses for weida peers."
+    ));
 }
 
 /// Prints the test commands for one route. For a route to weida peers, `peer` is the subscribe
@@ -198,8 +218,6 @@ fn fingerprint(config: &Config) -> Option<weida::Fingerprint> {
 fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> Option<String> {
     let fingerprint = fingerprint(config)?;
     let address = reachable(generated.listeners.peers?);
-    let name = route.from.broker.as_ref()?;
-    Some(format!(
-        "weida sub --identity me.pem 'weida://{fingerprint}@{address}/{name}'"
-    ))
+    let url = format!("weida://{fingerprint}@{address}{}", route.to.path()?);
+    Some(format!("weida sub --identity me.pem {}", shell_word(&url)))
 }

@@ -1,6 +1,8 @@
 //! Tests of the `bridge` and `check --connect` commands. Another gateway's MQTT listeners act as
 //! the brokers.
 
+mod peers;
+
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -286,6 +288,11 @@ async fn bridge_in_the_image_is_healthy_without_its_admin_socket() {
     assert!(check.status.success(), "{check:?}");
 }
 
+/// Replaces `KEY` with a fingerprint that no peer has.
+fn with_key(arguments: &str) -> String {
+    arguments.replace("KEY", &format!("sha256:{}", "ab".repeat(32)))
+}
+
 #[test]
 fn printed_file_passes_check() {
     let folder = tempfile::tempdir().unwrap();
@@ -297,6 +304,9 @@ fn printed_file_passes_check() {
         "nats://a --topic plant.>",
         "nats://a --from-stream PLANT",
         "tcp://a:5556",
+        "weida://KEY@a/plant",
+        "weida://KEY@[::1]:1/plant --topic a.# --topic b.*",
+        "/orders",
     ];
     let sinks = [
         "mqtts://b --to-topic site/{topic}",
@@ -305,10 +315,14 @@ fn printed_file_passes_check() {
         "amqp10://b --to-queue /queues/readings",
         "nats://b --to-stream PLANT",
         "tcp://b:5556",
+        "weida://KEY@b/readings --to-topic site.{topic}",
+        "/plant",
+        "/plant --weida 0.0.0.0:7000",
     ];
     let from = sources.map(|source| format!("--from {source} --to mqtt://b"));
     let to = sinks.map(|sink| format!("--from mqtt://a --topic plant/# --to {sink}"));
     for arguments in from.iter().chain(&to) {
+        let arguments = with_key(arguments);
         let words: Vec<_> = ["bridge", "--print"]
             .into_iter()
             .chain(arguments.split(' '))
@@ -396,7 +410,31 @@ fn errors_name_the_flag_and_never_the_password() {
             0,
             "from WEIDA_TO_PASSWORD",
         ),
+        ("--from /a --to weida://b/in", 2, "lacks the fingerprint"),
+        ("--from /a --to weida://sha256:ab@b/in", 2, "64 digits"),
+        (
+            "--from /a --to weida://u:s3cret@b/in",
+            2,
+            "invalid weida URL",
+        ),
+        ("--from weida://KEY@a --to /b", 2, "HOST[:PORT]/PATH"),
+        ("--from /a --to plant", 2, "or `/PATH`"),
+        ("--from /a --to /b --to-queue q", 2, "--to-queue does not"),
+        ("--from /a --to /b --from-user u", 2, "--from-user does not"),
+        ("--from /a --to /{topic}", 3, "error: --to: "),
+        ("--from /a --to nats://u:s3cret@b", 3, "error: --to"),
+        (
+            "--from weida://KEY@a/b --topic a.#.b --to nats://b",
+            3,
+            "error: --topic: ",
+        ),
+        (
+            "--from tcp://a:1 --to nats://b --weida 127.0.0.1:1",
+            2,
+            "--weida needs a path",
+        ),
     ] {
+        let arguments = with_key(arguments);
         let words: Vec<_> = ["bridge", "--print"]
             .into_iter()
             .chain(arguments.split(' '))

@@ -338,3 +338,24 @@ fn invalid_flags_write_nothing_and_reveal_no_password() {
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }
+
+#[test]
+fn dialog_and_flags_lead_routes_to_a_path_that_peers_can_only_read() {
+    let brokers = "mqtt://a\n\nnats://b\n\n\n";
+    let routes = "1\nplant/#\n/plant\ny\n2\nplant.>\n\n/plant\nn\n";
+    let flags = "--broker mqtt://a --broker nats://b --to /plant --weida 127.0.0.1:7";
+    for (arguments, answers, port) in [
+        ("", [brokers, routes].concat(), 7443),
+        (flags, String::new(), 7),
+    ] {
+        let (file, messages) = generate(tempfile::tempdir().unwrap().path(), arguments, &answers);
+        assert_eq!(route_names(&file), ["mqtt-to-weida", "nats-to-weida"]);
+        assert_eq!(file.matches("to = { weida = \"/plant\" }").count(), 2);
+        assert!(file.contains("\nsubscribe = [\"/plant\"]\n"), "{file}");
+        assert!(!file.contains("publish = "), "{file}");
+        let url_end = format!("@127.0.0.1:{port}/plant'");
+        let is_command = |line: &str| line.starts_with("  weida sub ") && line.ends_with(&url_end);
+        assert!(messages.lines().any(is_command), "{messages}");
+        assert!(messages.contains("no login is required"), "{messages}");
+    }
+}
