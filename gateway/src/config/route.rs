@@ -83,6 +83,7 @@ pub(super) fn load(
     let (mut routes, options): (Vec<_>, Vec<_>) = routes.into_iter().unzip();
     otherwise::link(&mut routes, &options, out);
     cycles::mark_two_way(&mut routes);
+    paths::mark_reversals(&mut routes);
     replies::confine(&mut routes, &options);
     cycles::check(&routes, &options, out);
     budget::apply(&mut routes, &options, memory_high);

@@ -213,6 +213,9 @@ pub struct RouteSpec {
     pub max_pending_replies: usize,
     /// Whether another route connects the same two brokers or endpoints in the opposite direction.
     pub is_two_way: bool,
+    /// The routes that write to this route's broker, and whose messages this route would only return
+    /// through paths to where they came from.
+    pub reverses: Vec<RouteId>,
     /// Set if this route carries dead letters: the ID of the route that they come from.
     pub dead_letters_of: Option<RouteId>,
     /// The `[[route]]` table as written, only for diagnostics and display.
@@ -249,9 +252,21 @@ impl RouteSpec {
             headers: HeaderChanges::default(),
             max_pending_replies: 256,
             is_two_way: false,
+            reverses: Vec::new(),
             dead_letters_of: None,
             section: Section::default(),
         }
+    }
+
+    /// Returns whether this route's filters may match a topic that `writer` writes to.
+    #[must_use]
+    pub fn may_read(&self, writer: &Self) -> bool {
+        let reader = &self.route;
+        writer.route.destination_prefixes().iter().any(|prefix| {
+            let mut filters = reader.filters.iter();
+            reader.filters.is_empty()
+                || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, prefix))
+        })
     }
 
     /// Returns whether the route does nothing to prevent a loss.

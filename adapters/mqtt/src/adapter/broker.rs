@@ -11,7 +11,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::Overflow;
-use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, Route, RouteId, report};
+use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, RouteId, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
@@ -361,7 +361,7 @@ fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> b
 /// Returns whether `reader` may receive messages of the broker's sinks.
 fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
     let mut writers = spec.sinks.iter();
-    writers.any(|writer| may_read(&reader.route, &writer.spec.route))
+    writers.any(|writer| reader.may_read(&writer.spec))
 }
 
 /// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does
@@ -369,8 +369,8 @@ fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
 fn is_pipeline(writer: &RouteSpec, reader: &RouteSpec) -> bool {
     let is_reverse = reader.sink.node.is_same_node(&writer.source.node)
         && reader.sink.node != reader.source.node
-        && may_read(&writer.route, &reader.route);
-    !is_reverse && may_read(&reader.route, &writer.route)
+        && writer.may_read(reader);
+    !is_reverse && !reader.reverses.contains(&writer.route.id) && reader.may_read(writer)
 }
 
 /// Returns the filters that no other contains. A broker may send a copy for each subscription.
@@ -380,13 +380,4 @@ fn widest(filters: &[TopicFilter]) -> Vec<TopicFilter> {
         !others.any(|other| other.contains(filter) && !filter.contains(other))
     };
     filters.iter().filter(is_widest).cloned().collect()
-}
-
-/// Returns whether the filters of `reader` may match a topic that `writer` publishes to.
-fn may_read(reader: &Route, writer: &Route) -> bool {
-    writer.destination_prefixes().iter().any(|prefix| {
-        let mut filters = reader.filters.iter();
-        reader.filters.is_empty()
-            || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, prefix))
-    })
 }

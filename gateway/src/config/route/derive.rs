@@ -396,6 +396,7 @@ impl<'a> RouteLoader<'a> {
             headers: options.headers.clone(),
             max_pending_replies: options.max_pending_replies.get(),
             is_two_way: false,
+            reverses: Vec::new(),
             dead_letters_of,
             section: section.clone(),
             source: source.clone(),

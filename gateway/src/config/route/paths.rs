@@ -4,6 +4,8 @@
 //! each end by itself. This module adds what follows from the other side: readers make a writer's
 //! destination reliable, and a reader's source is as good as those of its writers.
 
+use std::sync::Arc;
+
 use weida_engine::adapter::{
     DeadLetterOverflow, GraphNode, OwnPath, SinkCaps, SourceCaps, Support,
 };
@@ -160,6 +162,39 @@ fn follow<'a>(
         }
     }
     outer
+}
+
+/// Sets [`RouteSpec::reverses`](weida_engine::adapter::RouteSpec::reverses) of every route.
+pub(super) fn mark_reversals(routes: &mut [RouteConfig]) {
+    for index in 0..routes.len() {
+        let route = &routes[index];
+        let has_path =
+            |writer: &RouteConfig| route.sink.own_path.or(writer.source.own_path).is_some();
+        let writers = routes.iter().filter(|writer| {
+            has_path(writer)
+                && matches!(writer.sink.node, GraphNode::Broker(_))
+                && writer.sink.node == route.source.node
+                && is_reversal(route, writer, routes)
+        });
+        let ids = Vec::from_iter(writers.map(|writer| writer.route.id.clone()));
+        if !ids.is_empty() {
+            Arc::make_mut(&mut routes[index].spec).reverses = ids;
+        }
+    }
+}
+
+/// Returns whether every way from `route` leads to another broker, from which `writer` gets the same
+/// topics.
+fn is_reversal(route: &RouteConfig, writer: &RouteConfig, all: &[RouteConfig]) -> bool {
+    let entries = entries(writer, all);
+    let exits = exits(route, all);
+    let leads_back = |exit: &&RouteConfig| {
+        let is_read = |entry: &&RouteConfig| {
+            entry.source.node.is_same_node(&exit.sink.node) && entry.may_read(exit)
+        };
+        exit.sink.node != route.source.node && entries.iter().any(is_read)
+    };
+    !exits.is_empty() && exits.iter().all(leads_back)
 }
 
 /// Returns each pair of a source and a destination that `route` connects, by itself or together with

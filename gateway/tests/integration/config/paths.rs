@@ -1,6 +1,7 @@
 //! The plans of routes that meet at a path.
 
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
+use weida_engine::RouteId;
 use weida_engine::engine::Unroutable;
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
@@ -85,6 +86,8 @@ fn bridge_through_two_paths_is_two_way() {
         let config = assert_valid(load_with(&with_routes(&routes[..count]), &[]));
         let mut plans = config.routes.iter();
         assert!(plans.all(|route| route.is_two_way == is_two_way), "{count}");
+        let reversed = Vec::from_iter(is_two_way.then(|| RouteId::new("r3")));
+        assert_eq!(config.routes[0].reverses, reversed);
     }
 }
 
