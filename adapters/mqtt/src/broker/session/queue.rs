@@ -355,8 +355,14 @@ impl OutboundQueue {
             self.count_overflow(full);
             return (reject(copy), JournalToken::COMMITTED);
         }
+        let max_bytes = self.unacked_bytes;
         loop {
-            let within_limits = self.blocked.is_empty() && self.fits(bytes);
+            // A full account stays full until the store has deleted the rows, and other queues may
+            // have filled it. So a copy may always take the place of those that were dropped for it.
+            let replaces_others = self.unacked_bytes + bytes <= max_bytes;
+            let within_limits = self.blocked.is_empty()
+                && self.fits_queue(bytes)
+                && (replaces_others || self.fits_account(bytes));
             if within_limits && let Some(payload_reservation) = self.reserve_or_spill(&copy) {
                 copy.payload_reservation = payload_reservation;
                 break;
@@ -403,8 +409,13 @@ impl OutboundQueue {
         (enqueued, commit)
     }
 
-    /// Returns whether the queue limits allow another copy of this size.
+    /// Returns whether the queue and its login have room for another copy of this size.
     fn fits(&self, bytes: usize) -> bool {
+        self.fits_queue(bytes) && self.fits_account(bytes)
+    }
+
+    /// Returns whether the queue limits allow another copy of this size.
+    fn fits_queue(&self, bytes: usize) -> bool {
         // While the client is offline, QoS 0 copies count against the same limits.
         let (others, other_bytes) = match self.client {
             ClientState::Offline => (self.qos0.len(), self.qos0_bytes),
@@ -416,7 +427,6 @@ impl OutboundQueue {
         // A client that keeps up does not miss a large message because small ones are ahead of it.
         self.may_grow(count)
             && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
-            && self.fits_account(count, bytes)
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {

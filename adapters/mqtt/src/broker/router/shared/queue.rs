@@ -88,7 +88,8 @@ impl ShareQueue {
     ) -> (bool, JournalToken) {
         self.is_durable = durable;
         let drops_oldest = self.drops_oldest();
-        while !self.reserve(&mut copy) {
+        let old_bytes = self.bytes;
+        while !self.reserve(&mut copy, old_bytes) {
             let oldest = if drops_oldest { self.pop_front() } else { None };
             let Some(oldest) = oldest else {
                 self.evict(copy);
@@ -172,11 +173,18 @@ impl ShareQueue {
     }
 
     fn fits(&self, bytes: usize) -> bool {
+        self.fits_queue(bytes) && self.fits_account(bytes)
+    }
+
+    fn fits_queue(&self, bytes: usize) -> bool {
         let limits = &self.settings.queue;
-        let journal = &*self.settings.journal;
         self.copies.len() < limits.messages
             && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes)
-            && (!self.is_durable || self.reservation.may_store(bytes, journal, Priority::Normal))
+    }
+
+    fn fits_account(&self, bytes: usize) -> bool {
+        let journal = &*self.settings.journal;
+        !self.is_durable || self.reservation.may_store(bytes, journal, Priority::Normal)
     }
 
     fn charge_store(&mut self, copies: usize) {
@@ -204,8 +212,12 @@ impl ShareQueue {
         self.settings.metrics.queue_dropped(policy).add(1);
     }
 
-    fn reserve(&mut self, copy: &mut MessageCopy) -> bool {
-        let payload_reservation = if self.fits(copy.message.cost()) {
+    /// Within `old_bytes`, a copy takes the place of dropped ones, and needs no room in the account.
+    fn reserve(&mut self, copy: &mut MessageCopy, old_bytes: usize) -> bool {
+        let bytes = copy.message.cost();
+        let replaces_others = self.bytes + bytes <= old_bytes;
+        let fits = self.fits_queue(bytes) && (replaces_others || self.fits_account(bytes));
+        let payload_reservation = if fits {
             self.reservation.try_reserve(&copy.message)
         } else {
             None

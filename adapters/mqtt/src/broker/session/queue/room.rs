@@ -35,12 +35,12 @@ impl OutboundQueue {
             && (is_flowing || !self.crowds_store(is_short))
     }
 
-    /// Returns whether the login's account has room for a copy of `bytes` behind `count` others.
-    pub(super) fn fits_account(&self, count: usize, bytes: usize) -> bool {
+    /// Returns whether the login's account has room for a copy of `bytes`.
+    pub(super) fn fits_account(&self, bytes: usize) -> bool {
         if !self.persister.is_durable() {
             return true;
         }
-        let priority = if count < self.limits.messages && self.is_responsive() {
+        let priority = if self.unacked < self.limits.messages && self.is_responsive() {
             Priority::Essential
         } else {
             Priority::Normal

@@ -519,6 +519,20 @@ fn backlogs_of_others_leave_an_absent_client_a_short_queue() {
 }
 
 #[test]
+fn full_account_drops_only_as_much_as_the_new_message_needs() {
+    let [mut queue] = absent_queues(256 << 20, 1_000_000_000);
+    queue.limits.full = QueueFull::DropOldest;
+    for _ in 0..900 {
+        queue.push(stored_copy(0), None);
+    }
+    // Other backlogs leave a few kilobytes of the part that sessions may use.
+    queue.metrics.queue_bytes.add(959_930_000);
+    queue.push(stored_copy(0), None);
+    assert_eq!(queue.metrics.queue_dropped(QueueFull::DropOldest).get(), 1);
+    assert_eq!(queue.unacked, 900);
+}
+
+#[test]
 fn stored_queue_is_limited_in_bytes() {
     let [mut queue] = absent_queues(256 << 20, 1 << 30);
     assert_eq!(fill(&mut queue), (8 << 20) / stored_copy(0).message.cost());
