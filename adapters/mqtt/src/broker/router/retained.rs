@@ -245,7 +245,7 @@ impl RetainedMessages {
         } else if exceeds(&self.quota.bytes, Resource::RetainedBytes, growth) {
             Resource::RetainedBytes
         } else if growth > 0
-            && growth > account.store_room(|| self.journal.space(), Priority::Normal)
+            && growth > account.store_room(|| self.journal.space(), Priority::Essential)
         {
             Resource::Store
         } else {

@@ -7,7 +7,7 @@
 use weida_engine::access::account::{Priority, Resource};
 
 use super::{MessageCopy, OutboundQueue};
-use crate::broker::session::PayloadReservation;
+use crate::broker::session::{FREE_BYTES, PayloadReservation};
 
 /// With less of the store free, it refuses the messages of sessions itself.
 const FULL_PERCENT: u64 = 4;
@@ -40,7 +40,9 @@ impl OutboundQueue {
         if !self.persister.is_durable() {
             return true;
         }
-        let priority = if self.unacked < self.limits.messages && self.is_responsive() {
+        let is_flowing = self.unacked < self.limits.messages && self.is_responsive();
+        // The long queues of other devices must not cost a sleeping one its first commands.
+        let priority = if is_flowing || self.unacked_bytes + bytes <= FREE_BYTES {
             Priority::Essential
         } else {
             Priority::Normal
