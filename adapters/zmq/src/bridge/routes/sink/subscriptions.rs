@@ -39,11 +39,14 @@ impl Charges {
         let account = &self.account;
         let own = account.held(Resource::Subscriptions).min(total);
         let memory = account.memory_room(Priority::Normal);
-        account.admit(
-            Resource::Subscriptions,
-            1,
-            room(own, total, max, Priority::Normal),
-        ) && account.admit(Resource::Memory, Self::cost(prefix), memory)
+        // A socket with anonymous peers has no other login.
+        let count = if account.login().is_anonymous() {
+            usize::MAX
+        } else {
+            room(own, total, max, Priority::Normal)
+        };
+        account.admit(Resource::Subscriptions, 1, count)
+            && account.admit(Resource::Memory, Self::cost(prefix), memory)
     }
 
     fn set(&mut self, subscriptions: usize, bytes: usize) {
