@@ -46,6 +46,7 @@ use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_engine::adapter::{BindRetries, MaybeBound};
+use weida_engine::{Reason, remedy};
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
@@ -127,9 +128,11 @@ impl AdminServer {
                 (MaybeBound::Bound(listener), address)
             }
             Err(source) => {
+                let remedy = remedy::for_bind(source.kind());
                 let error = address_error(source);
+                let cause = Reason::from(error_chain(&error)).or_remedy(remedy);
                 let retries = state.bind_retries();
-                let retry = retries.begin(ADMIN_BIND_KEY, &error_chain(&error));
+                let retry = retries.begin(ADMIN_BIND_KEY, &cause);
                 (MaybeBound::Waiting(retry.ok_or(error)?), config.bind)
             }
         };
@@ -213,7 +216,7 @@ fn bind_local(
     let is_disk_at_fault = is_full_or_read_only(&source);
     let path = config.path.clone();
     let error = AdminError::Socket { path, source };
-    let cause = error_chain(&error);
+    let cause = Reason::from(error_chain(&error));
     if (config.required || is_disk_at_fault)
         && let Some(retry) = retries.begin(ADMIN_SOCKET_KEY, &cause)
     {

@@ -44,8 +44,8 @@ use crate::telemetry::traces::Tracer;
 
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
-pub(crate) use self::alarms::expected_remedy;
-pub use self::alarms::{Alarm, RaisedAlarm, Severity};
+pub(crate) use self::alarms::remedy_of;
+pub use self::alarms::{Alarm, AlarmCode, RaisedAlarm, Severity};
 #[cfg(feature = "cluster")]
 pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};

@@ -1,6 +1,5 @@
 //! Code shared by the 0-9-1 and the 1.0 client: addresses, the login and route capabilities.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +10,10 @@ use weida_engine::adapter::{
     SinkCaps, SourceCaps,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
-use weida_engine::{Adapter, Component, Level, LossDescription, SessionRef, report};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
+use weida_engine::{Adapter, Component, Level, LossDescription, SessionRef, remedy, report};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry, ServerPool, UrlSyntax,
+};
 
 use crate::AMQP;
 use crate::metrics::BrokerMetrics;
@@ -35,10 +36,16 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
 const BAD_LOGIN: &str = "the broker rejected the credentials";
 const BAD_VHOST: &str = "the broker denied access to the virtual host";
-const CONNECTION_LIMIT: &str =
-    "the broker's connection limit is reached; raise `max-connections` of the user or virtual host";
-pub(crate) const ONLY_AMQP10: &str =
-    "the broker speaks AMQP 1.0, not 0-9-1; set `protocol = \"amqp10\"` in its `[[broker]]` table";
+const CONNECTION_LIMIT: &str = "the broker's connection limit is reached";
+pub(crate) const ONLY_AMQP10: Disconnect = Disconnect::new(
+    DisconnectKind::Refused,
+    "the broker speaks AMQP 1.0, not 0-9-1",
+)
+.with_remedy(
+    "Set `protocol = \"amqp10\"` in its `[[broker]]` table. `queue` works with both \
+             versions; write `address` instead of `exchange`.",
+)
+.broken();
 const CONSUMERS_UNKNOWN: &str = "a broker does not report what its consumers do";
 const DURABILITY_UNKNOWN: &str = "the gateway cannot see whether the broker's queues are durable; \
                                   if they are, set `sink_durability = \"stored\"` in `to`";
@@ -96,15 +103,31 @@ impl<O: Default> Broker<O> {
     }
 
     pub(crate) fn bad_login(&self) -> Disconnect {
-        self.rejected(BAD_LOGIN)
+        let user = self.common.username.as_deref();
+        let is_remote = !self.urls.iter().all(BrokerUrl::is_loopback);
+        let remedy = if is_remote && user.is_none_or(|user| user == "guest") {
+            "Set `username` and `password_env` to a user of the broker. RabbitMQ accepts `guest` \
+             only from its own machine."
+        } else {
+            remedy::CORRECT_LOGIN
+        };
+        self.rejected(BAD_LOGIN).with_remedy(remedy)
     }
 
     pub(crate) fn bad_vhost(&self) -> Disconnect {
-        self.rejected(BAD_VHOST)
+        self.rejected(BAD_VHOST).with_remedy(
+            "Correct the virtual host at the end of `url`. Or create it with `rabbitmqctl \
+             add_vhost`, and give the user access with `rabbitmqctl set_permissions`.",
+        )
     }
 
     pub(crate) fn connection_limit(&self) -> Disconnect {
         self.rejected(CONNECTION_LIMIT)
+            .with_remedy("Raise `max-connections` of the user or the virtual host.")
+    }
+
+    pub(crate) fn expected_server(&self) -> Option<ExpectedServer> {
+        ExpectedServer::of_broker(Protocol::Amqp, &self.common)
     }
 
     fn rejected(&self, reason: &'static str) -> Disconnect {
@@ -138,40 +161,15 @@ impl<O: Default> Broker<O> {
             match Box::pin(connect(url)).await {
                 Ok(connection) => return Ok(connection),
                 Err(failure) => {
-                    let help = self.advice(url, &failure);
-                    error = ComponentError::new(format!("{url}: {failure}")).with_help(help);
+                    let failure = failure.diagnose(url, self.expected_server()).await;
+                    let reason = failure
+                        .to_reason()
+                        .map_text(|text| format!("{url}: {text}"));
+                    error = ComponentError::from_reason(&reason);
                 }
             }
         }
         Err(error)
-    }
-
-    fn advice(&self, url: &BrokerUrl, failure: &Disconnect) -> String {
-        let user = self.common.username.as_deref();
-        let vhost = vhost(url);
-        match (failure.reason, failure.kind) {
-            (BAD_LOGIN, _) if user.is_none_or(|user| user == "guest") && !url.is_loopback() => {
-                "set `username` and `password_env` to a user of the broker; RabbitMQ accepts \
-                 `guest` only from its own machine"
-                    .to_owned()
-            }
-            (BAD_LOGIN, _) => "set `username` and `password_env` to a user of the broker".into(),
-            (BAD_VHOST, _) => format!(
-                "correct the virtual host at the end of `url`, or run `rabbitmqctl add_vhost \
-                 '{vhost}'` and `rabbitmqctl set_permissions -p '{vhost}' {} '.*' '.*' '.*'`",
-                user.unwrap_or("guest")
-            ),
-            (ONLY_AMQP10, _) => {
-                "`queue` works with both versions; write `address` instead of `exchange`".into()
-            }
-            (_, DisconnectKind::Unreachable) => {
-                "start the broker, or correct the host and port in `url`".to_owned()
-            }
-            (_, DisconnectKind::Tls) => "check the files and `server_name` in `tls`".to_owned(),
-            _ => "check that the port in `url` serves this `protocol`, and that the URL starts \
-                  with amqps:// exactly if the port uses TLS"
-                .to_owned(),
-        }
     }
 }
 
@@ -179,13 +177,6 @@ impl<O: Default> Broker<O> {
 /// intended.
 pub(crate) fn vhost(url: &BrokerUrl) -> &str {
     if url.path.is_empty() { "/" } else { &url.path }
-}
-
-/// Describes the error of a read if TLS caused it. With TLS 1.3, the first read after the
-/// handshake reports a rejected client certificate.
-pub(crate) fn tls_failure(error: &io::Error) -> Option<Disconnect> {
-    let is_tls = error.get_ref()?.is::<rustls::Error>();
-    is_tls.then(|| Disconnect::from_tls_error(error))
 }
 
 /// A SASL mechanism of AMQP 1.0.

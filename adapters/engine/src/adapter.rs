@@ -58,7 +58,7 @@ pub use self::drain::DrainPhases;
 pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
 };
-pub use self::incidents::{IdConflicts, Incident, SlowSubscriber};
+pub use self::incidents::{IdConflicts, Incident, IncidentKind, SlowSubscriber};
 pub use self::peers::{
     DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteAlarm, SiteHealth, SiteInfo, UnknownKey,
 };

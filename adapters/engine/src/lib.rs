@@ -90,6 +90,7 @@ pub use message::names::{
 pub use message::outcome::replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
 pub use message::outcome::request_failure::RequestFailure;
 pub use message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
+pub use message::remedy;
 pub use message::resync::{Resent, ResyncRequests};
 pub use message::route_id::RouteId;
 pub use message::session::SessionKey;

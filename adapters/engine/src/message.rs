@@ -15,6 +15,8 @@ pub mod json;
 pub mod limits;
 pub mod names;
 pub mod outcome;
+pub(crate) mod reason;
+pub mod remedy;
 pub mod reserved;
 pub mod resync;
 pub(crate) mod route_id;

@@ -1,8 +1,10 @@
 //! The [`Adapter`] for Kafka brokers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
@@ -14,10 +16,12 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
 use weida_engine::{Level, RouteId, TaskScope, report};
-use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection, Retry, keep_connected};
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, ExpectedServer, OpenConnection, Retry, keep_connected,
+};
 
 use crate::client::topics::Topics;
-use crate::client::{Broker, Client, interrupted};
+use crate::client::{Broker, Client, group, interrupted};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
 use crate::routes::{SOURCE_TOPIC, Sink, Source};
 use crate::topic::{INTERNAL_TOPICS, KAFKA, is_pattern};
@@ -227,6 +231,10 @@ impl Connector for RouteConnector {
         }
     }
 
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        self.broker.expected_server()
+    }
+
     fn disconnected(&mut self, _url: &BrokerUrl, disconnect: &Disconnect) {
         match &mut self.end {
             End::Source(source) => source.report(Some(disconnect)),
@@ -267,14 +275,7 @@ async fn run(
 /// Connects to the first address that works, and looks up the topics of the routes.
 async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, ComponentError> {
     let broker = broker(spec)?;
-    let mut connected = Err(Disconnect::TIMED_OUT);
-    for url in &broker.urls {
-        connected = Box::pin(broker.connect(url)).await;
-        if connected.is_ok() {
-            break;
-        }
-    }
-    let client = &connected?;
+    let client = &connect_any(&broker).await?;
     let sources = spec.sources.iter().flat_map(|source| {
         let entries = source.config.topic.iter();
         entries.map(|entry| (&source.spec.route.name, entry.as_str()))
@@ -287,7 +288,7 @@ async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, C
         lookups.push(async move {
             let found = look_up(client, topic).await;
             let result =
-                found.map_err(|problem| ComponentError::new(format!("topic `{topic}`: {problem}")));
+                found.map_err(|problem| probe_error(&format!("topic `{topic}`"), &problem));
             let route = Some(route.clone());
             ProbeResult { route, result }
         });
@@ -299,7 +300,57 @@ async fn probe(spec: &ComponentSpec<KafkaAdapter>) -> Result<Vec<ProbeResult>, C
             client.broker_count()
         )),
     };
-    Ok([vec![connection], join_all(lookups).await].concat())
+    let mut results = [vec![connection], join_all(lookups).await].concat();
+    results.extend(probe_groups(client, spec).await);
+    Ok(results)
+}
+
+async fn connect_any(broker: &Broker) -> Result<Client, ComponentError> {
+    let mut error = ComponentError::new("the broker has no address");
+    for url in &broker.urls {
+        match Box::pin(broker.connect(url)).await {
+            Ok(client) => return Ok(client),
+            Err(failure) => {
+                let failure = failure.diagnose(url, broker.expected_server()).await;
+                error = ComponentError::from_reason(&failure.to_reason());
+            }
+        }
+    }
+    Err(error)
+}
+
+fn probe_error(object: &str, problem: &Disconnect) -> ComponentError {
+    let reason = problem.to_reason();
+    ComponentError::from_reason(&reason.map_text(|text| format!("{object}: {text}")))
+}
+
+/// Returns an error for each source whose consumer group gets no coordinator.
+async fn probe_groups(client: &Client, spec: &ComponentSpec<KafkaAdapter>) -> Vec<ProbeResult> {
+    /// The first request makes a new cluster create its offsets topic, which takes a moment.
+    const ATTEMPTS: usize = 20;
+    const PAUSE: Duration = Duration::from_millis(500);
+
+    let mut probes = Vec::new();
+    for source in &spec.sources {
+        probes.push(async move {
+            let name = source.config.group.as_deref();
+            let mut problem = None;
+            for _ in 0..ATTEMPTS {
+                problem = group::coordinator_problem(client, name.unwrap_or("weida-check")).await;
+                if problem.as_ref()?.needs_operator {
+                    // The default group has the gateway's ID in its name, which is not known here.
+                    name?;
+                    break;
+                }
+                sleep(PAUSE).await;
+            }
+            Some(ProbeResult {
+                route: Some(source.spec.route.name.clone()),
+                result: Err(ComponentError::from_reason(&problem?.to_reason())),
+            })
+        });
+    }
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Describes the topics that a name or a pattern selects.

@@ -30,6 +30,7 @@ use tokio::time::timeout;
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 pub(crate) use self::connect::Broker;
+use self::error::explain_code;
 pub(crate) use self::error::{explain, needs_new_client, precedes_rebalance};
 
 /// The name of the library in logs.
@@ -96,10 +97,10 @@ impl Client {
         let metadata = kafka_metadata(&self.kafka);
         let info = metadata.topic_arc(name);
         info.filter(|info| info.partition_count() > 0)
-            .ok_or_else(|| {
-                let code = metadata.topic_error(name);
-                let code = code.unwrap_or(ErrorCode::UnknownTopicOrPartition);
-                explain(&KrafkaError::broker(code, format!("topic {name}")))
+            .ok_or_else(|| match metadata.topic_error(name) {
+                Some(code) => explain(&KrafkaError::broker(code, format!("topic {name}"))),
+                None => explain_code(ErrorCode::UnknownTopicOrPartition)
+                    .with_detail(format_args!("topic {name}")),
             })
     }
 
@@ -119,8 +120,7 @@ impl Client {
         };
         let Some(leader) = info.leader(partition) else {
             let detail = format!("partition {topic}-{partition}");
-            let code = ErrorCode::LeaderNotAvailable;
-            return Some(explain(&KrafkaError::broker(code, detail)));
+            return Some(explain_code(ErrorCode::LeaderNotAvailable).with_detail(detail));
         };
         // A leader that is merely slow is not a reason.
         if let Ok(Err(problem)) = timeout(REFRESH_INTERVAL, self.reach(leader)).await {
@@ -134,7 +134,14 @@ impl Client {
                 "{in_sync} of the {all} replicas of {topic}-{} are in sync",
                 partition.partition
             );
-            explain(&KrafkaError::broker(ErrorCode::NotEnoughReplicas, detail))
+            // Whether these are too few depends on a setting that the client has not read.
+            Disconnect::new(
+                DisconnectKind::Unsupported,
+                "a partition does not confirm records, and has replicas that are not in sync",
+            )
+            .with_detail(detail)
+            .or_remedy(explain_code(ErrorCode::NotEnoughReplicas).remedy)
+            .route_only()
         })
     }
 
@@ -150,10 +157,8 @@ impl Client {
                 DisconnectKind::Unreachable,
                 "a broker cannot be reached at its advertised address",
             )
-            .with_detail(format!(
-                "broker {id} at {}: {error}; if it is running, correct its `advertised.listeners`",
-                broker.address()
-            )),
+            .with_detail(format!("broker {id} at {}: {error}", broker.address()))
+            .with_remedy("Start that broker. If it runs, correct its `advertised.listeners`."),
             Some(_) | None => problem,
         })
     }

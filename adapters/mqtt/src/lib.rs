@@ -38,6 +38,7 @@ mod error;
 mod import;
 mod listener;
 pub mod metrics;
+mod remedy;
 mod routes;
 mod server;
 mod setup;

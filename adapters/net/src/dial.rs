@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::{AlertDescription, CertificateError, OtherError};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -13,16 +12,13 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig, LinkSettings};
 
-use crate::tls::verifier::CertificateRefusal;
-use crate::{
-    BrokerUrl, Disconnect, DisconnectKind, Proxy, Socket, Stream, connect_tcp, tls, websocket,
-};
+use crate::{BrokerUrl, Disconnect, Proxy, Socket, Stream, connect_tcp, tls, websocket};
 
 /// Like [`dial`], with the broker's `tls`, and through its `proxy` if it has one.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`dial`], and [`DisconnectKind::Unreachable`] if the proxy cannot be
+/// Returns the errors of [`dial`], and [`Unreachable`](crate::DisconnectKind::Unreachable) if the proxy cannot be
 /// reached or does not open a tunnel.
 pub async fn dial_broker(
     url: &BrokerUrl,
@@ -40,7 +36,7 @@ pub async fn dial_broker(
 ///
 /// # Errors
 ///
-/// Returns [`DisconnectKind::Unreachable`] if the host or the proxy does not accept it.
+/// Returns [`Unreachable`](crate::DisconnectKind::Unreachable) if the host or the proxy does not accept it.
 pub async fn dial_link(host: &str, port: u16, link: &LinkSettings) -> Result<Socket, Disconnect> {
     let url = BrokerUrl {
         scheme: "weida",
@@ -65,7 +61,7 @@ pub async fn dial_link(host: &str, port: u16, link: &LinkSettings) -> Result<Soc
 ///
 /// # Errors
 ///
-/// Returns the errors of [`connect_tcp`] and [`start_tls`], and [`DisconnectKind::Handshake`] if
+/// Returns the errors of [`connect_tcp`] and [`start_tls`], and [`Handshake`](crate::DisconnectKind::Handshake) if
 /// the server refuses the WebSocket upgrade.
 pub async fn dial(
     url: &BrokerUrl,
@@ -116,7 +112,7 @@ pub async fn with_timeout<T>(
 ///
 /// # Errors
 ///
-/// Returns [`DisconnectKind::Tls`] if a file is unusable or the handshake fails.
+/// Returns [`Tls`](crate::DisconnectKind::Tls) if a file is unusable or the handshake fails.
 pub async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
@@ -127,48 +123,11 @@ pub async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
     let name = ServerName::try_from(name.unwrap_or(host).to_owned())
         .map_err(|error| Disconnect::from_tls_error(&io::Error::other(error)))?;
     let connector = tls::broker_config(config, alpn).map(Arc::new);
-    let connector = connector.map(TlsConnector::from).map_err(|error| {
-        Disconnect::new(
-            DisconnectKind::Tls,
-            "failed to load the TLS files for this server",
-        )
-        .with_detail(error)
-        .broken()
-    })?;
+    let connector = connector
+        .map(TlsConnector::from)
+        .map_err(|error| Disconnect::BAD_TLS_FILES.with_detail(error))?;
     match Box::pin(connector.connect(name, stream)).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(error) => Err(Disconnect::from_tls_error(&error)),
-    }
-}
-
-impl Disconnect {
-    /// Describes a failed TLS handshake.
-    ///
-    /// With TLS 1.3, a rejected client certificate is reported by the first read after the
-    /// handshake. Pass that error here too.
-    #[must_use]
-    pub fn from_tls_error(error: &io::Error) -> Self {
-        use rustls::Error::{AlertReceived, InvalidCertificate, Other, PeerIncompatible};
-        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
-        if let Some(Other(OtherError(other))) = cause
-            && let Some(CertificateRefusal { reason, detail }) = other.downcast_ref()
-        {
-            return Self::new(DisconnectKind::Tls, reason).with_detail(detail);
-        }
-        let reason = match cause {
-            Some(InvalidCertificate(CertificateError::BadSignature)) => {
-                "the server does not have its certificate's key, or the key is RSA with fewer than \
-                 2048 bits"
-            }
-            Some(InvalidCertificate(_)) => "the server's certificate is not trusted",
-            Some(PeerIncompatible(_) | AlertReceived(AlertDescription::ProtocolVersion)) => {
-                "the server offers no compatible TLS 1.2 or 1.3 configuration"
-            }
-            Some(AlertReceived(AlertDescription::CertificateRequired)) => {
-                "the server requires a client certificate"
-            }
-            _ => "the TLS handshake with the server failed",
-        };
-        Self::new(DisconnectKind::Tls, reason).with_detail(error)
     }
 }

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use weida_engine::adapter::ComponentError;
 use weida_engine::config::Secret;
-use weida_engine::{ConnectionState, Reason};
+use weida_engine::{ConnectionState, Reason, remedy};
 
 /// The category of a [`Disconnect`], and the `reason` label of `broker_disconnects_total`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,6 +88,8 @@ pub struct Disconnect {
     pub reason: &'static str,
     /// The error text of the broker or the operating system.
     pub detail: Option<String>,
+    /// What an operator can do about it, if that is known. See [`Reason`].
+    pub remedy: Option<&'static str>,
     /// Whether the error persists until an operator changes something.
     pub needs_operator: bool,
     /// Whether the connection transferred messages. If it also lasted a second, the next attempt
@@ -110,7 +113,8 @@ impl Disconnect {
     pub const TIMED_OUT: Self = Self::new(
         DisconnectKind::Unreachable,
         "the server did not respond within connect_timeout",
-    );
+    )
+    .with_remedy(remedy::START_SERVER);
 
     /// Creates a transient error. It is retried with backoff, or immediately if it was requested.
     #[must_use]
@@ -119,6 +123,7 @@ impl Disconnect {
             kind,
             reason,
             detail: None,
+            remedy: None,
             needs_operator: false,
             made_progress: false,
             is_route_only: false,
@@ -133,6 +138,20 @@ impl Disconnect {
     #[must_use]
     pub fn with_detail(mut self, detail: impl fmt::Display) -> Self {
         self.detail = Some(Secret::redact_all(&detail.to_string()));
+        self
+    }
+
+    /// Sets the remedy.
+    #[must_use]
+    pub const fn with_remedy(mut self, remedy: &'static str) -> Self {
+        self.remedy = Some(remedy);
+        self
+    }
+
+    /// Sets the remedy to `remedy`, unless there already is one.
+    #[must_use]
+    pub fn or_remedy(mut self, remedy: Option<&'static str>) -> Self {
+        self.remedy = self.remedy.or(remedy);
         self
     }
 
@@ -164,10 +183,28 @@ impl Disconnect {
         self
     }
 
+    /// Returns the description with its detail and its remedy.
+    #[must_use]
+    pub fn to_reason(&self) -> Reason {
+        Reason::from(self.to_string()).or_remedy(self.remedy)
+    }
+
+    /// Like [`to_reason`](Self::to_reason). `target` names the server or the object on it.
+    #[must_use]
+    pub fn reason_at(&self, target: impl fmt::Display) -> Reason {
+        Reason::from(format!("{self} ({target})")).or_remedy(self.remedy)
+    }
+
+    /// Returns the error for a probe to report. Unlike `?`, this keeps the remedy.
+    #[must_use]
+    pub fn probe_error(&self, target: impl fmt::Display) -> ComponentError {
+        ComponentError::from_reason(&self.reason_at(target))
+    }
+
     /// Returns the state for a route to report. `target` names the server or the object on it.
     #[must_use]
     pub fn route_state(&self, target: impl fmt::Display) -> ConnectionState {
-        let reason = Reason::from(format!("{self} ({target})"));
+        let reason = self.reason_at(target);
         if self.needs_operator {
             ConnectionState::Failed(reason)
         } else {

@@ -5,6 +5,7 @@
 //! | Parse a broker URL | [`UrlSyntax`] |
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
+//! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
@@ -17,6 +18,7 @@
 pub mod accept;
 mod certificate;
 pub mod check;
+mod diagnosis;
 mod dial;
 mod disconnect;
 mod expiry;
@@ -34,16 +36,18 @@ mod socket;
 mod stream;
 mod tcp;
 pub mod tls;
+mod tls_failure;
 mod url;
 mod websocket;
 
 pub use certificate::ClientCertificate;
+pub use diagnosis::{ExpectedServer, Protocol};
 pub use dial::{dial, dial_broker, dial_link, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use pin::InvalidPin;
 pub use pool::ServerPool;
 pub use progress::Progress;
-pub use proxy::Proxy;
+pub use proxy::{CHECK_PROXY, Proxy};
 pub use reconnect::{Connector, OpenConnection, keep_connected};
 pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
 pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};

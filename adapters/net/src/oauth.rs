@@ -23,7 +23,7 @@ use weida_engine::config::{
 use weida_engine::{Untrusted, report};
 
 use crate::http::{
-    HttpClient, HttpEndpoint, HttpOptions, HttpProxy, HttpTls, parse_url, read_body,
+    HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpProxy, HttpTls, parse_url, read_body,
 };
 use crate::{BrokerUrl, Disconnect, DisconnectKind, check};
 
@@ -243,7 +243,10 @@ impl TokenSource {
             let encoded = form_encode(secret.expose());
             let text = redact(&text, [plain, &encoded, &self.basic_credentials(&secret)]);
             let mut error = self.error(format_args!("{status} {:?}", Untrusted(&text)));
-            error.needs_operator = is_refusal(status);
+            if is_refusal(status) {
+                let remedy = "Correct `oauth.client_id`, its secret or `oauth.scope`, and reload.";
+                error = error.broken().with_remedy(remedy);
+            }
             return Err(error);
         }
         let is_valid = |text: &&str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
@@ -289,7 +292,12 @@ impl TokenSource {
         // Requests are rare, and a firewall may have silently dropped the last connection.
         self.client.reset();
         let response = self.client.send_repeatable(request).await;
-        let response = response.map_err(|error| self.error(error))?;
+        let response = response.map_err(|error| match error {
+            HttpError::Connect(_) => self
+                .error(error)
+                .with_remedy("Check that the authorization server runs, and its URL in `oauth`."),
+            HttpError::TimedOut(_) | HttpError::Lost { .. } => self.error(error),
+        })?;
         let status = response.status();
         let mut body = Vec::new();
         let read = read_body(response.into_body(), MAX_RESPONSE_BYTES, &mut body).await;

@@ -9,6 +9,7 @@ use tracing::debug;
 use weida_engine::Reconnect;
 use weida_engine::adapter::status::BrokerStatus;
 
+use crate::diagnosis::Diagnoses;
 use crate::retry_delay::RetryDelays;
 use crate::{BrokerUrl, Disconnect, Retry};
 
@@ -29,6 +30,7 @@ const AVOID_FOR: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub struct ServerPool {
     state: Arc<watch::Sender<PoolState>>,
+    pub(crate) diagnoses: Arc<Diagnoses>,
 }
 
 #[derive(Debug)]
@@ -90,7 +92,10 @@ impl ServerPool {
     #[must_use]
     pub fn new(urls: Vec<BrokerUrl>, reconnect: Reconnect) -> Self {
         let state = Arc::new(watch::Sender::new(PoolState::new(urls, reconnect)));
-        Self { state }
+        Self {
+            state,
+            diagnoses: Arc::default(),
+        }
     }
 
     /// Replaces the servers and the backoff settings, and allows an attempt immediately.

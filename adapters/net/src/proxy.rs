@@ -15,6 +15,10 @@ use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlSyntax};
 /// The largest head of a response to `CONNECT`.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
+/// The remedy for any failure at a proxy.
+pub const CHECK_PROXY: &str =
+    "Check the proxy's address and login, and that it allows and reaches this host and port.";
+
 const PROXY_URLS: UrlSyntax = UrlSyntax {
     plain_scheme: "http",
     plain_port: 80,
@@ -47,6 +51,7 @@ impl InvalidProxy {
     fn in_setting(&self, name: &str) -> Disconnect {
         Disconnect::new(DisconnectKind::Unreachable, "the proxy setting is invalid")
             .with_detail(format_args!("{name}: {self}"))
+            .with_remedy(CHECK_PROXY)
             .broken()
     }
 }
@@ -135,6 +140,7 @@ impl Proxy {
             let cause = cause.split_once(": ").map_or(&*cause, |(_, cause)| cause);
             Disconnect::new(DisconnectKind::Unreachable, "the proxy cannot be reached")
                 .with_detail(format_args!("{}: {cause}", self.url))
+                .with_remedy("Check that the proxy runs, and that its address is right.")
         })
     }
 
@@ -143,6 +149,7 @@ impl Proxy {
         let failed = |reason, detail: &dyn std::fmt::Display| {
             Disconnect::new(DisconnectKind::Unreachable, reason)
                 .with_detail(format_args!("{}: {detail}", self.url))
+                .with_remedy(CHECK_PROXY)
         };
         let authority = target.authority();
         let credentials = self.credentials();

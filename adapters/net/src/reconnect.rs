@@ -16,7 +16,7 @@ use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 
 use crate::pool::{Attempt, DialPermission};
 use crate::retry_delay::{RetryDelays, was_healthy};
-use crate::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Retry, ServerPool};
 
 /// After this many short connections in a row, the next attempt goes to the next server.
 const MAX_SHORT_CONNECTIONS: u32 = 3;
@@ -49,6 +49,12 @@ pub trait Connector: Send {
     /// [`Disconnect::route_state`]. Called after every connection and failed attempt, including
     /// those of other connections in the same pool, but not on shutdown.
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect);
+
+    /// Returns what to expect at the broker's addresses, so that a wrong port or scheme is
+    /// [recognized](Disconnect::diagnose). With `None`, the loop opens no connections for that.
+    fn expected_server(&self, _url: &BrokerUrl) -> Option<ExpectedServer> {
+        None
+    }
 
     /// Returns the version to show in the broker's status.
     fn version(&self, _connection: &Self::Connection) -> Option<String> {
@@ -94,7 +100,15 @@ pub async fn keep_connected<C: Connector>(
         };
         let url = attempt.url.clone();
         debug!(%url, "connecting to broker");
-        let connecting = Box::pin(connector.connect(&url));
+        let connecting = Box::pin(async {
+            match connector.connect(&url).await {
+                Ok(connection) => Ok(connection),
+                Err(failure) => {
+                    let server = connector.expected_server(&url);
+                    Err(pool.diagnoses.explain(failure, &url, server).await)
+                }
+            }
+        });
         let (disconnect, retry_in) = match shutdown.run_until_cancelled(connecting).await {
             None => break,
             Some(Err(failure)) => {
@@ -116,11 +130,21 @@ pub async fn keep_connected<C: Connector>(
                     status: &status,
                     shutdown,
                 };
-                let disconnect = Box::pin(connector.serve(connection, context)).await;
+                let server = connector.expected_server(&url);
+                let has_handshake = server.as_ref().is_none_or(ExpectedServer::has_handshake);
+                if has_handshake {
+                    pool.diagnoses.forget(&url);
+                }
+                let mut disconnect = Box::pin(connector.serve(connection, context)).await;
+                let lifetime = opened.elapsed();
+                if !has_handshake {
+                    let explaining = pool.diagnoses.explain(disconnect, &url, server);
+                    let explained = shutdown.run_until_cancelled(explaining).await;
+                    disconnect = explained.unwrap_or(Disconnect::SHUTDOWN);
+                }
                 if delays.settings != pool.settings() {
                     delays = RetryDelays::new(pool.settings());
                 }
-                let lifetime = opened.elapsed();
                 delay = delays.after_connection(&disconnect, lifetime);
                 short_connections = if suggests_failover(&disconnect, lifetime) {
                     short_connections + 1
@@ -208,7 +232,8 @@ fn log(disconnect: &Disconnect, url: &BrokerUrl, retry_in: Duration, status: &Co
     } else if is_repeated || disconnect.is_route_only {
         debug!(reason, addr = %url, detail, ?retry_in, "no connection to the broker");
     } else {
-        warn!(reason, addr = %url, detail, ?retry_in, "no connection to the broker");
+        let remedy = disconnect.remedy;
+        warn!(reason, addr = %url, detail, remedy, ?retry_in, "no connection to the broker");
     }
 }
 
@@ -224,7 +249,7 @@ fn report<C: Connector>(
         } else {
             BrokerState::Connecting
         };
-        status.set(state, Some(disconnect.to_string().into()));
+        status.set(state, Some(disconnect.to_reason()));
     }
     connector.disconnected(url, disconnect);
 }

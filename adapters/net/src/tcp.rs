@@ -9,6 +9,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
 use tracing::debug;
+use weida_engine::remedy;
 
 use crate::{Disconnect, DisconnectKind};
 
@@ -87,7 +88,17 @@ fn unreachable(error: &io::Error) -> Disconnect {
         }
         _ => "the server cannot be reached",
     };
-    let disconnect = Disconnect::new(DisconnectKind::Unreachable, reason);
+    let remedy = match error.kind() {
+        io::ErrorKind::NotFound => Some(remedy::CORRECT_HOST),
+        io::ErrorKind::NetworkUnreachable => {
+            Some("Check this machine's network connection, and the host in the server's URL.")
+        }
+        io::ErrorKind::ConnectionRefused
+        | io::ErrorKind::HostUnreachable
+        | io::ErrorKind::TimedOut => Some(remedy::START_SERVER),
+        _ => None,
+    };
+    let disconnect = Disconnect::new(DisconnectKind::Unreachable, reason).or_remedy(remedy);
     match error.kind() {
         // The system's text would only repeat the reason.
         io::ErrorKind::ConnectionRefused => disconnect,

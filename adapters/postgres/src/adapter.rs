@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::{
     Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec, Deletions,
-    EndContext, GatewaySettings, Incident, Instance, InstanceCaps, ProbeResult, SinkCaps,
-    SourceCaps, Support, Task,
+    EndContext, GatewaySettings, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult,
+    SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::message::names::TEXT;
@@ -47,7 +47,7 @@ impl Component<PostgresAdapter> for PostgresHandle {
     fn incidents(&self) -> Vec<Incident> {
         let incidents = self.routes.iter().filter_map(|(route, duplicates)| {
             Some(Incident {
-                code: "rows_skipped",
+                kind: IncidentKind::RowsSkipped,
                 subject: Arc::clone(route),
                 message: "a unique index of the table skips most rows of the route as duplicates"
                     .into(),

@@ -13,6 +13,7 @@ mod adapter;
 mod client;
 mod codec;
 mod config;
+mod remedy;
 mod routes;
 mod state;
 

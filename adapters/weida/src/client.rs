@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida::{PeerEvent, PeerEvents, Pusher, QueueConsumer, Requester, Subscriber};
-use weida_engine::{Backoff, ConnectionState};
+use weida_engine::{Backoff, ConnectionState, Reason};
 
 use crate::link::remote::{NOT_CONNECTED, Remote};
 
@@ -163,7 +163,10 @@ pub(crate) async fn keep_connected(
                             code = "DST002", %url, err = %text,
                             "failed to connect to weida peer, retrying"
                         );
-                        link.set_down(&url, format_args!("is unreachable: {text}"));
+                        let reason =
+                            Reason::from(format!("the weida peer {url} is unreachable: {text}"));
+                        let reason = reason.or_remedy(crate::errors::remedy_for_dial(&error));
+                        link.0.send_replace(ConnectionState::Reconnecting(reason));
                         last_error = Some(text);
                     }
                 }

@@ -3,7 +3,10 @@
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_broker::ReadError;
-use weida_engine::{Completer, DeliveryId, DropCause, Outcome, Refusal, RequestFailure};
+use weida_core::LossCause;
+use weida_engine::{
+    Completer, DeliveryId, DropCause, Outcome, Reason, Refusal, RequestFailure, remedy,
+};
 
 // Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
 // to the protocol's stream stop codes (`docs/internals/wire-protocol.md#error-codes`).
@@ -14,11 +17,44 @@ pub(crate) const EXPIRED: u64 = 67;
 pub(crate) const NOT_AUTHORIZED: u64 = 68;
 const NO_REPLY: u64 = 69;
 
+/// The remedy for a peer that does not accept this gateway's key, or gives it no permission.
+pub(crate) const ADMIT_KEY: &str = "At a hub, admit this gateway's key with `weida-gateway sites add \
+                                    SITE KEY`. If the peer knows the key, give it permission in an \
+                                    `[[acl]]` rule.";
+
+/// Returns the remedy for the code with which a peer has refused a path.
+pub(crate) const fn remedy_for_code(code: u64) -> Option<&'static str> {
+    match code {
+        codes::UNKNOWN_ENDPOINT => {
+            Some("Add a route for this path at the peer, or correct the path.")
+        }
+        codes::UNSUPPORTED => Some("Give the routes at both ends of the path the same `pattern`."),
+        NOT_AUTHORIZED => Some(ADMIT_KEY),
+        _ => None,
+    }
+}
+
+/// Returns the remedy for a failed attempt to connect.
+pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::Tls(_) => Some(ADMIT_KEY),
+        Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Some(remedy::CORRECT_HOST)
+        }
+        Error::Untrusted(_) => Some(
+            "Write the key that `weida-gateway identity show` prints at the peer into the URL, or \
+             correct its host.",
+        ),
+        Error::ConnectionLost(LossCause::IdleTimeout) => Some(remedy::START_SERVER),
+        _ => None,
+    }
+}
+
 /// A failed attempt to send a message.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SendFailure {
     /// The peer did not accept the message, but may accept it later.
-    Unavailable(String),
+    Unavailable(Reason),
     /// The peer did not accept the message, and did not say whether the message is at fault.
     Uncertain(String),
     /// The peer did not accept the message because it is shutting down.
@@ -49,13 +85,14 @@ impl SendFailure {
             Error::Indeterminate => Self::Lost,
             // Any other error means that the peer stopped the stream, or that the payload was not
             // sent completely. So the message was not delivered.
-            other => Self::Unavailable(other.to_string()),
+            other => Self::Unavailable(other.to_string().into()),
         }
     }
 
     /// Classifies a stream stop code, or the rejection code in a delivery report.
     pub(crate) fn from_code(code: u64) -> Self {
-        let unavailable = |reason: &str| Self::Unavailable(reason.to_owned());
+        let unavailable =
+            |reason| Self::Unavailable(Reason::new(reason).or_remedy(remedy_for_code(code)));
         match code {
             codes::SHUTDOWN => Self::Draining,
             codes::REJECTED => Self::refused(Refusal::Rejected, "the peer rejected the message"),
@@ -100,12 +137,16 @@ impl SendFailure {
     pub(crate) fn complete(self, sink: &Completer, id: DeliveryId, destination: &str) {
         let (outcome, reason) = match self {
             Self::Unavailable(reason) => (Outcome::Unavailable, reason),
-            Self::Uncertain(reason) => (Outcome::Uncertain, reason),
+            Self::Uncertain(reason) => (Outcome::Uncertain, reason.into()),
             Self::Draining => (Outcome::Unavailable, "the peer is shutting down".into()),
             Self::Lost => (Outcome::Indeterminate, "the connection was lost".into()),
-            Self::Final(outcome, reason) => (outcome, reason),
+            Self::Final(outcome, reason) => (outcome, reason.into()),
         };
-        sink.fail(id, outcome, format!("{destination}: {reason}"));
+        sink.fail(
+            id,
+            outcome,
+            reason.map_text(|text| format!("{destination}: {text}")),
+        );
     }
 }
 

@@ -96,9 +96,20 @@ pub(crate) fn max_message_bytes(instance: &Instance<impl WeidaConfig>) -> usize 
         .map_or(usize::MAX, Size::get)
 }
 
-fn bind_error(name: &str, address: SocketAddr, error: impl Into<ComponentError>) -> ComponentError {
-    let message = format!("listener {name:?} cannot bind {address}: {}", error.into());
-    ComponentError::new(message).with_key(format!("listener.{name}.bind"))
+fn bind_error(
+    name: &str,
+    address: SocketAddr,
+    error: impl std::error::Error + 'static,
+) -> ComponentError {
+    let first: &(dyn std::error::Error + 'static) = &error;
+    let mut causes = std::iter::successors(Some(first), |cause| cause.source());
+    let cause = causes.find_map(|cause| cause.downcast_ref::<io::Error>());
+    let kind = cause.map_or(io::ErrorKind::Other, io::Error::kind);
+    let message = format!(
+        "listener {name:?} cannot bind {address}: {}",
+        ComponentError::from(error)
+    );
+    ComponentError::bind_failed(name, message, kind)
 }
 
 /// Binds a socket, which does not respond until the runtime takes it over.

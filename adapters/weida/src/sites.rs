@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 use weida::{ConnectionId, Fingerprint, RawConnection, codes};
 use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::{DeniedPeer, Incident, SiteHealth, SiteInfo, UnknownKey};
+use weida_engine::adapter::{DeniedPeer, Incident, IncidentKind, SiteHealth, SiteInfo, UnknownKey};
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
@@ -293,7 +293,7 @@ impl Sites {
             }
         }
         let incidents = duplicates.into_iter().map(|(key, since)| Incident {
-            code: "site_key_shared",
+            kind: IncidentKind::SiteKeyShared,
             subject: self.name(&key).into(),
             message: "two running gateways have this site's key, and only one of them gets its \
                       commands"

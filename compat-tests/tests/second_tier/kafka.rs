@@ -70,7 +70,12 @@ async fn api(gateway: &Gateway, path: &str) -> Value {
 /// Waits until the status of `route` gives a reason that contains `words`.
 async fn expect_reason(gateway: &Gateway, route: &str, words: &str) {
     let status = async || api(gateway, &format!("routes/{route}")).await;
-    let has_words = |status: &Value| status["reason"].as_str().is_some_and(|r| r.contains(words));
+    let has_words = |status: &Value| {
+        let mut texts = ["reason", "remedy"]
+            .into_iter()
+            .filter_map(|key| status[key].as_str());
+        texts.any(|text| text.contains(words))
+    };
     let status = until(words, status, has_words).await;
     assert_eq!(status["dead_lettered"], 0);
 }

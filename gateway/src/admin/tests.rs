@@ -101,7 +101,7 @@ fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     let alarms = |seconds| {
         state.sample(now + Duration::from_secs(seconds));
         let all = state.monitor().alarms().into_iter();
-        all.map(|alarm| alarm.code).collect::<Vec<_>>()
+        all.map(|alarm| alarm.code.as_str()).collect::<Vec<_>>()
     };
     let sink = state.routes()[0].ends().sink().unwrap();
     sink.set_state(ConnectionState::Reconnecting("refused".into()));
@@ -138,7 +138,7 @@ fn unusable_secret_file_raises_one_alarm_until_it_is_repaired() {
             state.sample(now);
         }
         let mut alarms = state.monitor().alarms();
-        alarms.retain(|alarm| alarm.code == "files_rejected");
+        alarms.retain(|alarm| alarm.code == crate::monitor::AlarmCode::FilesRejected);
         Vec::from_iter(alarms.into_iter().map(|alarm| alarm.subject))
     };
     for content in ["# no token is left in this file\n", ""] {
@@ -162,7 +162,7 @@ fn a_broker_that_stays_disconnected_is_an_alarm() {
     state.sample(now + Duration::from_secs(60));
     let alarm = &state.monitor().alarms()[0];
     assert_eq!(
-        [&alarm.code, &alarm.subject, &alarm.message],
+        [alarm.code.as_str(), &alarm.subject, &alarm.message],
         ["broker_down", "b", "refused"]
     );
 }
@@ -171,9 +171,10 @@ fn a_broker_that_stays_disconnected_is_an_alarm() {
 fn outage_has_a_url_and_a_remedy_before_its_alarm() {
     let state = state();
     let connection = open_components(&state).1.connection();
-    connection.set(BrokerState::Connecting, Some("host name not found".into()));
+    let reason = Reason::advised("host name not found", "Repair the DNS.");
+    connection.set(BrokerState::Connecting, Some(reason.clone()));
     let sink = state.routes()[0].ends().sink().unwrap();
-    sink.set_state(ConnectionState::Reconnecting("host name not found".into()));
+    sink.set_state(ConnectionState::Reconnecting(reason));
     let status = serde_json::to_value(Status::new(&state)).unwrap();
     assert_eq!(status["brokers"][0]["url"], "fake://localhost");
     for list in ["brokers", "routes"] {

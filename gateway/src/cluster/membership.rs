@@ -14,7 +14,7 @@ use weida_engine::metrics::DescriptorEncoder;
 
 use super::notes;
 use super::role_label::LabelStatus;
-use crate::monitor::{Alarm, ClusterView, GatewayState, Membership, alarm};
+use crate::monitor::{Alarm, AlarmCode, ClusterView, GatewayState, Membership, alarm};
 
 /// How long the log may be unavailable, or no gateway active, before it counts as an outage.
 /// A leader election or a handover takes less time.
@@ -42,7 +42,7 @@ struct Member {
     status: watch::Receiver<ClusterStatus>,
     label: watch::Receiver<LabelStatus>,
     /// When each current outage was first sampled, by the code and the subject of its alarm.
-    outages: Mutex<BTreeMap<(&'static str, String), Instant>>,
+    outages: Mutex<BTreeMap<(AlarmCode, String), Instant>>,
 }
 
 fn describe_loss(lost: &LostLog) -> String {
@@ -53,10 +53,10 @@ fn describe_loss(lost: &LostLog) -> String {
 }
 
 /// Returns the problems that raise an alarm if they last, as its code, subject and message.
-fn outages(status: &ClusterStatus) -> Vec<(&'static str, &str, String)> {
+fn outages(status: &ClusterStatus) -> Vec<(AlarmCode, &str, String)> {
     let unavailable = |subject, problem| {
         let message = format!("the cluster log is unavailable: {problem}");
-        ("cluster_log_unavailable", subject, message)
+        (AlarmCode::ClusterLogUnavailable, subject, message)
     };
     let mut outages = Vec::new();
     if let Some(problem) = &status.problem {
@@ -64,7 +64,7 @@ fn outages(status: &ClusterStatus) -> Vec<(&'static str, &str, String)> {
         outages.push(unavailable("cluster", problem));
     } else if status.active().is_none() && status.lost_log.is_none() {
         let message = "no gateway is active; clients and routes are waiting";
-        outages.push(("no_active_gateway", "cluster", message.to_owned()));
+        outages.push((AlarmCode::NoActiveGateway, "cluster", message.to_owned()));
     }
     for gateway in &status.gateways {
         if gateway.is_self || gateway.state != Running {
@@ -75,7 +75,7 @@ fn outages(status: &ClusterStatus) -> Vec<(&'static str, &str, String)> {
             outages.push(unavailable(name, problem));
         }
         if let Some(difference) = notes::difference(status, gateway) {
-            outages.push(("configuration_differs", name, difference));
+            outages.push((AlarmCode::ConfigurationDiffers, name, difference));
         }
     }
     outages
@@ -147,13 +147,17 @@ impl Membership for Member {
         let status = self.status.borrow().clone();
         let mut alarms = Vec::new();
         if let Some(lost) = &status.lost_log {
-            alarms.push(alarm("cluster_log_lost", "cluster", describe_loss(lost)));
+            alarms.push(alarm(
+                AlarmCode::ClusterLogLost,
+                "cluster",
+                describe_loss(lost),
+            ));
         }
         let mut current = self.outages.lock();
         let previous = std::mem::take(&mut *current);
         let mut outages = outages(&status);
         if let Some(problem) = &self.label.borrow().problem {
-            outages.push(("role_label_failing", "cluster", problem.clone()));
+            outages.push((AlarmCode::RoleLabelFailing, "cluster", problem.clone()));
         }
         for (code, subject, message) in outages {
             let key = (code, subject.to_owned());

@@ -1,7 +1,6 @@
 //! Conditions that need an operator's attention. They are evaluated once a second, and logged when
 //! they are raised and cleared.
 
-mod causes;
 mod readers;
 mod routes;
 mod table;
@@ -15,6 +14,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use utoipa::ToSchema;
+use weida_engine::Reason;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{Incident, SiteInfo};
 use weida_engine::config::Secret;
@@ -22,7 +22,7 @@ use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
 use self::routes::SlowestClients;
-pub use self::table::Severity;
+pub use self::table::{AlarmCode, Severity};
 use self::timers::{Delays, EventCounts, has_elapsed, is_recent};
 use super::GatewayState;
 use crate::config::{Config, current_tokens};
@@ -43,7 +43,7 @@ const EXPIRY_STAGES: [(u32, &str); 4] = [
     (7, "certificate expires within 7 days"),
     (14, "certificate expires within 14 days"),
 ];
-const CERTIFICATE_EXPIRY_CODE: &str = "certificate_ends";
+
 pub(super) const SESSIONS_NOT_PERSISTED: &str =
     "the store cannot write; sessions are not being persisted";
 
@@ -51,30 +51,23 @@ pub(super) const SESSIONS_NOT_PERSISTED: &str =
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Alarm {
     /// The kind of alarm, such as `broker_down`. `docs/operations/alarms.md` lists them.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: AlarmCode,
     /// The urgency.
     pub severity: Severity,
     /// The affected broker, route or listener.
     pub subject: String,
     /// Description of the problem.
     pub message: String,
-    /// What to do about it.
+    /// What to do about it. Empty if that is not known.
     pub remedy: String,
 }
 
 impl Alarm {
-    /// Replaces the remedy, in which `NAME` stands for the subject.
+    /// Replaces the remedy, in which `{route}` stands for the subject.
     pub(super) fn with_remedy(mut self, remedy: &str) -> Self {
-        self.remedy = remedy.replace("NAME", &self.subject);
+        self.remedy = fill_in(remedy, &self.subject);
         self
-    }
-
-    /// Replaces the remedy if the message names a well-known cause.
-    fn with_remedy_for_cause(self) -> Self {
-        match causes::remedy(&self.message) {
-            Some(remedy) => self.with_remedy(remedy),
-            None => self,
-        }
     }
 }
 
@@ -111,7 +104,9 @@ impl Alarms {
         current.extend(state.sample_fill_levels(now));
         let refused = state.metrics.value(&STORE_ERRORS, &[("kind", "full")]);
         let refused = refused.unwrap_or_default() as u64;
-        let refused = self.counts.sample("store_full", "store", refused, now);
+        let refused = self
+            .counts
+            .sample(AlarmCode::StoreFull, "store", refused, now);
         current.extend(state.store_full_alarms(refused.is_some()));
         let mut incidents = Vec::new();
         for route in state.routes().iter() {
@@ -141,13 +136,13 @@ impl Alarms {
         // A route, a listener and a broker can have the same name.
         let mut merged = BTreeMap::new();
         for incident in incidents.into_iter().filter(|incident| incident.count > 0) {
-            let entry = merged.entry((incident.code, incident.subject));
+            let entry = merged.entry((AlarmCode::of_incident(incident.kind), incident.subject));
             entry.or_insert((0, incident.message)).0 += incident.count;
         }
         let mut alarms = Vec::new();
         for ((code, subject), (count, message)) in merged {
             if self.counts.sample(code, &subject, count, now).is_some() {
-                alarms.push(alarm(code, &subject, message.into_owned()));
+                alarms.push(alarm(code, &subject, message));
             }
         }
         alarms
@@ -162,9 +157,9 @@ impl Alarms {
         }
         let (_, offset) = self
             .step
-            .filter(|(at, _)| is_recent("clock_step", *at, now))?;
+            .filter(|(at, _)| is_recent(AlarmCode::ClockStep, *at, now))?;
         let message = format!("the system clock jumped by {} s", offset.as_secs());
-        Some(alarm("clock_step", "process", message))
+        Some(alarm(AlarmCode::ClockStep, "process", message))
     }
 
     /// Makes `current` the active alarms, and logs those that were raised or cleared.
@@ -183,15 +178,17 @@ impl Alarms {
         let mut raised = Vec::new();
         for new in &current {
             match self.active.iter().find(|old| same(old, new)) {
-                Some(old) if old.code == CERTIFICATE_EXPIRY_CODE && old != new => mark_cleared(old),
+                Some(old) if old.code == AlarmCode::CertificateEnds && old != new => {
+                    mark_cleared(old)
+                }
                 Some(_) => continue,
                 None => {}
             }
             warn!(
                 code = "ALM001",
-                alarm = new.code,
+                alarm = new.code.as_str(),
                 subject = new.subject,
-                remedy = new.remedy,
+                remedy = (!new.remedy.is_empty()).then_some(&*new.remedy),
                 "{}",
                 new.message
             );
@@ -208,7 +205,7 @@ impl Alarms {
             if !current.iter().any(|new| same(old, new)) {
                 info!(
                     code = "ALM002",
-                    alarm = old.code,
+                    alarm = old.code.as_str(),
                     subject = old.subject,
                     "alarm cleared"
                 );
@@ -231,31 +228,37 @@ pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(at).to_string()
 }
 
-/// Creates an alarm with the severity and the remedy that the table has for `code`.
-pub(crate) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
-    let kind = table::kind(code);
-    let alarm = Alarm {
-        code: code.to_owned(),
+/// Creates an alarm. It has the remedy of its `cause`, or else the one in the table.
+pub(crate) fn alarm(code: AlarmCode, subject: &str, cause: impl Into<Reason>) -> Alarm {
+    let kind = code.kind();
+    let cause = cause.into();
+    Alarm {
+        code,
         severity: kind.severity,
         subject: subject.to_owned(),
-        message,
-        remedy: String::new(),
-    };
-    alarm.with_remedy(kind.remedy)
+        remedy: fill_in(cause.remedy().unwrap_or(kind.remedy), subject),
+        message: cause.into_owned(),
+    }
 }
 
-/// Returns the remedy that the alarm `code` will have if `reason` lasts.
-pub(crate) fn expected_remedy(code: &str, subject: &str, reason: &str) -> String {
-    alarm(code, subject, reason.to_owned())
-        .with_remedy_for_cause()
-        .remedy
+/// Returns the remedy of `reason` as it is shown for the route or broker `subject`.
+pub(crate) fn remedy_of(reason: &Reason, subject: &str) -> Option<String> {
+    Some(fill_in(reason.remedy()?, subject))
+}
+
+fn fill_in(remedy: &str, subject: &str) -> String {
+    remedy.replace("{route}", subject)
 }
 
 /// Removes the alarm for waiting messages of each route that is stuck.
 fn remove_implied(alarms: &mut Vec<Alarm>) {
-    let stuck = alarms.iter().filter(|alarm| alarm.code == "route_stuck");
+    let stuck = alarms
+        .iter()
+        .filter(|alarm| alarm.code == AlarmCode::RouteStuck);
     let stuck: HashSet<_> = stuck.map(|alarm| alarm.subject.clone()).collect();
-    alarms.retain(|alarm| alarm.code != "messages_waiting" || !stuck.contains(&alarm.subject));
+    alarms.retain(|alarm| {
+        alarm.code != AlarmCode::MessagesWaiting || !stuck.contains(&alarm.subject)
+    });
 }
 
 impl GatewayState {
@@ -266,18 +269,18 @@ impl GatewayState {
         let now = Instant::now();
         let mut alarms = self.monitor().alarms();
         // A failing route shows at once, not at the next sample.
-        alarms.retain(|alarm| alarm.code != "route_failing");
+        alarms.retain(|alarm| alarm.code != AlarmCode::RouteFailing);
         alarms.extend(
             self.routes()
                 .iter()
                 .filter_map(|route| routes::failure(route, now)),
         );
         // No sample can report that samples are not being taken.
-        if self.since_last_tick() > table::kind("not_ready").delay && !self.is_draining() {
+        if self.since_last_tick() > AlarmCode::NotReady.kind().delay && !self.is_draining() {
             let message = "startup is not complete, or the main loop is unresponsive";
-            alarms.push(alarm("not_ready", "process", message.to_owned()));
+            alarms.push(alarm(AlarmCode::NotReady, "process", message.to_owned()));
         }
-        alarms.sort_by_cached_key(|alarm| table::rank(&alarm.code));
+        alarms.sort_by_key(|alarm| alarm.code);
         alarms
     }
 
@@ -306,10 +309,8 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     let mut current = Vec::new();
     for broker in state.brokers() {
         if !broker.is_running() && has_elapsed(ALARM_DELAY, broker.since, now) {
-            let reason = broker.reason.as_deref().unwrap_or("not connected");
-            current.push(
-                alarm("broker_down", &broker.name, reason.to_owned()).with_remedy_for_cause(),
-            );
+            let reason = broker.reason.unwrap_or(Reason::new("not connected"));
+            current.push(alarm(AlarmCode::BrokerDown, &broker.name, reason));
         }
     }
     let clock = SystemTime::now();
@@ -319,7 +320,7 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)
         {
-            let mut ends = alarm(CERTIFICATE_EXPIRY_CODE, subject, (*message).to_owned());
+            let mut ends = alarm(AlarmCode::CertificateEnds, subject, (*message).to_owned());
             if **subject == *"identity" {
                 ends = ends.with_remedy("Renew the certificate, and restart the gateway.");
             }
@@ -329,32 +330,37 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     let starts = configured.certificate_starts.iter();
     for (subject, _) in starts.filter(|(_, start)| *start > clock) {
         let message = "certificate is not valid yet";
-        current.push(alarm("certificate_early", subject, message.to_owned()));
+        current.push(alarm(
+            AlarmCode::CertificateEarly,
+            subject,
+            message.to_owned(),
+        ));
     }
     for lack in configured
         .config
         .iter()
         .flat_map(|config| &config.unavailable)
     {
-        current.push(alarm("unavailable", &lack.path, lack.message.clone()));
+        current.push(alarm(
+            AlarmCode::Unavailable,
+            &lack.path,
+            lack.message.clone(),
+        ));
     }
     for component in state.components().iter() {
         let failure = component.failure.get().cloned();
-        current.extend(
-            failure.map(|cause| {
-                alarm("component_down", &component.name, cause).with_remedy_for_cause()
-            }),
-        );
+        current
+            .extend(failure.map(|cause| alarm(AlarmCode::ComponentDown, &component.name, cause)));
     }
     for (name, cause) in state.bind_retries().waiting() {
-        current.push(alarm("component_down", &name, cause).with_remedy_for_cause());
+        current.push(alarm(AlarmCode::ComponentDown, &name, cause));
     }
     if let Some(cause) = state.audit().failure() {
-        current.push(alarm("unavailable", "telemetry.audit", cause));
+        current.push(alarm(AlarmCode::Unavailable, "telemetry.audit", cause));
     }
     if !state.is_persisting_sessions() {
         current.push(alarm(
-            "sessions_not_kept",
+            AlarmCode::SessionsNotKept,
             "store",
             SESSIONS_NOT_PERSISTED.to_owned(),
         ));
@@ -362,26 +368,30 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     for route in state.routes().iter() {
         let name = route.name().as_str();
         if let Some(gaps) = route.engine().gaps()
-            && is_recent("source_gap", gaps.found_at, now)
+            && is_recent(AlarmCode::SourceGap, gaps.found_at, now)
         {
-            current.push(alarm("source_gap", name, gaps.reason.into_owned()));
+            current.push(alarm(AlarmCode::SourceGap, name, gaps.reason));
         }
         if let Some(reason) = route.engine().recreated_source() {
-            current.push(alarm("source_recreated", name, reason.into_owned()));
+            current.push(alarm(AlarmCode::SourceRecreated, name, reason));
         }
         if let Some(denial) = route.engine().denial() {
             let message = format!("{denial}, so messages wait in the spool");
-            current.push(alarm("topic_denied", name, message));
+            current.push(alarm(AlarmCode::TopicDenied, name, message));
         }
         let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
-        if evicted.is_some_and(|at| is_recent("dead_letters_evicted", at, now)) {
+        if evicted.is_some_and(|at| is_recent(AlarmCode::DeadLettersEvicted, at, now)) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";
-            current.push(alarm("dead_letters_evicted", name, message.to_owned()));
+            current.push(alarm(
+                AlarmCode::DeadLettersEvicted,
+                name,
+                message.to_owned(),
+            ));
         }
     }
     current.extend(site_alarms(&state.peers().links().sites));
     for (name, message) in state.orphans() {
-        current.push(alarm("spool_orphaned", &name, message));
+        current.push(alarm(AlarmCode::SpoolOrphaned, &name, message));
     }
     current
 }
@@ -396,7 +406,7 @@ fn pause_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         if registry.pauses().needs_reminder(route.id(), now) {
             let name = route.name().as_str();
             let message = "an operator paused the route more than an hour ago".to_owned();
-            alarms.push(alarm("route_paused", name, message));
+            alarms.push(alarm(AlarmCode::RoutePaused, name, message));
         }
     }
     alarms
@@ -409,7 +419,7 @@ fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
     for site in sites {
         if site.gone {
             offline.push(alarm(
-                "site_offline",
+                AlarmCode::SiteOffline,
                 &site.name,
                 "the site is offline".to_owned(),
             ));
@@ -425,7 +435,7 @@ fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
                 ),
                 None => "the site reports that it is unhealthy".to_owned(),
             };
-            unhealthy.push(alarm("site_unhealthy", &site.name, message));
+            unhealthy.push(alarm(AlarmCode::SiteUnhealthy, &site.name, message));
         }
     }
     let mut alarms = merge_sites(offline, "offline", sites.len());
@@ -443,7 +453,7 @@ fn merge_sites(alarms: Vec<Alarm>, state: &str, total: usize) -> Vec<Alarm> {
     }
     let names = Vec::from_iter(alarms[..MAX_NAMED].iter().map(|alarm| &*alarm.subject)).join(", ");
     let message = format!("{count} of {total} sites are {state}, among them {names}");
-    vec![alarm(&alarms[0].code, "sites", message)]
+    vec![alarm(alarms[0].code, "sites", message)]
 }
 
 /// Returns an alarm for each file from which a secret cannot be renewed.
@@ -459,7 +469,7 @@ fn secret_alarms(config: &Config) -> Vec<Alarm> {
         let mut lacks = config.unavailable.iter();
         if !lacks.any(|lack| lack.message.contains(&path)) {
             let message = format!("cannot use the file, so its last value stays valid: {error}");
-            alarms.push(alarm("files_rejected", &path, message));
+            alarms.push(alarm(AlarmCode::FilesRejected, &path, message));
         }
     }
     alarms
@@ -472,44 +482,46 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     if !(state.is_standby() || state.is_retiring() || state.is_draining()) {
         let mut checks = state.readiness_checks().into_iter();
         let problem = checks.find_map(|(_, problem)| problem);
-        current.extend(problem.map(|problem| alarm("not_ready", "process", problem)));
+        current.extend(problem.map(|problem| alarm(AlarmCode::NotReady, "process", problem)));
     }
     if !state.reloads().last_succeeded() {
         let message = "the last reload was rejected; the previous configuration remains active";
         current.push(alarm(
-            "reload_rejected",
+            AlarmCode::ReloadRejected,
             "configuration",
             message.to_owned(),
         ));
     }
     if let Some(problem) = state.reloads().file_problem() {
         let message = format!("{problem}; the previous version remains active");
-        current.push(alarm("files_rejected", "configuration", message));
+        current.push(alarm(AlarmCode::FilesRejected, "configuration", message));
     }
     if let Some(config) = state.config() {
         current.extend(secret_alarms(&config));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
         let message = "the store was damaged; STO004 in the log says how many records were lost";
-        current.push(alarm("store_repaired", "store", message.to_owned()));
+        current.push(alarm(AlarmCode::StoreRepaired, "store", message.to_owned()));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "missing")]) > Some(0.0) {
         let message = "files of the store were deleted, moved or replaced";
-        current.push(alarm("store_missing", "store", message.to_owned()));
+        current.push(alarm(AlarmCode::StoreMissing, "store", message.to_owned()));
     }
     if let Some(registry) = state.started_registry() {
         let persistence = registry.persistence();
         if let Some(cause) = persistence.and_then(|routes| routes.store().write_error()) {
             let message = format!("I/O error while writing to the store: {cause}");
-            current.push(alarm("store_failing", "store", message));
+            current.push(alarm(AlarmCode::StoreFailing, "store", message));
         }
         let problems = registry.process().shared::<Credentials>().key_problems();
         let problems = problems.into_iter();
-        current.extend(problems.map(|(issuer, problem)| alarm("token_keys", &issuer, problem)));
+        current.extend(
+            problems.map(|(issuer, problem)| alarm(AlarmCode::TokenKeys, &issuer, problem)),
+        );
         for (listener, limits) in registry.process().security.reached_limits() {
             let causes = Vec::from_iter(limits.iter().map(ToString::to_string));
             let message = format!("clients are refused: {}", causes.join("; "));
-            current.push(alarm("limit_reached", &listener, message));
+            current.push(alarm(AlarmCode::LimitReached, &listener, message));
         }
         let refusals = registry.process().security.accounts().refusals();
         for refusals in refusals.chunk_by(|a, b| a.0 == b.0) {
@@ -518,23 +530,27 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             let limits = limits.join(", and of ");
             let name = weida_engine::Untrusted(login);
             let message = format!("the login {name:?} has used its share of {limits}");
-            current.push(alarm("limit_reached", login, message));
+            current.push(alarm(AlarmCode::LimitReached, login, message));
         }
     }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";
-        current.push(alarm("memory_high", "process", message.to_owned()));
+        current.push(alarm(AlarmCode::MemoryHigh, "process", message.to_owned()));
     }
     for listener in state
         .rejection_log()
         .recent_listeners(RefusedCause::Banned.as_str(), now)
     {
         let message = "clients are rejected after repeated failed logins, or by a ban";
-        current.push(alarm("clients_banned", &listener, message.to_owned()));
+        current.push(alarm(
+            AlarmCode::ClientsBanned,
+            &listener,
+            message.to_owned(),
+        ));
     }
     if let Some(limit) = near_file_limit() {
         let message = format!("close to the limit of {limit} open files");
-        current.push(alarm("open_files", "process", message));
+        current.push(alarm(AlarmCode::OpenFiles, "process", message));
     }
     current
 }
@@ -556,7 +572,7 @@ mod tests {
         for (count, subject) in [(2, "s1"), (7, "sites")] {
             let alarms = site_alarms(&sites[..count]);
             assert_eq!(alarms.len(), 1);
-            assert_eq!(alarms[0].code, "site_unhealthy");
+            assert_eq!(alarms[0].code, AlarmCode::SiteUnhealthy);
             assert_eq!(alarms[0].subject, subject);
         }
     }
@@ -587,13 +603,32 @@ mod tests {
     }
 
     #[test]
+    fn alarm_has_the_remedy_of_its_cause_and_does_not_guess_one() {
+        let known = Reason::advised("full", "Purge `{route}`.");
+        for code in [
+            AlarmCode::BrokerDown,
+            AlarmCode::ComponentDown,
+            AlarmCode::RouteFailing,
+            AlarmCode::RouteStuck,
+        ] {
+            assert_eq!(alarm(code, "a", known.clone()).remedy, "Purge `a`.");
+            assert_eq!(alarm(code, "a", "not authorized").remedy, "");
+        }
+    }
+
+    #[test]
     fn lowest_severity_does_not_change_the_state() {
         let state = GatewayState::new("test".into(), None, Default::default());
         state.set_components(Vec::new());
         state.set_started();
         let with = |code| state.overall_state(&[alarm(code, "a", String::new())]);
         assert_eq!(
-            ["clients_banned", "topic_denied", "disk_full"].map(with),
+            [
+                AlarmCode::ClientsBanned,
+                AlarmCode::TopicDenied,
+                AlarmCode::DiskFull
+            ]
+            .map(with),
             ["ready", "degraded", "degraded"]
         );
     }
@@ -603,7 +638,7 @@ mod tests {
         let state = GatewayState::new("test".into(), None, Default::default());
         assert_eq!(state.alarms(), []);
         tokio::time::sleep(Duration::from_mins(3)).await;
-        assert_eq!(state.alarms()[0].code, "not_ready");
+        assert_eq!(state.alarms()[0].code, AlarmCode::NotReady);
     }
 
     #[test]

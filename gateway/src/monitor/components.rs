@@ -28,7 +28,7 @@ pub struct ComponentEntry {
     /// The connection status. Only meaningful for a broker.
     pub status: BrokerStatus,
     /// Why the component has failed to open, if it has.
-    pub failure: Arc<OnceLock<String>>,
+    pub failure: Arc<OnceLock<Reason>>,
 }
 
 impl ComponentEntry {

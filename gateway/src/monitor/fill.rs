@@ -12,7 +12,7 @@ use weida_engine::config::{GIB, KIB, MIB};
 use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
-use super::alarms::{Alarm, alarm};
+use super::alarms::{Alarm, AlarmCode, alarm};
 use super::store_full::remedy;
 use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
@@ -117,6 +117,15 @@ impl FillLevel {
             ratio(100 - HEADROOM_PERCENT, 100)
         } else {
             1.0
+        }
+    }
+
+    fn alarm_code(&self) -> AlarmCode {
+        match &*self.kind {
+            "tenant_store" => AlarmCode::TenantStoreNearlyFull,
+            "dead_letters" => AlarmCode::DeadLettersNearlyFull,
+            "queue" => AlarmCode::QueueNearlyFull,
+            _ => AlarmCode::StoreNearlyFull,
         }
     }
 
@@ -294,8 +303,7 @@ impl GatewayState {
             trend.update(&level, now);
             level.full_in_seconds = trend.full_in_seconds;
             if trend.raises_alarm(now) {
-                let code = format!("{}_nearly_full", level.kind);
-                let mut nearly_full = alarm(&code, &level.name, level.to_string());
+                let mut nearly_full = alarm(level.alarm_code(), &level.name, level.to_string());
                 if level.limit == "store.min_free_disk" {
                     nearly_full = nearly_full.with_remedy(remedy(StoreLimit::Disk));
                 }

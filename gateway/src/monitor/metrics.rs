@@ -148,13 +148,13 @@ fn alarm_series(alarms: &[Alarm]) -> BTreeMap<(&str, &str, String), i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::alarms::alarm;
+    use crate::monitor::alarms::{AlarmCode, alarm};
 
     #[test]
     fn alarm_labels_are_bounded_and_valid() {
-        let stuck = |number| alarm("route_stuck", &format!("r{number}"), String::new());
+        let stuck = |number| alarm(AlarmCode::RouteStuck, &format!("r{number}"), String::new());
         let mut alarms = Vec::from_iter((0..100).map(stuck));
-        alarms.push(alarm("certificate_ends", "ca:\"a", String::new()));
+        alarms.push(alarm(AlarmCode::CertificateEnds, "ca:\"a", String::new()));
         let series = alarm_series(&alarms);
         assert_eq!(series.len(), MAX_SUBJECTS + 2);
         assert_eq!(series[&("route_stuck", "warning", "(others)".into())], 80);

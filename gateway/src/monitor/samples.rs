@@ -168,6 +168,7 @@ impl Monitor {
 
                 sample.state = route_state;
                 let name = route.name().as_str();
+                let reason = reason.as_deref();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
                 state.events().push("state", event);

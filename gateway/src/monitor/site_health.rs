@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use weida_engine::adapter::{SiteAlarm, SiteHealth};
 
-use super::{Alarm, GatewayState, Severity};
+use super::{Alarm, AlarmCode, GatewayState, Severity};
 
 /// The hash of the active configuration, with its generation.
 #[derive(Default)]
@@ -13,8 +13,9 @@ impl GatewayState {
     /// Updates the report from the current alarms.
     pub(super) fn sample_health(&self) {
         // With `site_unhealthy`, two gateways that dial each other would never recover.
-        let is_fault =
-            |alarm: &Alarm| alarm.severity > Severity::Info && alarm.code != "site_unhealthy";
+        let is_fault = |alarm: &Alarm| {
+            alarm.severity > Severity::Info && alarm.code != AlarmCode::SiteUnhealthy
+        };
         let mut alarms = self.alarms();
         alarms.sort_by_key(|alarm| !is_fault(alarm));
         let routes = self.routes();
@@ -27,7 +28,7 @@ impl GatewayState {
             dead_letters: dead_letters.map(|queue| queue.size().0 as u64).sum(),
             alarm_count: alarms.len() as u64,
             alarms: Vec::from_iter(alarms.into_iter().map(|alarm| SiteAlarm {
-                code: alarm.code,
+                code: alarm.code.as_str().to_owned(),
                 subject: alarm.subject,
                 message: alarm.message,
             })),

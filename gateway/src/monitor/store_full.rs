@@ -4,7 +4,7 @@ use weida_engine::engine::Overflow;
 use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
-use super::alarms::{Alarm, alarm};
+use super::alarms::{Alarm, AlarmCode, alarm};
 use crate::config::RouteConfig;
 use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
@@ -29,19 +29,21 @@ impl GatewayState {
             let others: Vec<_> = others.map(|other| format!("`{}`", other.name())).collect();
             let name = route.name().as_str();
             let message = describe(&format!("route `{name}`"), others);
-            alarms.push(alarm("store_full", name, message).with_remedy(remedy(limit)));
+            alarms.push(alarm(AlarmCode::StoreFull, name, message).with_remedy(remedy(limit)));
         }
         let registry = self.started_registry();
         if let Some(persistence) = registry.as_ref().and_then(|routes| routes.persistence()) {
             for (name, limit) in persistence.full_queues() {
                 let message = describe(&format!("`{name}`"), Vec::new());
-                alarms.push(alarm("store_full", name.as_str(), message).with_remedy(remedy(limit)));
+                alarms.push(
+                    alarm(AlarmCode::StoreFull, name.as_str(), message).with_remedy(remedy(limit)),
+                );
             }
             // The alarm of a route or queue already names the limit.
             let space = persistence.store().space();
             let of_store = space.and_then(|space| store_alarm(space, has_refused));
             let is_first = alarms.is_empty();
-            alarms.extend(of_store.filter(|alarm| is_first || alarm.code == "disk_full"));
+            alarms.extend(of_store.filter(|alarm| is_first || alarm.code == AlarmCode::DiskFull));
         }
         alarms
     }
@@ -50,7 +52,7 @@ impl GatewayState {
 fn store_alarm(space: StoreSpace, has_refused: bool) -> Option<Alarm> {
     if space.available_disk_bytes == 0 {
         let message = "the disk is full down to `store.min_free_disk`, so the store cannot grow";
-        return Some(alarm("disk_full", "store", message.to_owned()));
+        return Some(alarm(AlarmCode::DiskFull, "store", message.to_owned()));
     }
     let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
     let (limit, max_bytes) = if on_disk < space.max_bytes {
@@ -65,7 +67,7 @@ fn store_alarm(space: StoreSpace, has_refused: bool) -> Option<Alarm> {
     } else {
         return None;
     };
-    Some(alarm("store_full", "store", message.to_owned()).with_remedy(remedy(limit)))
+    Some(alarm(AlarmCode::StoreFull, "store", message.to_owned()).with_remedy(remedy(limit)))
 }
 
 /// Returns whether one session, which is acknowledged in order, can feed both routes.

@@ -361,7 +361,9 @@ impl RouteRules {
         let limit = self.route.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; `max_message_bytes` is {limit}");
-            return Err((Outcome::Refused(Refusal::TooLarge), reason.into()));
+            let remedy = "Raise the route's `max_message_bytes`, or send smaller messages.";
+            let reason = Reason::from(reason).with_remedy(remedy);
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         if envelope.is_expired(now) {
             return Err((Outcome::Expired, "the message has expired".into()));

@@ -15,7 +15,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::Bind;
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{BoxFuture, RouteId, TaskScope};
+use weida_engine::{BoxFuture, Reason, RouteId, TaskScope};
 
 use crate::monitor::ComponentEntry;
 
@@ -43,7 +43,7 @@ pub(super) struct TaskLifetime {
     pub(super) stop: CancellationToken,
     ended: CancellationToken,
     /// Why the component has failed to open.
-    failure: Arc<OnceLock<String>>,
+    failure: Arc<OnceLock<Reason>>,
 }
 
 impl TaskLifetime {
@@ -57,7 +57,7 @@ impl TaskLifetime {
 
     /// Takes the component out of service, until a retry replaces it.
     pub(super) fn fail_to_open(&self, name: &str, error: &ComponentError) {
-        self.failure.get_or_init(|| error.to_string());
+        self.failure.get_or_init(|| error.to_reason());
         self.ended.cancel();
         log_failure_to_open(name, error);
     }
@@ -134,7 +134,7 @@ pub(super) struct Unbuilt {
 impl Unbuilt {
     pub(super) fn new(status: &BrokerStatus, error: &ComponentError) -> Self {
         let connection = status.connection();
-        connection.set(BrokerState::Broken, Some(error.to_string().into()));
+        connection.set(BrokerState::Broken, Some(error.to_reason()));
         Self {
             _connection: connection,
         }

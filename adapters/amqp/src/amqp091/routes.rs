@@ -119,7 +119,7 @@ async fn sleep_until_some(deadline: Option<Instant>) {
 
 /// Returns the state of a route whose channel failed. `action` names the queue or exchange.
 fn failure_state(action: &str, error: &ClientError) -> ConnectionState {
-    let reason = format!("cannot {action}: {error}").into();
+    let reason = error.to_reason(action);
     match error.code() {
         // Access refused, not found, or declared with other properties: an operator has to act.
         Some(403 | 404 | 406) => ConnectionState::Failed(reason),

@@ -10,6 +10,7 @@
 pub(crate) mod address;
 pub(crate) mod connection;
 mod link;
+pub(crate) mod remedy;
 
 pub(crate) use connection::{BrokerConnection, ClientError, Product};
 pub(crate) use link::{LinkMismatch, LinkRequest, keeps_messages};

@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::error;
 
+use crate::Reason;
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The listeners that may wait for their address, and those that do. Clones share the state.
@@ -21,7 +23,7 @@ pub struct BindRetries(Arc<Mutex<Listeners>>);
 struct Listeners {
     allowed: BTreeSet<Arc<str>>,
     /// The first error of each listener that waits.
-    waiting: BTreeMap<Arc<str>, String>,
+    waiting: BTreeMap<Arc<str>, Reason>,
 }
 
 impl BindRetries {
@@ -33,14 +35,15 @@ impl BindRetries {
     /// Logs and lists the `cause` of a failed bind. Returns `None` if the listener is not
     /// [allowed](Self::allow) to wait, so that the start must fail.
     #[must_use]
-    pub fn begin(&self, name: &str, cause: &str) -> Option<BindRetry> {
+    pub fn begin(&self, name: &str, cause: &Reason) -> Option<BindRetry> {
         let mut listeners = self.0.lock();
         let key = listeners.allowed.take(name)?;
-        listeners.waiting.insert(Arc::clone(&key), cause.to_owned());
+        listeners.waiting.insert(Arc::clone(&key), cause.clone());
         error!(
             code = "LIF042",
             name,
-            err = cause,
+            err = &**cause,
+            remedy = cause.remedy(),
             "failed to bind an address, retrying"
         );
         Some(BindRetry {
@@ -51,7 +54,7 @@ impl BindRetries {
 
     /// Returns the name and the error of each listener that waits for its address.
     #[must_use]
-    pub fn waiting(&self) -> BTreeMap<Arc<str>, String> {
+    pub fn waiting(&self) -> BTreeMap<Arc<str>, Reason> {
         self.0.lock().waiting.clone()
     }
 }

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::error::Error;
 use std::fmt;
 use std::future::{Future, ready};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::incidents::Incident;
 use super::{Adapter, ComponentContext, ComponentSpec};
 use crate::config::Bind;
 use crate::{BoxFuture, RouteId};
+use crate::{Reason, remedy};
 
 /// The handle to a running broker connection or listener. Its [`Task`] does the I/O.
 ///
@@ -230,6 +232,31 @@ impl ComponentError {
             key: None,
             needs_restart: false,
             stops_start: false,
+        }
+    }
+
+    /// Creates an error whose help is the remedy of `reason`.
+    #[must_use]
+    pub fn from_reason(reason: &Reason) -> Self {
+        Self {
+            help: reason.remedy().map(str::to_owned),
+            ..Self::new(&**reason)
+        }
+    }
+
+    /// Creates the error of a listener that cannot bind its address.
+    pub fn bind_failed(listener: &str, message: String, cause: io::ErrorKind) -> Self {
+        let reason = Reason::from(message).or_remedy(remedy::for_bind(cause));
+        Self::from_reason(&reason).with_key(format!("listener.{listener}.bind"))
+    }
+
+    /// Returns the description, with the help as its remedy.
+    #[must_use]
+    pub fn to_reason(&self) -> Reason {
+        let reason = Reason::from(self.message.clone());
+        match &self.help {
+            Some(help) => reason.with_remedy(help.clone()),
+            None => reason,
         }
     }
 

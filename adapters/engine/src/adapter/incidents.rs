@@ -19,15 +19,43 @@ const MAX_IDS: usize = 1024;
 /// The number of bytes by which IDs are told apart.
 const MAX_ID_BYTES: usize = 256;
 
-/// A kind of event that raises an alarm. The alarm clears some time after `count` last changed, or
+/// The kind of an [`Incident`]. `gateway/src/monitor/alarms/table.rs` has the severity, duration and
+/// remedy of its alarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IncidentKind {
+    /// Clients keep displacing each other.
+    ClientIdShared,
+    /// A listener or queue has refused something at a limit.
+    LimitReached,
+    /// Messages have expired in a queue.
+    QueueTimeout,
+    /// A unique index skips most rows.
+    RowsSkipped,
+    /// Stored sessions of a removed or banned login have given way.
+    SessionsEvicted,
+    /// One route stalls the others on its session.
+    SharedSessionStalled,
+    /// A message waits for a site whose filters do not match it.
+    SiteFilterMismatch,
+    /// Two gateways have the key of one site.
+    SiteKeyShared,
+    /// The full queue of a site has given up messages.
+    SiteQueueFull,
+    /// A subscriber has missed messages.
+    SubscriberQueueFull,
+    /// A full durable subscription has given up messages.
+    SubscriptionFull,
+}
+
+/// Events that raise an alarm. The alarm clears some time after `count` last changed, or
 /// when the component no longer reports the incident.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incident {
-    /// The alarm's code. `gateway/src/monitor/alarms/table.rs` has its severity, duration and remedy.
-    pub code: &'static str,
+    /// The kind, which selects the alarm.
+    pub kind: IncidentKind,
     /// The name of the listener or broker.
     pub subject: Arc<str>,
-    /// A description of the event.
+    /// A description of the event. Its remedy, if any, replaces that of the alarm.
     pub message: Reason,
     /// The number of occurrences so far.
     pub count: u64,
@@ -42,7 +70,7 @@ impl Incident {
             None => "a subscriber".to_owned(),
         };
         Self {
-            code: "subscriber_queue_full",
+            kind: IncidentKind::SubscriberQueueFull,
             subject,
             message: format!("{subscriber} missed messages because its queue was full").into(),
             count,
@@ -101,7 +129,7 @@ impl IdConflicts {
     }
 
     /// Records a conflict over `id`. `describe` returns the message of the alarm.
-    pub fn record(&self, id: &str, describe: impl FnOnce() -> String) {
+    pub fn record<R: Into<Reason>>(&self, id: &str, describe: impl FnOnce() -> R) {
         let now = Instant::now();
         let mut state = self.state.lock();
         // A whole fleet has reconnected. A real conflict comes back.
@@ -130,7 +158,7 @@ impl IdConflicts {
     pub fn incident(&self, subject: Arc<str>) -> Incident {
         let state = self.state.lock();
         Incident {
-            code: "client_id_shared",
+            kind: IncidentKind::ClientIdShared,
             subject,
             message: state.message.clone(),
             count: state.count,

@@ -13,7 +13,7 @@ use crate::Reason;
 use crate::metrics::{self, Counter, FloatGauge, Gauge, MetricsScope};
 
 /// The status reason of a connection whose first attempt has not finished. It is not an error.
-pub const NOT_CONNECTED: Reason = Reason::Borrowed("the broker was not reached yet");
+pub const NOT_CONNECTED: Reason = Reason::new("the broker was not reached yet");
 
 /// The `reason` labels that are exported before their first disconnect, so that `rate()` sees it.
 const COMMON_REASONS: [&str; 5] = ["unreachable", "tls", "refused", "lost", "shutdown"];

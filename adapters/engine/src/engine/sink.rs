@@ -10,6 +10,7 @@ use super::counters::Counters;
 use crate::engine::{ConnectionState, End, RouteEnds};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
+use crate::message::remedy;
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -136,7 +137,7 @@ impl Completer {
 
     /// Reports an outcome with a reason for the route's status and the dead letter.
     pub fn fail(&self, id: DeliveryId, outcome: Outcome, reason: impl Into<Reason>) {
-        let reason = Some(reason.into());
+        let reason = Some(reason.into().or_remedy(remedy::for_outcome(&outcome)));
         self.ends.engine().update(|shared, now| {
             shared.core.complete(id, outcome, reason, now);
         });

@@ -1,7 +1,5 @@
 //! The outcome of a delivery, and the acknowledgement levels that it can reach.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use weida_core::PeerIdentity;
 
@@ -12,6 +10,7 @@ pub(crate) mod request_failure;
 
 use self::replies::MoreReplies;
 use self::request_failure::RequestFailure;
+pub use crate::message::reason::Reason;
 
 /// The result of delivering one message.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,9 +53,6 @@ pub enum Outcome {
     /// other messages, as `docs/guides/delivery.md` describes.
     Uncertain,
 }
-
-/// A description of a failure for operators. It names the object and quotes the peer.
-pub type Reason = Cow<'static, str>;
 
 impl Outcome {
     /// Returns the acknowledgement level that the message reached, if any.

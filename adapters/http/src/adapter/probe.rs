@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use http::{Method, StatusCode, Uri};
+use weida_engine::Reason;
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{ComponentError, ProbeResult, RouteEndSpec};
 use weida_engine::config::BrokerConfig;
+use weida_net::{CHECK_PROXY, Disconnect, DisconnectKind};
 
 use crate::client::connection::Client;
-use crate::client::response::{describe, redirect};
+use crate::client::response::{describe, redirect, remedy};
 use crate::config::broker::{BatchFormat, BrokerOptions, Server, SinkConfig};
 use crate::routes::sink::request::RequestEncoder;
-
-const LOGIN_HELP: &str = "check `token`, `oauth`, or `username` and `password`";
 
 /// The ends of the paths at which the versions of InfluxDB take points.
 const WRITE_PATHS: [&str; 3] = ["/api/v3/write_lp", "/api/v2/write", "/write"];
@@ -52,14 +52,32 @@ async fn connect(broker: &BrokerConfig, options: &BrokerOptions) -> Result<Clien
                     && matches!(status.as_u16(), 401 | 407 | 500 | 502..=504) =>
             {
                 failure = ComponentError::new(format!("the proxy answered {status} for {url}"))
-                    .with_help("check the logins, and that the proxy can reach the server");
+                    .with_help(CHECK_PROXY);
             }
             Ok(status @ StatusCode::UNAUTHORIZED) => {
-                let error = ComponentError::new(format!("{url} answered {status}"));
-                return Err(error.with_help(LOGIN_HELP));
+                let reason = Reason::from(format!("{url} answered {status}"));
+                return Err(ComponentError::from_reason(&reason.or_remedy(remedy(
+                    status,
+                    &[],
+                    url,
+                ))));
+            }
+            // Many servers answer so if the port has TLS, and some because of the method.
+            Ok(StatusCode::BAD_REQUEST) if !url.tls => {
+                let answer = Disconnect::new(DisconnectKind::Handshake, "400 Bad Request");
+                let diagnosed = answer.clone().diagnose(url, server.expected(url)).await;
+                if diagnosed == answer {
+                    return Ok(client);
+                }
+                failure = diagnosed.probe_error(url);
             }
             Ok(_) => return Ok(client),
-            Err(error) => failure = ComponentError::new(format!("{error} ({url})")),
+            Err(error) => {
+                failure = error
+                    .diagnose(url, server.expected(url))
+                    .await
+                    .probe_error(url)
+            }
         }
     }
     Err(failure)
@@ -127,13 +145,11 @@ async fn write_nothing(
     if status.is_success() || status == StatusCode::BAD_REQUEST && lacks_points {
         return Ok(format!("the login may write to {path}"));
     }
-    let help = match status.as_u16() {
-        401 => LOGIN_HELP,
-        403 => "let this login write to the database or bucket",
-        400 | 404 => {
-            "create the database or bucket, or correct the path and its `db`, `bucket` or `org`"
-        }
-        _ => "see the server's log for the cause",
+    let remedy = match status.as_u16() {
+        400 | 404 => Some(
+            "Create the database or bucket, or correct the path and its `db`, `bucket` or `org`.",
+        ),
+        _ => remedy(status, &response.body, &client.url),
     };
     let answer = describe(
         status,
@@ -142,5 +158,7 @@ async fn write_nothing(
         &response.secrets,
     );
     let message = format!("the server answered an empty write to {path} with {answer}");
-    Err(ComponentError::new(message).with_help(help))
+    Err(ComponentError::from_reason(
+        &Reason::from(message).or_remedy(remedy),
+    ))
 }

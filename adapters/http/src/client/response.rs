@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use http::header::{DATE, LOCATION, RETRY_AFTER};
 use http::{HeaderMap, StatusCode, Uri};
 use serde_json::Value;
-use weida_engine::{DropCause, Outcome, Refusal, Untrusted};
-use weida_net::BrokerUrl;
+use weida_engine::{DropCause, Outcome, Refusal, Untrusted, remedy};
 use weida_net::http::URLS;
+use weida_net::{BrokerUrl, CHECK_PROXY};
 
 use super::secrets::RequestSecrets;
 use crate::config::broker::split_url;
@@ -52,6 +52,40 @@ pub(crate) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
         _ if is_throttled => Outcome::Unavailable,
         _ => Outcome::Uncertain,
     }
+}
+
+/// Returns what an operator can do about an unsuccessful response from `url`.
+pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option<&'static str> {
+    Some(match status.as_u16() {
+        300..=399 => "Write the target of the redirect in `url` or `path`.",
+        400 if !url.tls && asks_for_tls(body) => "Start `url` with https://, or correct its port.",
+        401 => "Correct `token`, `oauth`, or `username` and the password, and reload.",
+        403 => "At the server, give the gateway's login the permission for this request.",
+        404 | 410 => "Correct the path and query in `url` and the route, or create what they name.",
+        405 => "Set `to.method` to one that the server allows, or correct the path.",
+        407 => CHECK_PROXY,
+        413 => "Raise the server's limit for the size of a request, or send smaller messages.",
+        414 => "Shorten the route's `path`, or raise the server's limit.",
+        415 => "Set a `Content-Type` that the server accepts in `http.headers`.",
+        429 => remedy::RAISE_QUOTA,
+        431 => "Remove headers with the route's `headers.remove`, or raise the server's limit.",
+        502 | 504 => "Check the service behind the proxy or load balancer that has answered.",
+        507 => "Free disk space at the server.",
+        _ => return None,
+    })
+}
+
+/// Returns whether a 400 response is the page of nginx, Apache or Go for a plain request to a TLS
+/// port. HTTP has no status for that.
+fn asks_for_tls(body: &[u8]) -> bool {
+    let body = String::from_utf8_lossy(body);
+    [
+        "to HTTPS port",
+        "to an HTTPS server",
+        "to an SSL-enabled server",
+    ]
+    .iter()
+    .any(|phrase| body.contains(phrase))
 }
 
 /// Returns how long the route must send nothing after an unsuccessful response (RFC 9110 §10.2.3).

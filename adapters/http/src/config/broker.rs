@@ -21,7 +21,7 @@ use weida_engine::config::{
 use weida_engine::report;
 use weida_net::http::{HttpProxy, URLS};
 use weida_net::oauth::{OAuthConfig, TokenSource};
-use weida_net::{BrokerUrl, check};
+use weida_net::{BrokerUrl, ExpectedServer, Protocol, check};
 
 use crate::codec::is_framing;
 use crate::codec::line_protocol::{Precision, RESERVED_KEYS};
@@ -502,6 +502,14 @@ impl Server {
             request_timeout: options.http.request_timeout.get(),
             max_connections: options.http.max_connections.get(),
         })
+    }
+
+    /// Returns what to expect at `url`, unless a proxy is in between.
+    pub(crate) fn expected(&self, url: &BrokerUrl) -> Option<ExpectedServer> {
+        if HttpProxy::is_in_environment(url) {
+            return None;
+        }
+        ExpectedServer::of_broker(Protocol::Http, &self.common)
     }
 
     /// Returns the fields that every request has, with the current secrets.

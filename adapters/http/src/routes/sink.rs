@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep_until};
 use weida_engine::engine::Ordering;
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool,
+    BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
+    ServerPool,
 };
 
 use self::outbox::{NextRequest, Outbox};
@@ -90,6 +91,10 @@ impl Connector for RouteConnector {
         if let Some(sink) = &self.sink {
             sink.handle.set_state(disconnect.route_state(url));
         }
+    }
+
+    fn expected_server(&self, url: &BrokerUrl) -> Option<ExpectedServer> {
+        self.server.expected(url)
     }
 
     fn version(&self, _: &Client) -> Option<String> {
@@ -261,7 +266,7 @@ impl RouteSink {
     }
 
     fn stop(&mut self, disconnect: Disconnect) {
-        self.return_unsent(&disconnect.reason.into());
+        self.return_unsent(&Reason::new(disconnect.reason).or_remedy(disconnect.remedy));
         self.stopping = Some(disconnect);
     }
 

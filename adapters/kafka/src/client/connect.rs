@@ -12,7 +12,8 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
 use weida_net::oauth::{Token, TokenSource};
 use weida_net::{
-    BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, longest_transfer, with_timeout,
+    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry, ServerPool,
+    longest_transfer, with_timeout,
 };
 
 use super::{Client, explain};
@@ -108,6 +109,10 @@ impl Broker {
             transfer_time: Duration::ZERO,
             tokens: tokens.map(Arc::new),
         })
+    }
+
+    pub(crate) fn expected_server(&self) -> Option<ExpectedServer> {
+        ExpectedServer::of_broker(Protocol::Kafka, &self.config)
     }
 
     fn connect_timeout(&self) -> Duration {
@@ -276,10 +281,11 @@ impl Broker {
             ..explain(error)
         };
         if is_not_offered(error) {
-            let reason = "the broker does not offer the login's SASL mechanism; PLAIN needs \
-                          kafkas:// or `kafka.mechanism = \"PLAIN\"`";
+            let reason = "the broker does not offer the login's SASL mechanism";
+            let remedy = "Use one that the broker lists. PLAIN needs kafkas:// or \
+                          `kafka.mechanism = \"PLAIN\"`.";
             let refusal = Disconnect::new(DisconnectKind::Refused, reason);
-            return refusal.with_detail(error).broken();
+            return refusal.with_detail(error).with_remedy(remedy).broken();
         }
         if problem.kind == DisconnectKind::Refused {
             return match self.tokens {
@@ -299,7 +305,7 @@ impl Broker {
                     "the broker closed the connection; its listener may need a login or \
                               kafkas://"
                 };
-                Disconnect::new(DisconnectKind::Handshake, reason).with_detail(error)
+                Disconnect::new(DisconnectKind::Handshake, reason).with_detail(error).with_remedy("Compare the login and the scheme of `url` with the listener's security protocol.")
             }
             Ok(_) => problem,
         }

@@ -3,10 +3,16 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use krafka::__private::kafka_metadata;
+use krafka::__private::protocol::versions::{FIND_COORDINATOR_MAX, FIND_COORDINATOR_MIN};
+use krafka::__private::protocol::{
+    ApiKey, FindCoordinatorRequest, FindCoordinatorResponse, VersionedDecode, VersionedEncode,
+};
+use krafka::KrafkaError;
 use krafka::admin::ListConsumerGroupOffsetsOptions;
 use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use weida_engine::SourceHandle;
 use weida_net::Disconnect;
 
@@ -22,6 +28,33 @@ pub(crate) const NEWEST: i64 = -1;
 
 /// The committed offsets by the number of their partition, each with the note that came with it.
 type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
+
+/// Returns the error with which a broker answers the request for the group's coordinator. The
+/// library repeats that request without reporting its result. Cancel safe.
+pub(crate) async fn coordinator_problem(client: &Client, group: &str) -> Option<Disconnect> {
+    let metadata = kafka_metadata(&client.kafka);
+    for broker in metadata.brokers() {
+        let asking = async {
+            let connection = metadata.get_broker_connection(broker.id()).await.ok()?;
+            let key = ApiKey::FindCoordinator;
+            let version = connection.negotiate_api_version(
+                key,
+                FIND_COORDINATOR_MAX,
+                FIND_COORDINATOR_MIN,
+            )?;
+            let request = FindCoordinatorRequest::for_group(group);
+            let response =
+                connection.send_request(key, version, |out| request.encode_versioned(version, out));
+            FindCoordinatorResponse::decode_versioned(version, &mut response.await.ok()?).ok()
+        };
+        if let Ok(Some(response)) = timeout(REFRESH_INTERVAL, Box::pin(asking)).await {
+            let code = response.error_code;
+            return (!code.is_ok())
+                .then(|| explain(&KrafkaError::broker(code, format!("group {group}"))));
+        }
+    }
+    None
+}
 
 pub(crate) async fn committed(
     client: &Client,
@@ -111,6 +144,9 @@ async fn measure(
     group: &str,
     topics: &Topics,
 ) -> Result<u64, Disconnect> {
+    if let Some(problem) = coordinator_problem(client, group).await {
+        return Err(problem);
+    }
     let partitions = Vec::from_iter(topics.numbers());
     let positions = positions(client, group, topics, &partitions).await;
     let positions = positions.map_err(|error| explain(&error))?;

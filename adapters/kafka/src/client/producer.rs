@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use krafka::error::ErrorCode;
 use krafka::producer::murmur2;
 use krafka::{CloseOptions, KrafkaError, Record};
-use weida_engine::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
 use super::{Broker, Client, explain};
@@ -136,23 +136,32 @@ pub(crate) const fn refuses_compression(error: &KrafkaError) -> bool {
     )
 }
 
-pub(crate) fn describe(error: &KrafkaError, outcome: &Outcome) -> String {
+pub(crate) fn describe(error: &KrafkaError, outcome: &Outcome) -> Reason {
+    let advised = |text: &str, remedy: &'static str| {
+        Reason::from(format!("{text}: {error}")).with_remedy(remedy)
+    };
     match (outcome, error) {
-        _ if refuses_time(error) => format!(
-            "Kafka refuses records with the current time; correct the clock of the gateway or of \
-             the broker, or the topic's `message.timestamp.*.max.ms`: {error}"
+        _ if refuses_time(error) => advised(
+            "Kafka refuses records with the current time",
+            "Correct the clock of the gateway or of the broker, or the topic's \
+             `message.timestamp.*.max.ms`.",
         ),
-        _ if refuses_compression(error) => {
-            format!("the broker refuses the format of a batch; see `kafka.compression`: {error}")
-        }
-        (Outcome::Refused(Refusal::TooLarge), _) => {
-            format!("the record exceeds the topic's `max.message.bytes`: {error}")
-        }
-        (Outcome::Refused(_), _) => format!("Kafka rejected the record: {error}"),
+        _ if refuses_compression(error) => advised(
+            "the broker refuses the format of a batch",
+            "Set `kafka.compression` to a format that the broker supports.",
+        ),
+        (Outcome::Refused(Refusal::TooLarge), _) => advised(
+            "the record exceeds the topic's `max.message.bytes`",
+            "Raise that limit, or send smaller messages.",
+        ),
+        (Outcome::Refused(_), _) => advised(
+            "Kafka rejected the record",
+            "If the topic is compacted, set `to.key`. Otherwise, the broker's log has the cause.",
+        ),
         (_, KrafkaError::DeliveryTimeout { message, .. }) => {
-            format!("Kafka did not confirm the record: {message}")
+            format!("Kafka did not confirm the record: {message}").into()
         }
-        _ => explain(error).to_string(),
+        _ => explain(error).to_reason(),
     }
 }
 

@@ -39,8 +39,13 @@ impl Topics {
         let mut named = entries.iter().filter(|entry| !is_pattern(entry));
         let mut problem = named.find_map(|name| client.topic(name).err());
         if found.is_empty() && problem.is_none() {
-            let reason = "no topic that the login may see matches the pattern; create one";
-            problem = Some(Disconnect::new(DisconnectKind::Unsupported, reason).route_only());
+            let reason = "no topic that the login may see matches the pattern";
+            let remedy = "Create such a topic, or give the login the permission Read on it.";
+            problem = Some(
+                Disconnect::new(DisconnectKind::Unsupported, reason)
+                    .with_remedy(remedy)
+                    .route_only(),
+            );
         }
         let mut partition_count = 0_i32;
         let mut topics = Vec::new();

@@ -298,7 +298,7 @@ impl Sink {
                 if needs_new_client(&problem) || !outbox.has_batches() || waited > KEEP_PRODUCER {
                     return Err(problem);
                 }
-                let reason = Some(problem.to_string().into());
+                let reason = Some(problem.to_reason());
                 link.status.set(BrokerState::Connecting, reason);
                 self.report(Some(&problem));
                 return Ok(());

@@ -61,6 +61,8 @@ pub(crate) struct Source {
     recorder: StateRecorder,
     topic_ids: TopicIds,
     state: ReportedState,
+    /// The error that has ended the last attempt to join, if only this route was affected.
+    last_failure: Option<Disconnect>,
     assignments: Counter,
     /// Owns the route's series, so that they end with it.
     _metrics: MetricsScope,
@@ -109,6 +111,7 @@ impl Source {
             recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             topic_ids,
             state: ReportedState::new(target),
+            last_failure: None,
             assignments: metrics.counter(&ASSIGNMENTS),
             _metrics: metrics,
         })
@@ -119,6 +122,14 @@ impl Source {
         if let Some(state) = self.state.update(problem) {
             self.handle.set_state(state);
         }
+    }
+
+    /// Shows that the route is no member yet. The library hides why it cannot join, so the reason is
+    /// that of the lag's measurement, or else the one with which the last attempt has ended.
+    fn report_joining(&mut self, session: &Session<'_>) {
+        let problem = session.lag_problem.borrow().clone();
+        let problem = problem.or_else(|| self.last_failure.clone());
+        self.report(Some(problem.as_ref().unwrap_or(&JOINING)));
     }
 
     /// Reads records until the client fails or must stop.
@@ -171,6 +182,7 @@ impl Source {
         }
         drop(consuming);
         self.handle.reset();
+        self.last_failure = disconnect.is_route_only.then(|| disconnect.clone());
         disconnect
     }
 
@@ -178,7 +190,7 @@ impl Source {
         let state = SourceState::AtBroker(format!("consumer group {:?}", session.group));
         self.topic_ids.restore().await;
         if self.config.start == Start::New {
-            self.report(Some(&JOINING));
+            self.report_joining(session);
             let topic_ids = &self.topic_ids;
             let is_recreated = |topic: &TopicInfo| topic_ids.is_recreated(topic);
             let skipping = start::skip_old_records(
@@ -271,12 +283,13 @@ impl Source {
                         tokio::select! {
                             () = session.stop.cancelled() => return Ok(()),
                             Some(rebalance) = rebalances.recv() => next = Some(rebalance),
-                            () = sleep(REFRESH_INTERVAL) => self.report(Some(&JOINING)),
+                            () = sleep(REFRESH_INTERVAL) => self.report_joining(session),
                         }
                         continue;
                     }
                 };
                 self.assignments.inc();
+                self.last_failure = None;
                 let group = session.group;
                 let count = partitions.len();
                 info!(group, partitions = count, "joined the consumer group");

@@ -6,8 +6,8 @@ use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Incident, Instance, InstanceCaps, PreparedReload, ProbeResult, ReadAhead, Reload,
-    ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
+    GraphNode, Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, ProbeResult,
+    ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::Overflow;
@@ -253,7 +253,7 @@ impl Component<MqttBroker> for MqttClient {
     fn incidents(&self) -> Vec<Incident> {
         let stalled_for = self.metrics().shared_stall();
         let incident = stalled_for.map(|duration| Incident {
-            code: "shared_session_stalled",
+            kind: IncidentKind::SharedSessionStalled,
             subject: Arc::clone(&self.name),
             message: "several routes read one MQTT session, and all of them wait because one can \
                       neither deliver nor spool"

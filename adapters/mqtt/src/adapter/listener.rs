@@ -10,8 +10,8 @@ use weida_engine::access::acl::StoredPublish;
 use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
-    Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
-    Task, WatchedCounter,
+    Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
+    SourceCaps, Task, WatchedCounter,
 };
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
@@ -253,13 +253,14 @@ impl Component<MqttListener> for MqttServer {
             let mut slow =
                 Incident::slow_subscriber(Arc::clone(&listener), name.as_deref(), missed);
             if overflows > 0 {
-                slow.message += "; see `mqtt.queue_bytes` and `mqtt.queue_messages`, or \
+                let limits = "see `mqtt.queue_bytes` and `mqtt.queue_messages`, or \
                                  `store.max_bytes` if the store is over 70% full";
+                slow.message = slow.message.map_text(|text| format!("{text}; {limits}"));
             }
             let login = metrics.last_evicted.lock().clone();
             let login = weida_engine::Untrusted(login.as_ref().map_or("", |login| login.as_str()));
             let evicted = Incident {
-                code: "sessions_evicted",
+                kind: IncidentKind::SessionsEvicted,
                 subject: Arc::clone(&listener),
                 message: format!("stored sessions of the removed or banned login {login:?} were deleted at a limit").into(),
                 count: metrics.sessions_evicted.get(),

@@ -5,6 +5,7 @@ use weida_engine::config::Secret;
 use weida_net::DisconnectKind;
 
 use crate::codec::{Disconnect, ReasonCode, Utf8Bytes, Violation};
+use crate::remedy;
 
 /// The reason for which a broker connection ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub(super) struct CloseReason {
     pub(super) code: Option<ReasonCode>,
     /// The broker's Reason String or the I/O error.
     pub(super) detail: Option<String>,
+    /// What an operator can do about it.
+    pub(super) remedy: Option<&'static str>,
     /// The broker's Server Reference.
     pub(super) server_reference: Option<Utf8Bytes>,
     /// Whether we close because the broker has left a message unanswered, which is how some
@@ -33,6 +36,7 @@ impl CloseReason {
             description,
             code: None,
             detail: None,
+            remedy: None,
             server_reference: None,
             has_unanswered_publish: false,
         }
@@ -46,6 +50,15 @@ impl CloseReason {
     pub(super) fn with_detail(mut self, detail: &dyn std::fmt::Display) -> Self {
         self.detail = Some(detail.to_string());
         self
+    }
+
+    /// Creates the reason for a failure of the transport.
+    pub(super) fn from_transport(failure: weida_net::Disconnect) -> Self {
+        Self {
+            detail: failure.detail,
+            remedy: failure.remedy,
+            ..Self::new(failure.kind, failure.reason)
+        }
     }
 
     /// Returns whether a message that we sent may have caused the connection to end.
@@ -103,6 +116,7 @@ impl CloseReason {
             );
         weida_net::Disconnect {
             detail: self.detail.clone(),
+            remedy: self.remedy,
             needs_operator,
             ..weida_net::Disconnect::new(self.kind, self.description)
         }
@@ -130,7 +144,7 @@ impl CloseReason {
         let (kind, description) = match disconnect.reason {
             ReasonCode::SessionTakenOver => (
                 DisconnectKind::TakenOver,
-                "another client connected with the same client ID; set a unique mqtt.client_id",
+                "another client connected with the same client ID",
             ),
             ReasonCode::UseAnotherServer | ReasonCode::ServerMoved => (
                 DisconnectKind::Redirected,
@@ -140,6 +154,7 @@ impl CloseReason {
         };
         Self {
             code: Some(disconnect.reason),
+            remedy: remedy::for_code(disconnect.reason),
             detail: Some(describe(
                 disconnect.reason,
                 disconnect.properties.reason_string.as_ref(),

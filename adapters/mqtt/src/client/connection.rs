@@ -548,7 +548,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             if let SubscriptionStatus::Refused(reason) = status {
                 info!(
                     source,
-                    reason = reason,
+                    reason = reason.reason,
                     "route cannot subscribe at the broker"
                 );
             }

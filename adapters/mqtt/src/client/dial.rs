@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use weida_net::{BrokerUrl, Disconnect, Progress};
+use weida_net::{BrokerUrl, Disconnect, ExpectedServer, Progress, Protocol};
 
 use crate::config::client::Broker;
 
@@ -23,6 +23,11 @@ pub(super) trait Dial: Send + Sync + 'static {
     fn progress(_stream: &Self::Stream) -> Progress {
         Progress::default()
     }
+
+    /// See [`Connector::expected_server`](weida_net::Connector::expected_server).
+    fn expected_server(_broker: &Broker) -> Option<ExpectedServer> {
+        None
+    }
 }
 
 /// TCP transport, with the TLS and WebSocket that the URL requires.
@@ -41,5 +46,9 @@ impl Dial for Tcp {
 
     fn progress(stream: &Self::Stream) -> Progress {
         stream.progress()
+    }
+
+    fn expected_server(broker: &Broker) -> Option<ExpectedServer> {
+        ExpectedServer::of_broker(Protocol::Mqtt, &broker.common)
     }
 }

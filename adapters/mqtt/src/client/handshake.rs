@@ -1,6 +1,7 @@
 //! The client side of the CONNECT/CONNACK handshake.
 
 use std::future::poll_fn;
+use std::io;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::codec::{
     Version, Violation, Will, WillProperties,
 };
 use crate::config::client::Broker;
+use crate::remedy;
 use crate::state::{
     ClientConnection, ClientLimits, HeartbeatAction, NegotiatedParams, ServerEvent,
 };
@@ -114,25 +116,36 @@ where
         ));
     }
     let exchange = async {
-        stream.write_all(&out).await.ok()?;
-        stream.flush().await.ok()?;
+        stream.write_all(&out).await?;
+        stream.flush().await?;
         loop {
             match connection.receive(&mut read.bytes, Instant::now().into_std()) {
                 Ok(None) => {}
-                Ok(Some(event)) => return Some(Ok(event)),
-                Err(violation) => return Some(Err(violation)),
+                Ok(Some(event)) => return io::Result::Ok(Some(Ok(event))),
+                Err(violation) => return Ok(Some(Err(violation))),
             }
-            let result = poll_fn(|cx| read.poll_fill(&mut stream, cx)).await;
-            result.ok().filter(|count| *count > 0)?;
+            if poll_fn(|cx| read.poll_fill(&mut stream, cx)).await? == 0 {
+                return Ok(None);
+            }
         }
     };
-    match timeout(deadline, exchange).await {
-        Err(_elapsed) => Err(timed_out),
-        Ok(None) => Err(CloseReason::new(
-            DisconnectKind::Handshake,
-            "the broker closed the connection before sending CONNACK",
-        )),
-        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => {
+    let closed = CloseReason::new(
+        DisconnectKind::Handshake,
+        "the broker closed the connection before sending CONNACK",
+    );
+    let answer = match timeout(deadline, exchange).await {
+        Err(_elapsed) => return Err(timed_out),
+        Ok(Err(error)) => {
+            let alert = weida_net::Disconnect::if_tls_error(&error);
+            return Err(
+                alert.map_or_else(|| closed.with_detail(&error), CloseReason::from_transport)
+            );
+        }
+        Ok(Ok(None)) => return Err(closed),
+        Ok(Ok(Some(answer))) => answer,
+    };
+    match answer {
+        Ok(ServerEvent::Accepted(granted)) => {
             if let Some(limit) = broker.mqtt().max_packet_bytes {
                 connection.limit_packet_size(u32::try_from(limit.get()).unwrap_or(u32::MAX));
             }
@@ -144,18 +157,17 @@ where
                 dialect,
             })
         }
-        Ok(Some(Ok(ServerEvent::Refused(connack)))) => Err(connack_error(*connack)),
+        Ok(ServerEvent::Refused(connack)) => Err(connack_error(*connack)),
         // A 3.1.1 broker rejects a 5.0 client with a 3.1.1 CONNACK, which is malformed in MQTT 5.
-        Ok(Some(Err(Violation::AckCode { .. } | Violation::Truncated { .. }))) => {
-            Err(CloseReason {
-                code: Some(ReasonCode::UnsupportedProtocolVersion),
-                ..CloseReason::new(
-                    DisconnectKind::Refused,
-                    "the broker does not support this MQTT version",
-                )
-            })
-        }
-        Ok(Some(Ok(_) | Err(_))) => Err(CloseReason::new(
+        Err(Violation::AckCode { .. } | Violation::Truncated { .. }) => Err(CloseReason {
+            code: Some(ReasonCode::UnsupportedProtocolVersion),
+            remedy: Some(remedy::CORRECT_VERSION),
+            ..CloseReason::new(
+                DisconnectKind::Refused,
+                "the broker does not support this MQTT version",
+            )
+        }),
+        Ok(_) | Err(_) => Err(CloseReason::new(
             DisconnectKind::ProtocolError,
             "the server did not send a valid CONNACK; check that the URL points to an MQTT broker",
         )),
@@ -191,6 +203,7 @@ fn connack_error(connack: Connack) -> CloseReason {
     };
     CloseReason {
         code: Some(connack.reason),
+        remedy: remedy::for_connack(connack.reason),
         detail: Some(describe(
             connack.reason,
             connack.properties.reason_string.as_ref(),

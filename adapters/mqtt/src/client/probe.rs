@@ -18,8 +18,8 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
     let mut dialects = Dialect::candidates(broker, 0);
     dialects.retain(|dialect| dialect.is_plain());
     let client_id = ClientId::parse(&format!("weida-check-{:08x}", rand::random::<u32>()))?;
-    let mut failure = ComponentError::new("the broker has no address");
-    for url in &broker.urls {
+    let mut failure = None;
+    'urls: for url in &broker.urls {
         for &dialect in &dialects {
             let request = Connect {
                 will: None,
@@ -28,10 +28,9 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
             let Err(close_reason) = Box::pin(log_in(broker, url, (request, dialect))).await else {
                 return Ok(dialect.name());
             };
-            failure = ComponentError::new(format!("{} ({url})", close_reason.disconnect()));
+            failure = Some((close_reason.disconnect(), url));
             if close_reason.is_login_rejected() {
-                let help = "check `username` and the password of this broker";
-                return Err(failure.with_help(help));
+                break 'urls;
             }
             let may_be_version = close_reason.code == Some(ReasonCode::UnsupportedProtocolVersion)
                 || close_reason.kind == DisconnectKind::Handshake;
@@ -40,7 +39,9 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
             }
         }
     }
-    Err(failure)
+    let (failure, url) = failure.ok_or_else(|| ComponentError::new("the broker has no address"))?;
+    let failure = failure.diagnose(url, Tcp::expected_server(broker)).await;
+    Err(failure.probe_error(url))
 }
 
 async fn log_in(
@@ -48,10 +49,10 @@ async fn log_in(
     url: &BrokerUrl,
     request: (Connect, Dialect),
 ) -> Result<(), CloseReason> {
-    let stream = Tcp.dial(broker, url).await.map_err(|error| CloseReason {
-        detail: error.detail,
-        ..CloseReason::new(error.kind, error.reason)
-    })?;
+    let stream = Tcp
+        .dial(broker, url)
+        .await
+        .map_err(CloseReason::from_transport)?;
     let accepted = handshake(stream, broker, request, 0).await?;
     accepted.disconnect().await;
     Ok(())

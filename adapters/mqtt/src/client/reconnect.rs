@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida_engine::ConnectionState;
+use weida_engine::{ConnectionState, Reason};
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, Retry, ServerPool, keep_connected,
+    BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, Retry, ServerPool,
+    keep_connected,
 };
 
 use super::close_reason::CloseReason;
@@ -303,9 +304,13 @@ impl<D: Dial> BrokerConnection<D> {
     fn suspect_takeover(&self) {
         let id = self.client_id.as_str();
         self.session.metrics.id_conflicts.record(id, || {
-            format!(
-                "the broker keeps closing the connection, probably because another client has the \
-                 client ID {id:?} (`mqtt.client_id`); the broker's log has the reason"
+            let reason = format!(
+                "the broker keeps closing the connection without a reason: either another client \
+                 has the client ID {id:?}, or a proxy ends idle connections"
+            );
+            Reason::from(reason).with_remedy(
+                "Give each client its own ID (`mqtt.client_id`), or lower `mqtt.keep_alive` below \
+                 the proxy's idle limit. The broker's log shows which applies.",
             )
         });
     }
@@ -495,7 +500,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             self.suspect_takeover();
         }
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
-        let reason = format!("{disconnect} ({})", open.url).into();
+        let reason = disconnect.reason_at(open.url);
         self.session.disconnected(
             &close_reason,
             &reason,
@@ -521,6 +526,10 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         self.session
             .endpoints
             .on_disconnected(&disconnect.route_state(url));
+    }
+
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        D::expected_server(&self.session.broker)
     }
 
     fn version(&self, accepted: &Self::Connection) -> Option<String> {

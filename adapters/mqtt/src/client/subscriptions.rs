@@ -17,7 +17,10 @@ use crate::codec::{
     SubscribeOptions, SubscribeProperties, SubscriptionId, TopicFilter, TopicName, Unsubscribe,
     UnsubscribeFilters, UserProperties,
 };
-use crate::routes::client::{SubscriptionSpec, SubscriptionStatus, subscription_id};
+use crate::remedy;
+use crate::routes::client::{
+    SubscriptionFailure, SubscriptionSpec, SubscriptionStatus, subscription_id,
+};
 use crate::state::{NegotiatedParams, request_id};
 
 /// Maximum number of filters in one packet. AWS IoT Core closes the connection over more.
@@ -27,8 +30,10 @@ const MAX_PENDING_REQUESTS: usize = 64;
 /// Delay before retrying a filter that the broker rejected.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-const QOS_NOT_GRANTED: &str =
-    "the broker does not grant the route's QoS; lower from.qos or set mqtt.qos_cap = \"lower\"";
+const QOS_NOT_GRANTED: SubscriptionFailure = SubscriptionFailure {
+    reason: "the broker does not grant the route's QoS",
+    remedy: remedy::for_code(ReasonCode::QosNotSupported),
+};
 
 /// The filters of one connection, each with the sources that use it.
 #[derive(Debug, Default)]
@@ -283,15 +288,15 @@ impl BrokerSubscriber {
     }
 
     /// Returns why the broker's CONNACK rules out this subscription, if it does.
-    fn unsupported_reason(&self, index: usize) -> Option<&'static str> {
+    fn unsupported_reason(&self, index: usize) -> Option<SubscriptionFailure> {
         let SubscriptionSpec { filter, .. } = &self.subscriptions.entries[index].spec;
         let granted = &self.granted;
         if self.qos(index) > granted.max_qos && !self.options.lower_qos {
             Some(QOS_NOT_GRANTED)
         } else if filter.is_shared() && !granted.shared {
-            Some("the broker does not support shared subscriptions")
+            Some(rejection(ReasonCode::SharedSubscriptionsNotSupported))
         } else if filter.has_wildcard() && !granted.wildcards {
-            Some("the broker does not support wildcard subscriptions")
+            Some(rejection(ReasonCode::WildcardSubscriptionsNotSupported))
         } else {
             None
         }
@@ -427,7 +432,7 @@ impl BrokerSubscriber {
                     SubscriptionStatus::Refused(QOS_NOT_GRANTED)
                 }
                 Some(_) => SubscriptionStatus::Granted,
-                None => SubscriptionStatus::Refused(rejection_reason(*code)),
+                None => SubscriptionStatus::Refused(rejection(*code)),
             };
             if matches!(self.statuses[*index], SubscriptionStatus::Refused(_)) {
                 self.retry_at.get_or_insert(now + RETRY_DELAY);
@@ -576,8 +581,8 @@ fn widest_cover(
     best
 }
 
-fn rejection_reason(code: ReasonCode) -> &'static str {
-    match code {
+const fn rejection(code: ReasonCode) -> SubscriptionFailure {
+    let reason = match code {
         ReasonCode::NotAuthorized => "the broker rejected the subscription: not authorized",
         ReasonCode::TopicFilterInvalid => {
             "the broker rejected the subscription: invalid topic filter"
@@ -590,7 +595,15 @@ fn rejection_reason(code: ReasonCode) -> &'static str {
             "the broker does not support wildcard subscriptions"
         }
         _ => "the broker rejected the subscription",
-    }
+    };
+    let remedy = match code {
+        // MQTT 3.1.1 has only this code, and brokers send it for a denied filter.
+        ReasonCode::UnspecifiedError => {
+            Some("Check that the broker lets the gateway's login subscribe to this filter.")
+        }
+        code => remedy::for_code(code),
+    };
+    SubscriptionFailure { reason, remedy }
 }
 
 #[cfg(test)]

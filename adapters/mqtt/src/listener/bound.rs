@@ -42,12 +42,13 @@ impl BoundSocket {
         let name = &config.name;
         let bind = &config.bind;
         let message = format!("listener {name:?} cannot bind {bind}: {error}");
-        match cx.retry_bind(name, &message) {
+        let error = ComponentError::bind_failed(name, message, error.kind());
+        match cx.retry_bind(name, &error) {
             Some(retry) => Ok(Self {
                 acceptor: MaybeBound::Waiting(retry),
                 addr: bind.clone(),
             }),
-            None => Err(ComponentError::new(message).with_key(format!("listener.{name}.bind"))),
+            None => Err(error),
         }
     }
 }

@@ -33,7 +33,9 @@ use self::source::{BrokerRouteSource, BrokerSources};
 pub(crate) use self::source::{
     Disposition, IncomingPublish, Novelty, PublishDefect, RoutingResult,
 };
-pub(crate) use self::subscription::{SubscriptionSpec, SubscriptionStatus, subscription_id};
+pub(crate) use self::subscription::{
+    SubscriptionFailure, SubscriptionSpec, SubscriptionStatus, subscription_id,
+};
 use super::headers::{is_routed, remove_reserved};
 use super::route_error;
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter};
@@ -180,7 +182,9 @@ impl BrokerEndpoints {
             return;
         }
         let rejection = match status {
-            SubscriptionStatus::Refused(reason) => Some(reason),
+            SubscriptionStatus::Refused(failure) => {
+                Some(Reason::new(failure.reason).or_remedy(failure.remedy))
+            }
             SubscriptionStatus::Granted | SubscriptionStatus::Pending => None,
         };
         self.sinks

@@ -54,7 +54,9 @@ pub(super) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         server_info: connection.server_info.clone(),
     };
     let mut report = |route: &RouteSpec, found: Result<Option<CheckResult>, Disconnect>| {
-        let found = found.unwrap_or_else(|disconnect| Some(Err(disconnect.into())));
+        let found = found.unwrap_or_else(|disconnect| {
+            Some(Err(ComponentError::from_reason(&disconnect.to_reason())))
+        });
         let route = Some(route.route.name.clone());
         results.extend(found.map(|result| ProbeResult { route, result }));
     };
@@ -99,18 +101,10 @@ async fn connect(
             }
             Err(disconnect) => disconnect,
         };
-        let help = match disconnect.kind {
-            DisconnectKind::Refused => {
-                "give the broker the login that the server expects: `username` with \
-                 `password_env`, `token_env`, `nkey_seed_file` or `creds_file`"
-            }
-            DisconnectKind::Tls => {
-                "start `url` with tls://, and set `tls.ca_file` to the PEM file of the authority \
-                 that issued the server's certificate"
-            }
-            _ => "start the server, or correct `url`",
-        };
-        failure = ComponentError::new(format!("{disconnect} ({url})")).with_help(help);
+        let disconnect = disconnect
+            .diagnose(url, Some(broker.expected_server()))
+            .await;
+        failure = disconnect.probe_error(url);
         if disconnect.kind == DisconnectKind::Refused {
             break;
         }
@@ -332,17 +326,9 @@ fn check_failure(message: String, help: String) -> CheckResult {
 }
 
 fn api_failure(error: ApiError) -> CheckResult {
-    let help = match error {
-        ApiError::Request(RequestError::Denied) => {
-            "allow the user to publish to `$JS.API.>` and `$JS.ACK.>`, and to subscribe below \
-             `nats.inbox_prefix` (by default `_INBOX.>`)"
-        }
-        _ => {
-            "start the server with `--jetstream`, and check the broker's `nats.jetstream_domain` \
-              or `nats.jetstream_prefix`"
-        }
-    };
-    Err(ComponentError::from(Disconnect::from(error)).with_help(help))
+    Err(ComponentError::from_reason(
+        &Disconnect::from(error).to_reason(),
+    ))
 }
 
 /// Returns whether `subject` starts with a literal token. A stream's subjects must, because a

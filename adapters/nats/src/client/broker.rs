@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, ServerPool, with_timeout};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, ServerPool, with_timeout,
+};
 
 use super::login::Login;
 use super::server_details::ServerDetails;
@@ -68,6 +70,10 @@ impl Broker {
         Ok(connection)
     }
 
+    pub(crate) fn expected_server(&self) -> ExpectedServer {
+        ExpectedServer::new(Protocol::Nats, self.tls.as_ref()).with_tls_first(self.nats.tls_first)
+    }
+
     /// Parses the address of a `server` that the one at `announcer` has named in its `INFO`.
     fn announced_url(&self, server: &str, announcer: &BrokerUrl) -> Option<BrokerUrl> {
         let mut url = URLS.parse_authority(server, announcer.tls).ok()?;
@@ -86,7 +92,7 @@ fn without_pin_advice(error: Disconnect, url: &BrokerUrl) -> Disconnect {
             "{}:{} was announced outside TLS, and needs a certificate for {name}; if the server \
              is yours, add it to `url`",
             url.host, url.port
-        )),
+        )).with_remedy("Add the server to `url`, or give it a certificate for the configured name."),
         _ => error,
     }
 }

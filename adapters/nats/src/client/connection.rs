@@ -191,7 +191,9 @@ impl Connection {
         };
         Poll::Ready(result.map_err(|error| match &self.last_error {
             Some(text) => reason::LOST.with_detail(text),
-            None => reason::LOST.with_detail(error),
+            None => {
+                Disconnect::if_tls_error(&error).unwrap_or_else(|| reason::LOST.with_detail(error))
+            }
         }))
     }
 

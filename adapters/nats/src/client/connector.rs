@@ -6,7 +6,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, keep_connected};
+use weida_net::{
+    BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection,
+    keep_connected,
+};
 
 use super::broker::{Broker, Connect};
 use super::handler::{ConnectionContext, ConnectionHandler};
@@ -103,6 +106,10 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
     fn disconnected(&mut self, _url: &BrokerUrl, disconnect: &Disconnect) {
         self.handler
             .set_state(disconnect.route_state(&self.route.target));
+    }
+
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        Some(self.route.broker.expected_server())
     }
 
     fn version(&self, connection: &R::Connection) -> Option<String> {

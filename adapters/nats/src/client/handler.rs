@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_engine::{ConnectionState, Untrusted};
+use weida_engine::{ConnectionState, Untrusted, remedy};
 use weida_net::Disconnect;
 
 use super::broker::Connect;
@@ -202,5 +202,7 @@ impl ConnectionContext {
 
 /// Returns the disconnect for a denied subscription.
 pub(crate) fn subscribe_denied(subject: &str) -> Disconnect {
-    reason::misconfigured("no permission to subscribe to the subject").with_detail(subject)
+    reason::misconfigured("no permission to subscribe to the subject")
+        .with_detail(subject)
+        .with_remedy(remedy::GRANT_PERMISSION)
 }

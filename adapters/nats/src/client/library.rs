@@ -22,6 +22,7 @@ mod keepalive;
 mod reader;
 
 use std::future::ready;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
+use weida_engine::remedy;
 use weida_net::tls::broker_config;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
 
@@ -211,7 +213,7 @@ fn options(
             tls.server_name = addr.configured_host.as_deref().map(String::from);
         }
         let config = broker_config(Some(&tls), &[alpn]);
-        let config = config.map_err(|error| reason::BAD_FILE.with_detail(error))?;
+        let config = config.map_err(|error| Disconnect::BAD_TLS_FILES.with_detail(error))?;
         options = options.tls_client_config(config);
     }
     Ok(match &broker.login {
@@ -235,12 +237,18 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
     let detail = source.map_or_else(String::new, ToString::to_string);
     // Over WebSocket, the I/O error is wrapped once more.
     let mut causes = std::iter::successors(source, |cause| cause.source());
-    if let Some(cause) = causes.find_map(|cause| cause.downcast_ref())
-        && detail.contains("the server's certificate")
-    {
-        return Disconnect::from_tls_error(cause);
+    let io_error = causes.find_map(|cause| cause.downcast_ref::<io::Error>());
+    if let Some(failure) = io_error.and_then(Disconnect::if_tls_error) {
+        return failure;
     }
     let mentions = |word| detail.to_ascii_lowercase().contains(word);
+    let is_unreachable = io_error.is_some_and(|error| {
+        use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+        matches!(
+            error.kind(),
+            ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+        )
+    });
     let disconnect = match error.kind() {
         ConnectErrorKind::AuthorizationViolation => reason::BAD_LOGIN,
         ConnectErrorKind::Authentication => reason::BAD_SEED,
@@ -248,14 +256,14 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
         ConnectErrorKind::Dns => Disconnect::new(
             DisconnectKind::Unreachable,
             "cannot resolve the server's host name",
-        ),
+        )
+        .with_remedy(remedy::CORRECT_HOST),
         ConnectErrorKind::TimedOut => Disconnect::TIMED_OUT,
-        ConnectErrorKind::Io if mentions("authentication") => {
-            // Errors such as `User Authentication Expired` arrive only as text.
-            reason::BAD_LOGIN
-        }
+        ConnectErrorKind::Io if is_unreachable => reason::UNREACHABLE,
         ConnectErrorKind::Io if mentions("certificate") || mentions("tls") => reason::TLS,
-        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => reason::UNREACHABLE,
+        // Errors such as `User Authentication Expired` arrive only as text.
+        ConnectErrorKind::Io => reason::refusal(&detail).unwrap_or(reason::NO_HANDSHAKE),
+        ConnectErrorKind::MaxReconnects => reason::UNREACHABLE,
         ConnectErrorKind::ServerParse => {
             Disconnect::new(DisconnectKind::Unreachable, "invalid server address").broken()
         }

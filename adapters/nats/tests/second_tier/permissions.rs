@@ -110,8 +110,8 @@ async fn denied_inbox_or_jetstream_api_is_reported(version: Version) {
     };
     let (fixture, out) = start("_INBOX");
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
-    fixture.wait_failed("keep", "inbox_prefix").await;
-    fixture.wait_failed("jobs", "inbox_prefix").await;
+    fixture.wait_failed("keep", "reply inbox").await;
+    fixture.wait_failed("jobs", "reply inbox").await;
     fixture.wait_connected("open").await;
     fixture.stop().await;
     let (fixture, _out) = start("_GW");

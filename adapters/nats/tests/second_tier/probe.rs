@@ -116,7 +116,7 @@ async fn probe_reports_a_rejected_login_and_missing_permissions(version: Version
         &probe(&broker, sources, vec![sink_publishing_to("a", "S")]).await,
         &[
             ("ok", "NATS"),
-            ("error", "allow the user"),
+            ("error", "permission to publish to `$JS.API.>`"),
             ("ok", "not tried"),
         ],
     );

@@ -103,6 +103,13 @@ impl HttpProxy {
     pub fn of_broker(config: &BrokerConfig) -> Result<Self, Disconnect> {
         Ok(Proxy::of_broker(config)?.map_or(Self::Environment, Self::Fixed))
     }
+
+    /// Returns whether the environment names a proxy for `server`.
+    #[must_use]
+    pub fn is_in_environment(server: &BrokerUrl) -> bool {
+        let proxy = Proxy::from_variables(server, |name| std::env::var(name).ok());
+        !matches!(proxy, Ok(None))
+    }
 }
 
 #[derive(Debug)]
@@ -192,12 +199,10 @@ impl HttpConnector {
         if !url.tls {
             return Ok(Box::new(self.open_socket(url).await?));
         }
-        let (tls, name) = self.load_tls(&url.host).await.map_err(|error| {
-            let reason = "failed to load the TLS files for this server";
-            Disconnect::new(DisconnectKind::Tls, reason)
-                .with_detail(error)
-                .broken()
-        })?;
+        let (tls, name) = self
+            .load_tls(&url.host)
+            .await
+            .map_err(|error| Disconnect::BAD_TLS_FILES.with_detail(error))?;
         let socket = self.open_socket(url).await?;
         match tls.connect(name, socket).await {
             Ok(stream) => Ok(Box::new(stream)),

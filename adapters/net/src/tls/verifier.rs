@@ -22,6 +22,10 @@ use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
 const EXPIRED: &str = "the server's certificate has expired";
 const NOT_VALID_YET: &str = "the server's certificate is not valid yet; check the system clock";
+const WRONG_PIN: &str = "the server's certificate does not match `tls.pin`";
+const WRONG_NAME: &str = "the server's certificate does not match the host name";
+pub(crate) const TRUST_SERVER: &str = "Check that `url` has a name in the server's certificate, and \
+                                       that `tls.ca_file` has its issuer or `tls.pin` its key.";
 
 /// A refused certificate: the cause, and what to do about it.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +33,7 @@ const NOT_VALID_YET: &str = "the server's certificate is not valid yet; check th
 pub(crate) struct CertificateRefusal {
     pub(crate) reason: &'static str,
     pub(crate) detail: String,
+    pub(crate) remedy: &'static str,
 }
 
 #[derive(Debug)]
@@ -107,7 +112,7 @@ impl ServerCertVerifier for BrokerVerifier {
         let (reason, cause) = match (is_trusted, self.pins.is_empty()) {
             (true, true) if not_after(certificate).is_none_or(|end| end < time) => (EXPIRED, None),
             (true, _) => return Ok(ServerCertVerified::assertion()),
-            (false, false) => ("the server's certificate does not match `tls.pin`", None),
+            (false, false) => (WRONG_PIN, None),
             (false, true) => match self.verify_chain(certificate, intermediates, name, now) {
                 Ok(()) => return Ok(ServerCertVerified::assertion()),
                 Err(error) => explain(certificate, &error),
@@ -133,7 +138,24 @@ impl ServerCertVerifier for BrokerVerifier {
         } else {
             format!("if this is your server's key, set tls.pin = '{pin}'{cause}")
         };
-        let refusal = CertificateRefusal { reason, detail };
+        let remedy = match reason {
+            NOT_VALID_YET => "Correct this machine's clock.",
+            EXPIRED => {
+                "Renew the certificate at the server. If it is still valid, correct this \
+                 machine's clock."
+            }
+            WRONG_PIN => "If the server has a new key, put that into `tls.pin`.",
+            WRONG_NAME => {
+                "Write a name from the certificate in `url` or `tls.server_name`, or give the \
+                 server a certificate for this name."
+            }
+            _ => TRUST_SERVER,
+        };
+        let refusal = CertificateRefusal {
+            reason,
+            detail,
+            remedy,
+        };
         Err(rustls::Error::Other(OtherError(Arc::new(refusal))))
     }
 
@@ -202,7 +224,7 @@ fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<S
                               match the host name";
                 return (reason, None);
             }
-            "the server's certificate does not match the host name"
+            WRONG_NAME
         }
         Cause::UnknownIssuer => {
             let reason = "the server's certificate is not trusted, because its issuer is not among \

@@ -42,11 +42,7 @@ pub(crate) async fn upgrade<S: AsyncRead + AsyncWrite + Unpin>(
         std::io::Result::Ok(head)
     };
     let head = exchange.await.map_err(|error| {
-        if error.get_ref().is_some_and(|e| e.is::<rustls::Error>()) {
-            Disconnect::from_tls_error(&error)
-        } else {
-            NOT_WEBSOCKET.with_detail(error)
-        }
+        Disconnect::if_tls_error(&error).unwrap_or_else(|| NOT_WEBSOCKET.with_detail(error))
     })?;
     match Response::try_parse(&head) {
         Ok(Some((_, response))) => check_response(&response, target, &key)?,
@@ -81,7 +77,13 @@ fn check_response(
     if status != StatusCode::SWITCHING_PROTOCOLS {
         let reason = "the server refused the WebSocket upgrade";
         let detail = format!("HTTP {status} for the path {}", target.path());
-        return Err(Disconnect::new(DisconnectKind::Handshake, reason).with_detail(detail));
+        let remedy = match status.as_u16() {
+            200..=400 | 404 | 405 => Some("Correct the path and the port in `url`."),
+            401 | 403 => Some("Check the login, and that the server allows this client and path."),
+            _ => None,
+        };
+        let refusal = Disconnect::new(DisconnectKind::Handshake, reason);
+        return Err(refusal.with_detail(detail).or_remedy(remedy));
     }
     let accept = derive_accept_key(key.as_bytes());
     if headers

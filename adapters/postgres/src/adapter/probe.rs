@@ -9,6 +9,7 @@ use crate::client::connection::Connection;
 use crate::client::error::Failure;
 use crate::codec::table::{Column, Mismatch, Table, quote, quote_all};
 use crate::config::SinkConfig;
+use crate::remedy;
 
 pub(super) async fn probe(
     broker: &BrokerConfig,
@@ -44,7 +45,12 @@ async fn connect(broker: &BrokerConfig) -> Result<(Connection, String), Componen
                 let summary = format!("PostgreSQL {version} at {url}");
                 return Ok((connection, summary));
             }
-            Err(error) => failure = ComponentError::new(format!("{error} ({url})")),
+            Err(error) => {
+                failure = error
+                    .diagnose(&url, server.expected_server())
+                    .await
+                    .probe_error(&url)
+            }
         }
     }
     Err(failure)
@@ -58,7 +64,7 @@ async fn probe_table(
     let name = quote_all(config.table_path(), ".");
     let explain = |mismatch: Mismatch| {
         let error = ComponentError::new(format!("the table {name} {mismatch}"));
-        error.with_help(remedy(&mismatch, &name, config))
+        error.with_help(remedy::for_mismatch(&mismatch, &name, config))
     };
     let table = match connection.table(&name).await {
         Ok(Some(table)) => table,
@@ -177,57 +183,4 @@ fn missing_values(table: &Table, config: &SinkConfig) -> Option<ComponentError> 
         table.sql_name()
     );
     Some(ComponentError::new(message).with_help("add it to `to.columns`, or give it a default"))
-}
-
-fn remedy(mismatch: &Mismatch, table: &str, config: &SinkConfig) -> String {
-    match mismatch {
-        Mismatch::NoTable => create_table(table, config),
-        Mismatch::NoColumn(name) => format!(
-            "correct the name, or run: ALTER TABLE {table} ADD {};",
-            definition(name, config)
-        ),
-        Mismatch::Generated(_) => "remove it from `to.columns` and `to.key`".to_owned(),
-        Mismatch::SerialKey(_) => "fill it in `to.columns`, or choose another key".to_owned(),
-        Mismatch::NoIndex(columns) => format!("CREATE UNIQUE INDEX ON {table} ({columns});"),
-    }
-}
-
-fn create_table(table: &str, config: &SinkConfig) -> String {
-    let mut parts = Vec::from_iter(config.columns.keys().map(|name| definition(name, config)));
-    let mut advice = "adjust the types";
-    if parts.is_empty() {
-        advice = "add a column for each JSON field to keep";
-        parts.extend(config.key.iter().map(|name| definition(name, config)));
-        parts.push("created_at timestamptz DEFAULT now()".to_owned());
-    }
-    if !config.key.is_empty() {
-        parts.push(format!("PRIMARY KEY ({})", quote_all(&config.key, ", ")));
-    }
-    format!(
-        "{advice}, and run: CREATE TABLE {table} ({});",
-        parts.join(", ")
-    )
-}
-
-/// Suggests a column. Unless its expression shows the type, that is `text`, which takes any value.
-fn definition(name: &str, config: &SinkConfig) -> String {
-    let expression = config.columns.get(name).map_or("", |text| text.trim());
-    let call = expression
-        .strip_suffix(')')
-        .and_then(|call| call.split_once('('));
-    let outermost = match call {
-        Some((function, arguments)) if !arguments.contains(").") => function,
-        Some(_) | None => expression,
-    };
-    let type_name = match outermost {
-        "received_at" | "timestamp" => "timestamptz",
-        "json" | "cbor" | "protobuf" | "headers" => "jsonb",
-        "payload" | "bytes" => "bytea",
-        "segments" => "text[]",
-        "int" | "size" => "bigint",
-        "double" => "double precision",
-        "bool" | "has" => "boolean",
-        _ => "text",
-    };
-    format!("{} {type_name}", quote(name))
 }

@@ -9,17 +9,23 @@ use tokio_postgres::Config;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use weida_engine::config::{BrokerConfig, Time};
 use weida_net::{
-    BrokerUrl, Disconnect, DisconnectKind, Stream, dial_broker, start_tls, with_timeout,
+    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Stream, dial_broker,
+    start_tls, with_timeout,
 };
 
 use super::connection::Connection;
-use super::error::{LOST, READ_ONLY, describe};
+use super::error::{LOST, READ_ONLY, describe, remedy};
 use super::transport::{Established, Transport};
 use crate::config::url::{Address, AddressError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `SSLRequest` message: its length, and the code 80877103.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+const HANDSHAKE: Disconnect =
+    Disconnect::new(DisconnectKind::Handshake, "the PostgreSQL handshake failed");
+const NO_TLS: Disconnect = Disconnect::new(DisconnectKind::Tls, "the server does not offer TLS")
+    .with_remedy("Enable `ssl` at the server, or write `sslmode=disable` in `url`.");
 
 /// The addresses and the login of one `[[broker]]`.
 #[derive(Debug)]
@@ -39,6 +45,10 @@ impl Server {
 
     pub(crate) fn urls(&self) -> Vec<BrokerUrl> {
         Vec::from_iter(self.addresses.iter().map(|address| address.url.clone()))
+    }
+
+    pub(crate) fn expected_server(&self) -> Option<ExpectedServer> {
+        ExpectedServer::of_broker(Protocol::Postgres, &self.config)
     }
 
     /// Connects to one of [`urls`](Self::urls). Fails unless that server accepts writes.
@@ -75,10 +85,10 @@ impl Server {
         let lost = |error| LOST.with_detail(error);
         socket.write_all(&SSL_REQUEST).await.map_err(lost)?;
         // Only this byte is read, so that no later one can pass as a part of the TLS session.
-        if socket.read_u8().await.map_err(lost)? != b'S' {
-            let reason = "the server does not offer TLS; enable `ssl` there, or write \
-                          `sslmode=disable` in `url`";
-            return Err(Disconnect::new(DisconnectKind::Tls, reason));
+        match socket.read_u8().await.map_err(lost)? {
+            b'S' => {}
+            b'N' => return Err(NO_TLS),
+            _ => return Err(HANDSHAKE),
         }
         let tls = self.config.tls.as_ref();
         let stream = start_tls(socket, url.certificate_name(), tls, &[b"postgresql"]).await?;
@@ -111,12 +121,8 @@ impl Server {
 }
 
 fn login_failure(error: &tokio_postgres::Error, url: &BrokerUrl) -> Disconnect {
-    const REJECTED: Disconnect = Disconnect::new(
-        DisconnectKind::Refused,
-        "the server rejected the login; check `username`, the password and `sslmode`",
-    );
-    const HANDSHAKE: Disconnect =
-        Disconnect::new(DisconnectKind::Handshake, "the PostgreSQL handshake failed");
+    const REJECTED: Disconnect =
+        Disconnect::new(DisconnectKind::Refused, "the server rejected the login");
 
     let io_error = error
         .source()
@@ -131,5 +137,7 @@ fn login_failure(error: &tokio_postgres::Error, url: &BrokerUrl) -> Disconnect {
         }
         (None, _) => HANDSHAKE,
     };
-    disconnect.with_detail(describe(error))
+    disconnect
+        .with_detail(describe(error))
+        .or_remedy(error.code().and_then(remedy))
 }

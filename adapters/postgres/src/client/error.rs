@@ -3,6 +3,7 @@
 use std::error::Error as _;
 
 use tokio_postgres::error::{DbError, SqlState};
+use weida_engine::remedy;
 use weida_net::{Disconnect, DisconnectKind};
 
 /// The most characters of a server's message that are quoted. It may repeat a long value.
@@ -13,7 +14,9 @@ pub(crate) const LOST: Disconnect = Disconnect::new(
     "the connection to the server was lost",
 );
 pub(crate) const READ_ONLY: Disconnect =
-    Disconnect::new(DisconnectKind::Refused, "the server is read-only");
+    Disconnect::new(DisconnectKind::Refused, "the server is read-only").with_remedy(
+        "Add the primary server to `url`, or turn off `default_transaction_read_only`.",
+    );
 pub(crate) const SILENT: Disconnect =
     Disconnect::new(DisconnectKind::Stalled, "the server stopped answering");
 
@@ -32,7 +35,7 @@ pub(crate) struct ServerError {
     pub(crate) class: ErrorClass,
     /// The server's words and the SQLSTATE.
     pub(crate) text: String,
-    /// The advice for an operator, if the error occurs in a write.
+    /// What an operator can do about it.
     pub(crate) remedy: Option<&'static str>,
     pub(crate) violation: Option<UniqueViolation>,
 }
@@ -98,7 +101,11 @@ impl From<tokio_postgres::Error> for Failure {
             ErrorClass::BadValue | ErrorClass::Uncertain => DisconnectKind::Lost,
         };
         let disconnect = Disconnect::new(kind, "the server closed the connection");
-        Self::Disconnected(disconnect.with_detail(text))
+        Self::Disconnected(
+            disconnect
+                .with_detail(text)
+                .or_remedy(remedy(response.code())),
+        )
     }
 }
 
@@ -109,19 +116,43 @@ impl From<Failure> for Disconnect {
             Failure::Refused(error) => {
                 Self::new(DisconnectKind::Refused, "the server refused a query")
                     .with_detail(error.text)
+                    .or_remedy(error.remedy)
             }
         }
     }
 }
 
-fn remedy(code: &SqlState) -> Option<&'static str> {
+/// Returns what an operator can do about an error of a login or a write.
+pub(super) fn remedy(code: &SqlState) -> Option<&'static str> {
     Some(match *code {
-        SqlState::INSUFFICIENT_PRIVILEGE => "run `check --connect`, which prints a missing GRANT",
+        SqlState::INVALID_PASSWORD => remedy::CORRECT_LOGIN,
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
+            "Check `username`, and what the server's `pg_hba.conf` demands for this address: a \
+             rule, TLS (`sslmode`) or a client certificate."
+        }
+        SqlState::INVALID_CATALOG_NAME => "Create the database, or correct its name in `url`.",
+        SqlState::TOO_MANY_CONNECTIONS => remedy::RAISE_CONNECTION_LIMIT,
+        SqlState::INSUFFICIENT_PRIVILEGE => {
+            "Give the user the permission. `weida-gateway check --connect` prints a missing GRANT."
+        }
+        SqlState::UNDEFINED_TABLE | SqlState::INVALID_SCHEMA_NAME => {
+            "Create the table, or correct `to.table`."
+        }
         SqlState::LOCK_NOT_AVAILABLE => {
-            "find the blocker with `SELECT pid, pg_blocking_pids(pid) FROM pg_stat_activity`"
+            "Find the blocker with `SELECT pid, pg_blocking_pids(pid) FROM pg_stat_activity`."
+        }
+        SqlState::DISK_FULL | SqlState::OUT_OF_MEMORY => "Free disk space or memory at the server.",
+        SqlState::QUERY_CANCELED => {
+            "Speed up the table's triggers, or raise the user's `statement_timeout`."
+        }
+        SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED => {
+            "Change the sequence and its column to `bigint`."
+        }
+        _ if code.code().starts_with("22") => {
+            "Change the column's type, or convert the value in `to.columns`."
         }
         _ if code.code().starts_with("23") => {
-            "change the table or `to.columns`, or exclude such messages with `when`"
+            "Change the table or `to.columns`, or exclude such messages with `when`."
         }
         _ => return None,
     })

@@ -5,7 +5,7 @@ mod writer;
 
 use std::sync::Arc;
 
-use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection};
+use weida_net::{BrokerUrl, Connector, Disconnect, ExpectedServer, OpenConnection};
 
 pub(crate) use self::writer::Writer;
 use self::writer::stop_requested;
@@ -34,6 +34,10 @@ impl Connector for RouteConnector {
                 disconnect = stop_requested(link) => disconnect,
             },
         }
+    }
+
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        self.server.expected_server()
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {

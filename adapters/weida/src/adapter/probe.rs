@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida::{EndpointAddr, Identity, RawConnection, codes};
-use weida_engine::RouteId;
 use weida_engine::adapter::{ComponentError, GraphNode, ProbeResult};
+use weida_engine::{Reason, RouteId};
 
 use super::Spec;
 use crate::config::SourcePattern;
-use crate::errors::{NOT_AUTHORIZED, describe_close};
+use crate::errors::{NOT_AUTHORIZED, describe_close, remedy_for_code};
 use crate::link::dialer::{Dialer, transport, without_path};
 use crate::link::frame::{Frame, Purpose};
 use crate::link::stream::{LinkStream, StreamEnd};
@@ -146,11 +146,8 @@ impl Prober {
                         format!("{peer}, because {problem}"),
                     )];
                 }
-                let error = ComponentError::new(format!("cannot connect to {peer}: {reason}"));
-                return of_peer(Err(error.with_help(
-                    "check the URL's host and port, that its key is what `weida-gateway identity \
-                     show` prints at the peer, and the peer's `identity.trust`",
-                )));
+                let reason = reason.map_text(|text| format!("cannot connect to {peer}: {text}"));
+                return of_peer(Err(ComponentError::from_reason(&reason)));
             }
         };
         let transport = transport(&connection);
@@ -199,8 +196,8 @@ impl Prober {
                 ))
             }
             Err(StreamEnd::Closed(code)) => {
-                ComponentError::new(format!("{path}: the hub {}", describe_close(code)))
-                    .with_help("compare the path and `pattern` with the hub's route")
+                let reason = Reason::from(format!("{path}: the hub {}", describe_close(code)));
+                ComponentError::from_reason(&reason.or_remedy(remedy_for_code(code)))
             }
             Err(StreamEnd::Lost) if connection.is_closed() => {
                 let cause = connection.closed().await;

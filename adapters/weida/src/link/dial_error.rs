@@ -4,6 +4,9 @@ use weida::{Error, Fingerprint, codes};
 use weida_core::LossCause;
 use weida_engine::Reason;
 use weida_engine::access::auth::Revocation;
+use weida_engine::remedy::START_SERVER;
+
+use crate::errors::remedy_for_dial;
 
 /// A failed attempt.
 pub(super) struct DialError {
@@ -25,11 +28,14 @@ impl DialError {
     }
 
     pub(super) fn of(error: &Error, own_key: Fingerprint) -> Self {
-        let mut failure = Self::new(error.to_string());
+        let mut failure =
+            Self::new(Reason::from(error.to_string()).or_remedy(remedy_for_dial(error)));
         match error {
             // This is no refusal, because the hub's operator may be about to add the key.
             Error::Tls(_) => {
-                failure.reason = format!("{error} (this gateway's key is {own_key})").into();
+                failure.reason = failure
+                    .reason
+                    .map_text(|text| format!("{text} (this gateway's key is {own_key})"));
             }
             Error::Untrusted(_) => failure.is_refusal = true,
             Error::ConnectionLost(
@@ -37,6 +43,11 @@ impl DialError {
             ) => {
                 failure.is_refusal = is_ban(cause);
                 failure.is_from_hub = true;
+                if failure.is_refusal {
+                    failure.reason = failure
+                        .reason
+                        .with_remedy("Lift the ban at the hub, which `weida-gateway bans` lists.");
+                }
             }
             _ => {}
         }
@@ -45,8 +56,16 @@ impl DialError {
 
     /// Combines the failure over UDP with that over TCP.
     pub(super) fn and_over_tcp(mut self, tcp: &Self) -> Self {
-        if self.reason != tcp.reason {
-            self.reason = format!("{}; over TCP: {}", self.reason, tcp.reason).into();
+        if *self.reason != *tcp.reason {
+            let text = format!("{}; over TCP: {}", self.reason, tcp.reason);
+            // Silence over UDP shows less than any result over TCP, such as that of a proxy.
+            let is_vague = self.reason.remedy().is_none_or(|own| own == START_SERVER);
+            let known = if is_vague && tcp.reason.remedy().is_some() {
+                &tcp.reason
+            } else {
+                &self.reason
+            };
+            self.reason = known.map_text(|_| text);
         }
         self.is_refusal |= tcp.is_refusal;
         self

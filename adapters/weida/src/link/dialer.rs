@@ -25,6 +25,7 @@ use weida::{
 use weida_core::{DEFAULT_PORT, LossCause};
 use weida_engine::adapter::Peers;
 use weida_engine::config::LinkSettings;
+use weida_engine::remedy::START_SERVER;
 use weida_engine::{Backoff, BoxFuture, Reason};
 
 use super::clock::millis;
@@ -463,7 +464,12 @@ impl Dialer {
         let mut udp = pin!(async {
             timeout(ATTEMPT_TIMEOUT, self.dial_udp(timers, handshake))
                 .await
-                .unwrap_or_else(|_| Err(DialError::new("no answer over UDP")))
+                .unwrap_or_else(|_| {
+                    Err(DialError::new(Reason::advised(
+                        "no answer over UDP",
+                        START_SERVER,
+                    )))
+                })
         });
         if !self.settings.tcp_fallback {
             return udp.await;
@@ -471,7 +477,7 @@ impl Dialer {
         let tcp = pin!(async {
             timeout(TCP_TIMEOUT, self.dial_tcp())
                 .await
-                .unwrap_or_else(|_| Err(DialError::new("no answer")))
+                .unwrap_or_else(|_| Err(DialError::new(Reason::advised("no answer", START_SERVER))))
         });
         let first = match timeout(TCP_DELAY, &mut udp).await {
             Ok(dialed) => Either::Left((dialed, tcp)),
@@ -514,7 +520,7 @@ impl Dialer {
         let port = self.address.port.unwrap_or(DEFAULT_PORT);
         let socket = weida_net::dial_link(&self.address.host, port, &self.settings)
             .await
-            .map_err(|error| DialError::new(error.to_string()))?;
+            .map_err(|error| DialError::new(error.to_reason()))?;
         let dialed = self
             .runtime
             .dial_tunnel(
@@ -543,12 +549,12 @@ impl Dialer {
 
     /// Shows and logs each distinct failure once, unless there still is a connection.
     fn report_failure(&self, error: Reason) {
-        let reason: Arc<str> = format!("is unreachable: {error}").into();
+        let reason = error.map_text(|text| format!("is unreachable: {text}"));
         self.shared
             .state
             .send_if_modified(move |state| match state {
                 RemoteState::Down(known) if known.as_ref() != Some(&reason) => {
-                    warn!(code = "DST002", url = %self.address, err = %error,
+                    warn!(code = "DST002", url = %self.address, err = %error, remedy = error.remedy(),
                         "failed to connect to weida peer, retrying");
                     *known = Some(reason);
                     true

@@ -12,12 +12,12 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida::{ConnectionId, EndpointAddr, Fingerprint, RawConnection};
 use weida_engine::adapter::RouteStats;
-use weida_engine::{Backoff, Completer, ConnectionState};
+use weida_engine::{Backoff, Completer, ConnectionState, Reason};
 
 use super::frame::{Frame, Purpose};
 use super::receiver::PeerShare;
 use super::stream::{LinkStream, StreamEnd};
-use crate::errors::{NOT_AUTHORIZED, describe_close};
+use crate::errors::{ADMIT_KEY, NOT_AUTHORIZED, describe_close, remedy_for_code};
 
 /// The reason that a route's status shows until its first connection.
 pub(crate) const NOT_CONNECTED: &str = "the weida peer was not reached yet";
@@ -29,7 +29,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) enum RemoteState {
     /// There is no connection, for this reason. It is `None` until an attempt has failed.
-    Down(Option<Arc<str>>),
+    Down(Option<Reason>),
     /// The peer is not a gateway. Each route connects to it by itself.
     Plain,
     Linked(Arc<Linked>),
@@ -225,19 +225,26 @@ impl Opener {
     /// Returns the state of a route whose stream has ended.
     pub(crate) fn describe(&self, end: StreamEnd, purpose: &Purpose) -> ConnectionState {
         match end {
-            StreamEnd::Closed(NOT_AUTHORIZED) => self.down(&format!(
-                "has no ACL rule that lets this gateway's key {} {} to {}",
-                self.remote.own_key,
-                purpose.operation().as_str(),
-                self.path
-            )),
-            StreamEnd::Closed(code) => self.down(describe_close(code)),
-            StreamEnd::Lost => self.down("is disconnected"),
+            StreamEnd::Closed(NOT_AUTHORIZED) => {
+                let reason = format!(
+                    "has no ACL rule that lets this gateway's key {} {} to {}",
+                    self.remote.own_key,
+                    purpose.operation().as_str(),
+                    self.path
+                );
+                self.down(&Reason::from(reason).with_remedy(ADMIT_KEY))
+            }
+            StreamEnd::Closed(code) => {
+                self.down(&Reason::new(describe_close(code)).or_remedy(remedy_for_code(code)))
+            }
+            StreamEnd::Lost => self.down(&"is disconnected".into()),
         }
     }
 
-    fn down(&self, reason: &str) -> ConnectionState {
-        ConnectionState::Reconnecting(format!("the weida peer {} {reason}", self.url).into())
+    fn down(&self, reason: &Reason) -> ConnectionState {
+        ConnectionState::Reconnecting(
+            reason.map_text(|text| format!("the weida peer {} {text}", self.url)),
+        )
     }
 
     async fn pause(&mut self) {

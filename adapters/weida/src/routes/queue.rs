@@ -24,11 +24,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::Fingerprint;
 use weida_broker::{QueueKind, QueueLimits, SubscriptionInfo};
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, FanOut, Incident, QueueControl, QueueStorage, Queues, TopicDrops,
+    ComponentError, ComponentSpec, FanOut, Incident, IncidentKind, QueueControl, QueueStorage,
+    Queues, TopicDrops,
 };
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{BoxFuture, Completer, ComponentContext, Outcome, RouteId, RouteTable};
+use weida_engine::{
+    BoxFuture, Completer, ComponentContext, Outcome, RouteId, RouteTable, Untrusted,
+};
 
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
@@ -531,7 +534,7 @@ impl ActiveQueues {
             .values()
             .filter_map(|active| active.lease.upgrade());
         let refusals = leases.clone().map(|lease| Incident {
-            code: "limit_reached",
+            kind: IncidentKind::LimitReached,
             subject: Arc::clone(&lease.store.path),
             message: "durable subscriptions are refused: `to.max_subscriptions` is reached".into(),
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
@@ -541,34 +544,55 @@ impl ActiveQueues {
             .clone()
             .filter(|lease| lease.store.has_timeouts.load(Relaxed));
         let timeouts = with_timeout.map(|lease| Incident {
-            code: "queue_timeout",
+            kind: IncidentKind::QueueTimeout,
             subject: Arc::clone(&lease.store.path),
             message: "messages expired in the queue and were discarded".into(),
             count: lease.queue.counters().expired.load(Relaxed),
         });
         let incidents = leases.map(|lease| {
-            let (code, cause, count) = if lease.queue.kind() == QueueKind::Subscriptions {
+            let (kind, cause, count) = if lease.queue.kind() == QueueKind::Subscriptions {
                 (
-                    "subscription_full",
+                    IncidentKind::SubscriptionFull,
                     "a durable subscription is full and has no active consumer",
                     lease.queue.counters().overflowed.load(Relaxed),
                 )
             } else {
                 (
-                    "site_queue_full",
+                    IncidentKind::SiteQueueFull,
                     "the site takes no messages and its queue is full",
                     // The route may discard its dead letters.
                     lease.queue.stats().overflowed,
                 )
             };
             Incident {
-                code,
+                kind,
                 subject: Arc::clone(&lease.store.path),
                 message: format!("{cause}, so its oldest messages become dead letters").into(),
                 count,
             }
         });
-        incidents.chain(refusals).chain(timeouts).collect()
+        let of_sites = self.served.iter().filter(|served| served.is_for_one_peer);
+        let mismatches = of_sites.filter_map(|served| {
+            let queue = &served.lease.queue;
+            let topic = queue.unmatched_topic()?;
+            let message = format!(
+                "a message with the topic {:?} waits, because no filter of the connected site \
+                 matches it",
+                Untrusted(&topic)
+            );
+            Some(Incident {
+                kind: IncidentKind::SiteFilterMismatch,
+                subject: Arc::clone(&served.lease.store.path),
+                message: message.into(),
+                // This grows for as long as the message waits.
+                count: queue.stats().oldest_age?.as_secs() + 1,
+            })
+        });
+        incidents
+            .chain(refusals)
+            .chain(timeouts)
+            .chain(mismatches)
+            .collect()
     }
 
     pub(crate) fn refresh_metrics(&self) {

@@ -20,8 +20,8 @@ use weida_engine::adapter::{ComponentContext, IdConflicts, Incident};
 use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
-    Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, SessionRef, SourceHandle,
-    Untrusted,
+    Completer, ConnectionState, Delivery, DropCause, Outcome, Reason, Rejection, SessionRef,
+    SourceHandle, Untrusted, remedy,
 };
 
 use super::config::settings::{Side, SocketSettings};
@@ -426,7 +426,7 @@ impl SocketContext {
                 self.unregister_closed_peers();
                 self.register_all_peers();
             }
-            self.report_state(&status, last_error.as_deref());
+            self.report_state(&status, last_error.as_ref());
         }
     }
 
@@ -447,7 +447,7 @@ impl SocketContext {
     }
 
     /// Reports the connection state to the routes and the admin API if it has changed.
-    fn report_state(&self, status: &ConnectionStatus, last_error: Option<&str>) {
+    fn report_state(&self, status: &ConnectionStatus, last_error: Option<&Reason>) {
         let connected = self.core().connected();
         self.metrics.set_peers(connected);
         let accepts = !self.config.bind.is_empty();
@@ -459,16 +459,21 @@ impl SocketContext {
         let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
             (BrokerState::Running, ConnectionState::Connected)
         } else if let Some(reason) = self.refusal_reason() {
-            (BrokerState::Broken, ConnectionState::Failed(reason.into()))
+            (
+                BrokerState::Broken,
+                ConnectionState::Failed(Reason::from(reason).with_remedy(CHECK_HANDSHAKE)),
+            )
         } else {
             let name = &self.config.name;
             let reason = match last_error {
-                Some(error) => format!("no peer is connected to socket {name:?}: {error}"),
-                None => format!("no peer is connected to socket {name:?}"),
+                Some(error) => error
+                    .map_text(|text| format!("no peer is connected to socket {name:?}: {text}")),
+                None => Reason::from(format!("no peer is connected to socket {name:?}"))
+                    .with_remedy("Start the peer, and check the address at both ends."),
             };
             (
                 BrokerState::Connecting,
-                ConnectionState::Reconnecting(reason.into()),
+                ConnectionState::Reconnecting(reason),
             )
         };
         let reason = match &state {
@@ -515,7 +520,7 @@ impl SocketContext {
                 return None;
             };
             Some(format!(
-                "{} refused the connection: {:?}; check the credentials, keys and socket type",
+                "{} refused the connection: {:?}",
                 entry.endpoint,
                 Untrusted(&Secret::redact_all(reason))
             ))
@@ -631,8 +636,22 @@ impl fmt::Debug for SocketContext {
     }
 }
 
+/// The remedy for a peer that accepts the connection, but not the handshake.
+const CHECK_HANDSHAKE: &str =
+    "Check that the port serves ZeroMQ, and that `pattern` and the login or keys suit the peer.";
+
+/// Returns the remedy for a failed attempt to connect.
+pub(super) fn remedy_for(event: &MonitorEvent) -> &'static str {
+    match event.kind {
+        // The error of a resolver has no code.
+        EventKind::CLOSED if event.detail.contains("lookup address") => remedy::CORRECT_HOST,
+        EventKind::CLOSED => remedy::START_SERVER,
+        _ => CHECK_HANDSHAKE,
+    }
+}
+
 /// Records why the last connection attempt failed. A successful handshake clears the error.
-fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
+fn update_last_error(last_error: &mut Option<Reason>, event: &MonitorEvent) {
     match event.kind {
         EventKind::HANDSHAKE_SUCCEEDED => *last_error = None,
         // With several endpoints down, keeping the first error keeps the state from flapping.
@@ -645,11 +664,12 @@ fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
                     .as_ref()
                     .is_none_or(|last| last.starts_with(&event.endpoint)) =>
         {
-            *last_error = Some(format!(
+            let reason = format!(
                 "{}: {:?}",
                 event.endpoint,
                 Untrusted(&Secret::redact_all(&event.detail))
-            ));
+            );
+            *last_error = Some(Reason::from(reason).with_remedy(remedy_for(event)));
         }
         _ => {}
     }

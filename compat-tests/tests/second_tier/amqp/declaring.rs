@@ -163,10 +163,7 @@ async fn probe_explains_a_wrong_login_and_virtual_host(rabbit: &Rabbit) {
     };
     config.broker.urls = vec![URLS.parse(&format!("{}/absent", rabbit.url())).unwrap()];
     let texts = probe(&config).await;
-    assert!(
-        texts[0].contains("rabbitmqctl add_vhost 'absent'"),
-        "{texts:?}"
-    );
+    assert!(texts[0].contains("`rabbitmqctl add_vhost`"), "{texts:?}");
     config.broker.common.password = Some(Secret::new("wrong"));
     let texts = probe(&config).await;
     assert!(texts[0].contains("rejected the credentials"), "{texts:?}");

@@ -12,7 +12,7 @@ use weida_engine::config::mask_urls;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::monitor::{BrokerSnapshot, GatewayState, LastError, expected_remedy};
+use crate::monitor::{BrokerSnapshot, GatewayState, LastError, remedy_of};
 
 /// Status of a broker connection.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -29,7 +29,7 @@ pub(crate) struct BrokerInfo {
     state: String,
     /// Why the broker is not connected.
     reason: Option<String>,
-    /// What to do if that reason lasts.
+    /// What to do if that reason lasts, if that is known.
     remedy: Option<String>,
     /// Most recent connection error.
     last_error: Option<LastError>,
@@ -54,8 +54,8 @@ impl BrokerInfo {
             reason: broker.reason.as_deref().map(str::to_owned),
             remedy: broker
                 .reason
-                .as_deref()
-                .map(|reason| expected_remedy("broker_down", &broker.name, reason)),
+                .as_ref()
+                .and_then(|reason| remedy_of(reason, &broker.name)),
             for_seconds: now.saturating_duration_since(broker.since).as_secs(),
             connects: broker.connects,
             last_error: state.monitor().broker_error(&broker.name),

@@ -11,14 +11,14 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_engine::metrics::{LATENCY_BUCKETS, LatencyCounts, RouteState};
+use weida_engine::metrics::{LATENCY_BUCKETS, LatencyCounts};
 
 use super::dry_run::{TestMessage, TestResult};
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::monitor::{GatewayState, LastError, Unmatched, expected_remedy};
+use crate::monitor::{GatewayState, LastError, Unmatched, remedy_of};
 use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
@@ -42,7 +42,7 @@ pub(crate) struct RouteView {
     pub(crate) state: String,
     /// Why the route is not delivering.
     reason: Option<String>,
-    /// What to do if the route stays `blocked` or `retrying`.
+    /// What to do if that reason lasts, if that is known.
     remedy: Option<String>,
     /// How long the route has been waiting for that reason, if known.
     waiting_seconds: Option<f64>,
@@ -166,13 +166,8 @@ impl RouteView {
         } else {
             route.config().route.delivery
         };
-        let remedy =
-            match (status.state, status.reason.as_deref()) {
-                (RouteState::Blocked | RouteState::Retrying, Some(reason)) => Some(
-                    expected_remedy("route_stuck", route.name().as_str(), reason),
-                ),
-                _ => None,
-            };
+        let reason = status.reason.as_ref();
+        let remedy = reason.and_then(|reason| remedy_of(reason, route.name().as_str()));
         Self {
             delivery: delivery.to_string(),
             state: status.state.as_str().to_owned(),

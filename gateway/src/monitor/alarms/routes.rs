@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use weida_engine::adapter::{Incident, RoleKind};
 use weida_engine::engine::CauseCounts;
 use weida_engine::metrics::RouteState;
-use weida_engine::{DropCause, Untrusted};
+use weida_engine::remedy::{READ_FASTER, SPEED_UP};
+use weida_engine::{DropCause, Reason, Untrusted};
 
-use super::causes::{READ_FASTER, is_slow_reader};
 use super::timers::{EventCounts, has_elapsed};
-use super::{ALARM_DELAY, Alarm, alarm};
+use super::{ALARM_DELAY, Alarm, AlarmCode, alarm};
 use crate::monitor::GatewayState;
 use crate::route::RouteHandle;
 
@@ -20,10 +20,17 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Fewer failed requests raise no alarm, because their senders notice and can repeat them.
 const MIN_FAILED_REQUESTS: u64 = 5;
 
+/// The cause of a wait for which a route has no other reason.
+pub(super) const BEHIND: Reason = Reason::advised("the destination has not caught up", SPEED_UP);
+
 /// Returns the alarm of a route that is failing or broken.
 pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
     let reason = route.engine().failure(now)?;
-    Some(alarm("route_failing", route.name().as_str(), reason.into_owned()).with_remedy_for_cause())
+    Some(alarm(
+        AlarmCode::RouteFailing,
+        route.name().as_str(),
+        reason,
+    ))
 }
 
 /// Returns the alarms for messages that do not move.
@@ -32,26 +39,18 @@ pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
     let (state, reason) = route.state(now);
     let mut alarms = Vec::new();
     if matches!(state, RouteState::Blocked | RouteState::Retrying) {
-        let reason = reason.as_deref().unwrap_or_default();
-        let message = format!("{} for more than a minute: {reason}", state.as_str());
-        alarms.push(alarm("route_stuck", name, message).with_remedy_for_cause());
+        let reason = reason.clone().unwrap_or_default();
+        let cause =
+            reason.map_text(|text| format!("{} for more than a minute: {text}", state.as_str()));
+        alarms.push(alarm(AlarmCode::RouteStuck, name, cause));
     }
     if let Some(oldest) = route.engine().oldest()
         && has_elapsed(ALARM_DELAY, oldest, now)
     {
         let age = humantime::format_duration(Duration::from_secs((now - oldest).as_secs()));
-        let cause = reason
-            .as_deref()
-            .unwrap_or("the destination has not caught up");
-        let mut waiting = alarm(
-            "messages_waiting",
-            name,
-            format!("a message has waited for {age}: {cause}"),
-        );
-        if reason.is_some() {
-            waiting = waiting.with_remedy("Check that the destination runs and accepts messages.");
-        }
-        alarms.push(waiting.with_remedy_for_cause());
+        let cause = reason.unwrap_or(BEHIND);
+        let cause = cause.map_text(|text| format!("a message has waited for {age}: {text}"));
+        alarms.push(alarm(AlarmCode::MessagesWaiting, name, cause));
     }
     alarms
 }
@@ -70,26 +69,43 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
     };
     let mut alarms = Vec::new();
     if route.config().route.is_request {
-        let failed = recent("requests_failed", counters.dropped);
+        let failed = recent(AlarmCode::RequestsFailed, counters.dropped);
         alarms.extend(failed_requests(name, &failed));
     } else {
-        let mut dropped = recent("messages_dropped", counters.dropped);
+        let mut dropped = recent(AlarmCode::MessagesDropped, counters.dropped);
         dropped.retain(|(cause, _)| *cause != DropCause::NoSubscriber);
         if !dropped.is_empty() {
-            let message = format!("dropped messages: {}", list(&dropped));
-            alarms.push(alarm("messages_dropped", name, message));
+            alarms.push(dropped_messages(name, &dropped));
         }
     }
-    let dead = recent("dead_letters_new", counters.dead_lettered);
+    let dead = recent(AlarmCode::DeadLettersNew, counters.dead_lettered);
     if !dead.is_empty() {
         let message = format!("new dead letters: {}", list(&dead));
-        alarms.push(alarm("dead_letters_new", name, message));
+        alarms.push(alarm(AlarmCode::DeadLettersNew, name, message));
     }
     if counters.difference() != 0 {
         let message = format!("{} messages are unaccounted for", counters.difference());
-        alarms.push(alarm("accounts_differ", name, message));
+        alarms.push(alarm(AlarmCode::AccountsDiffer, name, message));
     }
     alarms
+}
+
+/// Returns the alarm for dropped messages, with the remedy for their most frequent cause.
+fn dropped_messages(route: &str, dropped: &[(DropCause, u64)]) -> Alarm {
+    let most = dropped.iter().max_by_key(|(_, count)| *count);
+    let remedy = most.and_then(|(cause, _)| match cause {
+        DropCause::QueueFull => Some(
+            "To keep the messages that the destination cannot take yet, set `overflow = \"spill\"` \
+             on the route.",
+        ),
+        DropCause::TooLarge => Some(
+            "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages.",
+        ),
+        DropCause::StoreFull => Some("Let the backlog drain, or raise `store.max_bytes` and reload."),
+        _ => None,
+    });
+    let cause = Reason::from(format!("dropped messages: {}", list(dropped)));
+    alarm(AlarmCode::MessagesDropped, route, cause.or_remedy(remedy))
 }
 
 fn failed_requests(route: &str, failed: &[(DropCause, u64)]) -> Option<Alarm> {
@@ -98,7 +114,7 @@ fn failed_requests(route: &str, failed: &[(DropCause, u64)]) -> Option<Alarm> {
         return None;
     }
     let message = format!("failed requests: {}", list(failed));
-    Some(alarm("requests_failed", route, message))
+    Some(alarm(AlarmCode::RequestsFailed, route, message))
 }
 
 /// Returns the incident for the copies that the route's weida subscribers have missed.
@@ -130,7 +146,7 @@ pub(super) struct SlowestClients {
 impl SlowestClients {
     /// Adds the client's name to the alarm of a route that waits for a subscriber.
     pub(super) fn name_in(&mut self, alarm: &mut Alarm, state: &GatewayState, now: Instant) {
-        if !is_slow_reader(&alarm.message) {
+        if ![READ_FASTER, SPEED_UP].contains(&&*alarm.remedy) {
             return;
         }
         let routes = state.routes();
@@ -170,6 +186,18 @@ impl SlowestClients {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_full_route_is_advised_to_spill() {
+        for &cause in DropCause::ALL {
+            let remedy = dropped_messages("up", &[(cause, 1)]).remedy;
+            assert_eq!(
+                remedy.contains("spill"),
+                cause == DropCause::QueueFull,
+                "{cause}"
+            );
+        }
+    }
 
     #[test]
     fn only_repeated_failures_of_requests_raise_an_alarm() {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
+use weida_engine::adapter::IncidentKind;
 
 /// The urgency of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
@@ -37,7 +38,7 @@ pub(super) struct AlarmKind {
     pub(super) severity: Severity,
     #[cfg_attr(not(test), expect(dead_code, reason = "only the reference shows it"))]
     condition: &'static str,
-    /// The remedy, unless the cause has its own. `NAME` stands for the alarm's subject.
+    /// The remedy, unless the cause has its own. `{route}` stands for the alarm's subject.
     pub(super) remedy: &'static str,
     /// How long the condition must hold before the alarm is raised.
     pub(super) delay: Duration,
@@ -82,93 +83,129 @@ const fn info(code: &'static str, condition: &'static str, remedy: &'static str)
     }
 }
 
-/// Returns the position of an alarm in the table.
-pub(super) fn rank(code: &str) -> usize {
-    let position = TABLE.iter().position(|kind| kind.code == code);
-    position.unwrap_or(TABLE.len())
+/// The remedy of an alarm that has only that of its cause, if any.
+const OF_CAUSE: &str = "";
+
+/// Declares [`AlarmCode`] together with the table, so that every code has a row.
+macro_rules! alarms {
+    ($($code:ident = $kind:expr),+ $(,)?) => {
+        /// The kind of an alarm. `docs/operations/alarms.md` describes each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub enum AlarmCode {
+            $(#[doc = concat!("The row `", stringify!($code), "` of the table.")] $code),+
+        }
+
+        const TABLE: &[AlarmKind] = &[$($kind),+];
+    };
 }
 
-pub(super) fn kind(code: &str) -> &'static AlarmKind {
-    TABLE.get(rank(code)).unwrap_or(&UNLISTED)
+impl AlarmCode {
+    /// Returns the name in the admin API, the log and the metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        self.kind().code
+    }
+
+    pub(super) const fn kind(self) -> &'static AlarmKind {
+        &TABLE[self as usize]
+    }
+
+    pub(super) const fn of_incident(kind: IncidentKind) -> Self {
+        match kind {
+            IncidentKind::ClientIdShared => Self::ClientIdShared,
+            IncidentKind::LimitReached => Self::LimitReached,
+            IncidentKind::QueueTimeout => Self::QueueTimeout,
+            IncidentKind::RowsSkipped => Self::RowsSkipped,
+            IncidentKind::SessionsEvicted => Self::SessionsEvicted,
+            IncidentKind::SharedSessionStalled => Self::SharedSessionStalled,
+            IncidentKind::SiteFilterMismatch => Self::SiteFilterMismatch,
+            IncidentKind::SiteKeyShared => Self::SiteKeyShared,
+            IncidentKind::SiteQueueFull => Self::SiteQueueFull,
+            IncidentKind::SubscriberQueueFull => Self::SubscriberQueueFull,
+            IncidentKind::SubscriptionFull => Self::SubscriptionFull,
+        }
+    }
 }
 
-/// The incident of an adapter from outside this repository.
-const UNLISTED: AlarmKind = warning("", "", "Read the gateway's log.").lasting(10 * 60);
+impl Serialize for AlarmCode {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
 
-/// The alarms in the order in which they are shown: by severity, and causes before their effects.
-/// The alarm for an [`Incident`](weida_engine::adapter::Incident) needs a duration.
-const TABLE: &[AlarmKind] = &[
-    critical(
+// The alarms in the order in which they are shown: by severity, and causes before their effects.
+// The alarm for an `Incident` needs a duration.
+alarms! {
+    ClusterLogLost = critical(
         "cluster_log_lost",
         "The cluster's stream has [lost acknowledged records](cluster.md#recover-a-lost-stream).",
         "Run `weida-gateway cluster recover` on the gateway with the latest copy.",
     ),
-    critical(
+    ClusterLogUnavailable = critical(
         "cluster_log_unavailable",
         "A gateway cannot use the cluster's streams for ten seconds.",
         "Check that the gateway reaches the cluster's servers, and that most of them run.",
     ),
-    critical(
+    NoActiveGateway = critical(
         "no_active_gateway",
         "The [cluster](cluster.md) has no active gateway for ten seconds.",
         "Run `weida-gateway cluster status`, and read the logs of the standbys.",
     ),
-    critical(
+    DiskFull = critical(
         "disk_full",
         "The store's disk has no more than `store.min_free_disk` left.",
         "Free disk space, or enlarge the volume.",
     ),
-    critical(
+    StoreFailing = critical(
         "store_failing",
         "Writes to the store fail.",
         "Check whether the disk is read-only or failing.",
     ),
-    critical(
+    StoreFull = critical(
         "store_full",
         "The store is full, or a route or queue has used [its \
          share](store.md#how-the-store-is-divided). Sources may be discarding messages.",
         "Let the backlog drain, or raise `store.max_bytes` and reload.",
     )
     .lasting(60),
-    critical(
+    StoreMissing = critical(
         "store_missing",
         "Files of the store were deleted, moved or replaced.",
         "Follow STO009, STO010 or STO011 in the log, then restart.",
     ),
-    critical(
+    StoreRepaired = critical(
         "store_repaired",
         "Records in the store were [damaged](store.md#what-damage-costs).",
         "Check the disk, and have the senders repeat the messages. A clean restart ends this \
          alarm.",
     ),
-    critical(
+    SessionsNotKept = critical(
         "sessions_not_kept",
         "Session changes cannot be written, so their acknowledgements wait.",
         "Make room in the store, or repair its disk.",
     ),
-    critical(
+    Unavailable = critical(
         "unavailable",
         "A file or variable was [unusable at startup](store.md#starting-without-an-operator).",
         "Restore the file, which the gateway then loads. A variable needs a restart.",
     ),
-    critical(
+    ComponentDown = critical(
         "component_down",
-        "A listener, a broker or the admin API could not open.",
-        "Remove the cause. The gateway keeps trying.",
+        "A listener, a broker or the admin API could not open. The gateway keeps trying.",
+        OF_CAUSE,
     ),
-    critical(
+    BrokerDown = critical(
         "broker_down",
         "A broker is disconnected, or blocks publishing, for a minute.",
-        "Check that the broker runs and that its `url` is right. `weida-gateway check --connect` \
-         tests it.",
+        OF_CAUSE,
     ),
-    critical(
+    SourceRecreated = critical(
         "source_recreated",
         "The gateway has created a deleted source queue again, and no message has arrived there \
          since.",
         "Bind the queue to its exchanges again. The first message ends this alarm.",
     ),
-    critical(
+    SourceGap = critical(
         "source_gap",
         "A source has [lost messages, its session or its \
          position](../guides/delivery.md#losses-at-the-source).",
@@ -176,48 +213,49 @@ const TABLE: &[AlarmKind] = &[
          lasts.",
     )
     .lasting(10 * 60),
-    critical(
+    DeadLettersEvicted = critical(
         "dead_letters_evicted",
         "A full dead-letter queue has evicted messages.",
-        "Fix the cause that `weida-gateway routes dead list NAME` shows, then replay or delete \
+        "Fix the cause that `weida-gateway routes dead list {route}` shows, then replay or delete \
          the dead letters.",
     )
     .lasting(60 * 60),
-    critical(
+    NotReady = critical(
         "not_ready",
         "`/readyz` fails, except on a standby or a retiring gateway.",
         "Resolve the other alarms. If there are none, read the log.",
     )
     .after(2 * 60),
-    critical(
+    AccountsDiffer = critical(
         "accounts_differ",
         "A route's counters do not add up.",
         "Report this bug with the output of `weida-gateway status --json`.",
     )
     .after(5 * 60),
-    warning(
+    ClientIdShared = warning(
         "client_id_shared",
-        "Clients of a listener keep connecting with one ID, or a broker keeps closing the \
-         connection as if another client had ours.",
+        "Clients of a listener keep connecting with one ID. Or a broker keeps closing the \
+         connection without a reason, because another client has our ID or a proxy ends idle \
+         connections.",
         "Give each client its own ID, and restart a gateway whose ID changes. A copy of a \
          gateway's `data_dir` has the same default ID.",
     )
     .lasting(90),
-    warning(
+    SiteKeyShared = warning(
         "site_key_shared",
         "Two running gateways have the key of one site.",
         "Give each gateway a key and a `[[peer]]` entry of its own. If one is replaced hardware, \
-         run `weida-gateway sites remove NAME OLD-KEY`.",
+         run `weida-gateway sites remove {route} OLD-KEY`.",
     )
     .lasting(60),
-    warning(
+    SiteOffline = warning(
         "site_offline",
         "A [site](../guides/sites.md#watch-the-sites) that has connected before is gone. More \
          than five share one alarm.",
         "Check the site's power, its uplink and its gateway. If it is gone for good, remove its \
          `[[peer]]` entry.",
     ),
-    warning(
+    SiteQueueFull = warning(
         "site_queue_full",
         "The full queue of an [absent or stalled site](../guides/sites.md#add-more-sites) has \
          dead-lettered its oldest messages.",
@@ -225,197 +263,203 @@ const TABLE: &[AlarmKind] = &[
          keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
     )
     .lasting(10 * 60),
-    warning(
+    SiteFilterMismatch = warning(
+        "site_filter_mismatch",
+        "A message waits in the queue of a connected site, because none of the site's filters \
+         matches it.",
+        "Widen `from.topic` of the site's route, or resume the route that takes such messages. \
+         The sender may also have mistyped the topic.",
+    )
+    .after(30)
+    .lasting(60),
+    SiteUnhealthy = warning(
         "site_unhealthy",
         "A site reports an alarm above `info`. More than five sites share one alarm.",
         "List the site's alarms with `weida-gateway sites`, and remove their causes at the site.",
     ),
-    warning(
+    SubscriberQueueFull = warning(
         "subscriber_queue_full",
         "A subscriber has missed messages because its queue was full.",
         "Make the subscriber read faster or subscribe to less. If it is gone for good, delete its \
          session.",
     )
     .lasting(10 * 60),
-    warning(
+    SubscriptionFull = warning(
         "subscription_full",
         "A full [durable subscription](../guides/queues.md#limits) without an active consumer has \
          dead-lettered messages.",
         "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
     )
     .lasting(10 * 60),
-    warning(
+    QueueTimeout = warning(
         "queue_timeout",
         "Messages have expired in a queue, such as a site's, whose route has a `timeout`.",
         "Bring the site or consumer back, and repeat the messages that still apply. To let them \
          wait longer, raise the route's `timeout`.",
     )
     .lasting(10 * 60),
-    warning(
+    TopicDenied = warning(
         "topic_denied",
         "The destination denies a topic, whose messages [wait in the \
          spool](../guides/delivery.md#6-isolation).",
-        "Allow the topic at the destination, then run `weida-gateway routes dead replay NAME`.",
+        "Allow the topic at the destination, then run `weida-gateway routes dead replay {route}`.",
     ),
-    warning(
+    RouteFailing = warning(
         "route_failing",
         "A route is `failing` or `broken`.",
-        "Correct the route or its broker. `weida-gateway tap NAME` shows what happens to each \
-         message.",
+        OF_CAUSE,
     ),
-    warning(
+    RouteStuck = warning(
         "route_stuck",
         "A route is `blocked` or `retrying`.",
-        "Check that the route's source and destination run. `weida-gateway check --connect` tests \
-         them.",
+        OF_CAUSE,
     )
     .after(60),
-    warning(
+    SharedSessionStalled = warning(
         "shared_session_stalled",
         "Routes share a session at a broker, and all wait because one can neither deliver nor \
          spool.",
         "Bring that route's destination back, or make room in the store.",
     )
     .lasting(60),
-    warning(
+    RowsSkipped = warning(
         "rows_skipped",
         "A unique index skips most of the rows that a route writes to a table.",
         "Make sure that the index has all columns that tell two messages apart, or set `to.key` \
          to update the rows.",
     )
     .lasting(600),
-    warning(
+    MessagesDropped = warning(
         "messages_dropped",
         "A route has [dropped messages](troubleshooting.md#a-message-does-not-arrive), other than \
          for lack of a subscriber.",
-        "Run `weida-gateway tap NAME` to see the error. To keep such messages, set `overflow = \
-         \"spill\"` on the route.",
+        "Run `weida-gateway tap {route}` to see the error.",
     )
     .lasting(5 * 60),
-    warning(
+    RequestsFailed = warning(
         "requests_failed",
         "A request route has failed five requests or more.",
         "Check that the responder runs and replies within the route's `timeout`. `weida-gateway \
-         tap NAME` shows the error.",
+         tap {route}` shows the error.",
     )
     .lasting(5 * 60),
-    warning(
+    DeadLettersNew = warning(
         "dead_letters_new",
         "A route has dead-lettered messages.",
-        "Fix the cause that `weida-gateway routes dead list NAME` shows, then run `weida-gateway \
-         routes dead replay NAME`.",
+        "Fix the cause that `weida-gateway routes dead list {route}` shows, then run `weida-gateway \
+         routes dead replay {route}`.",
     )
     .lasting(60),
-    warning(
+    MessagesWaiting = warning(
         "messages_waiting",
         "A message is older than a minute, in a route that is not stuck.",
-        "Speed up the destination or the line to it, or send less.",
+        OF_CAUSE,
     ),
-    warning(
+    RoutePaused = warning(
         "route_paused",
         "A route has been paused for an hour, counted across restarts.",
-        "Run `weida-gateway routes resume NAME`, or disable the route.",
+        "Run `weida-gateway routes resume {route}`, or disable the route.",
     ),
-    warning(
+    StoreNearlyFull = warning(
         "store_nearly_full",
         "The store is 80% full, or half full and will fill within an hour. It clears below 75%.",
         "Let the backlog drain, or raise `store.max_bytes` and reload.",
     ),
-    warning(
+    TenantStoreNearlyFull = warning(
         "tenant_store_nearly_full",
         "The same, for a tenant's quota.",
         "Let the backlog drain, or raise the tenant's `store_bytes` and restart.",
     ),
-    warning(
+    QueueNearlyFull = warning(
         "queue_nearly_full",
         "The same, for a queue.",
         "Start a consumer, or raise the limit and reload.",
     ),
-    warning(
+    DeadLettersNearlyFull = warning(
         "dead_letters_nearly_full",
         "The same, for a route's dead letters.",
         "Replay or delete the dead letters, or raise the limit and reload.",
     ),
-    warning(
+    SpoolOrphaned = warning(
         "spool_orphaned",
         "A removed, disabled or edited route has [left state \
          behind](operating.md#rename-or-remove-a-route).",
         "Take the state back or delete it, as the message describes.",
     ),
-    warning(
+    CertificateEnds = warning(
         "certificate_ends",
         "A certificate or authority expires within 14 days. It is raised again at 7 days, at 1 \
          day and at expiry.",
         "Renew the certificate. The gateway loads the new file by itself.",
     ),
-    warning(
+    CertificateEarly = warning(
         "certificate_early",
         "A certificate is not valid yet.",
         "Correct the system clock.",
     ),
-    warning(
+    ReloadRejected = warning(
         "reload_rejected",
         "The last configuration was rejected.",
         "Fix the error that the log shows, and run `weida-gateway reload`.",
     ),
-    warning(
+    FilesRejected = warning(
         "files_rejected",
         "A file with a certificate, password, token or key has become unusable.",
         "Repair the file, which the gateway then loads. To revoke a secret, write a new one.",
     )
     .after(2),
-    warning(
+    ConfigurationDiffers = warning(
         "configuration_differs",
         "Another gateway of the cluster has a different configuration for ten seconds.",
         "Give all gateways the same configuration, and reload them.",
     ),
-    warning(
+    RoleLabelFailing = warning(
         "role_label_failing",
         "The Kubernetes role label cannot be checked for ten seconds, so clients may not follow a \
          failover.",
         "Check the API server, the chart's Role and the pod's network policies.",
     ),
-    warning(
+    TokenKeys = warning(
         "token_keys",
         "A [token issuer's](../guides/logins.md#log-in-with-a-json-web-token) keys cannot be \
          fetched or used.",
         "Check the issuer's address, and that it publishes a signing key.",
     ),
-    warning(
+    LimitReached = warning(
         "limit_reached",
         "A listener has refused a connection, subscription or message at a \
          [limit](../reference/configuration/limits.md), or at one login's share of it.",
         "Raise the limit that the message names, or stop the clients that use it up.",
     )
     .lasting(60),
-    warning(
+    SessionsEvicted = warning(
         "sessions_evicted",
         "Stored sessions of a removed or banned login were deleted, because a limit was reached.",
         "Delete the rest with `weida-gateway sessions purge`. If the ban was a mistake, remove it.",
     )
     .lasting(10 * 60),
-    warning(
+    MemoryHigh = warning(
         "memory_high",
         "Memory use is above `limits.memory_high`.",
         "Give the gateway more memory, or lower the routes' `buffer`.",
     ),
-    warning(
+    OpenFiles = warning(
         "open_files",
         "90% of the open-file limit is in use.",
         "Raise the limit (`ulimit -n`, or `LimitNOFILE` with systemd), and restart.",
     ),
-    info(
+    ClientsBanned = info(
         "clients_banned",
         "A banned client was rejected in the last minute.",
         "If the client is yours, correct its login. `weida-gateway bans` shows the bans.",
     ),
-    info(
+    ClockStep = info(
         "clock_step",
         "The system clock jumped by more than a minute.",
         "If this repeats, check the time synchronization.",
     )
     .lasting(10 * 60),
-];
+}
 
 #[cfg(test)]
 mod tests {
@@ -436,7 +480,12 @@ mod tests {
             condition += &format!(" Stays for {}.", format_duration(kind.duration));
         }
         let severity = kind.severity.as_str();
-        let remedy = kind.remedy.replace("weida-gateway ", "");
+        let remedy = match kind.remedy {
+            OF_CAUSE => "That of the cause, if it is known.".to_owned(),
+            remedy => remedy
+                .replace("weida-gateway ", "")
+                .replace("{route}", "NAME"),
+        };
         format!(
             "| `{}` | {severity} | {condition} | {remedy} |\n",
             kind.code
@@ -456,38 +505,6 @@ mod tests {
             std::fs::write(page, [introduction, HEAD, &rows].concat()).unwrap();
         } else {
             assert!(written == rows, "alarms.md is outdated: run with BLESS=1");
-        }
-    }
-
-    /// Returns the source code below `path` without white space.
-    fn source_code(path: &Path) -> String {
-        if let Ok(entries) = std::fs::read_dir(path) {
-            entries
-                .map(|entry| source_code(&entry.unwrap().path()))
-                .collect()
-        } else if path.extension() == Some("rs".as_ref()) && !path.ends_with("alarms/table.rs") {
-            std::fs::read_to_string(path)
-                .unwrap()
-                .split_ascii_whitespace()
-                .collect()
-        } else {
-            String::new()
-        }
-    }
-
-    #[test]
-    fn every_raised_code_has_a_row() {
-        let folders = ["gateway/src", "adapters"];
-        let source = folders
-            .map(|folder| source_code(&Path::new(ROOT).join(folder)))
-            .concat();
-        for (prefix, is_event) in [("alarm(\"", false), ("Incident{code:\"", true)] {
-            assert!(source.contains(prefix));
-            for rest in source.split(prefix).skip(1) {
-                let (code, _) = rest.split_once('"').unwrap();
-                assert_eq!(kind(code).code, code);
-                assert!(!is_event || !kind(code).duration.is_zero(), "{code}");
-            }
         }
     }
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Alarm;
-use super::table::kind;
+use super::{Alarm, AlarmCode};
 
 /// Returns whether `timer` has run out since `start`.
 ///
@@ -23,30 +22,30 @@ pub(super) fn has_elapsed(timer: Duration, start: Instant, now: Instant) -> bool
 }
 
 /// Returns whether an event at `at` still raises the alarm `code`.
-pub(super) fn is_recent(code: &str, at: Instant, now: Instant) -> bool {
-    !has_elapsed(kind(code).duration, at, now)
+pub(super) fn is_recent(code: AlarmCode, at: Instant, now: Instant) -> bool {
+    !has_elapsed(code.kind().duration, at, now)
 }
 
 /// The start of each current condition, by code and subject.
 #[derive(Debug, Default)]
-pub(super) struct Delays(HashMap<(String, String), Instant>);
+pub(super) struct Delays(HashMap<(AlarmCode, String), Instant>);
 
 impl Delays {
     /// Removes the alarms whose condition has not yet held for their delay.
     pub(super) fn retain_due(&mut self, alarms: &mut Vec<Alarm>, now: Instant) {
         let previous = std::mem::take(&mut self.0);
         alarms.retain(|alarm| {
-            let key = (alarm.code.clone(), alarm.subject.clone());
+            let key = (alarm.code, alarm.subject.clone());
             let since = previous.get(&key).copied().unwrap_or(now);
             self.0.insert(key, since);
-            has_elapsed(kind(&alarm.code).delay, since, now)
+            has_elapsed(alarm.code.kind().delay, since, now)
         });
     }
 }
 
 /// The counters that raise an alarm when they change, by code and name.
 #[derive(Debug, Default)]
-pub(super) struct EventCounts(HashMap<(&'static str, String), EventCount>);
+pub(super) struct EventCounts(HashMap<(AlarmCode, String), EventCount>);
 
 #[derive(Debug)]
 struct EventCount {
@@ -61,7 +60,7 @@ impl EventCounts {
     /// Samples a counter. While its alarm is active, returns the increase since it was raised.
     pub(super) fn sample(
         &mut self,
-        code: &'static str,
+        code: AlarmCode,
         name: &str,
         total: u64,
         now: Instant,
@@ -116,7 +115,7 @@ mod tests {
         ] {
             let now = start + Duration::from_secs(second);
             assert_eq!(
-                counts.sample("dead_letters_new", "r", total, now),
+                counts.sample(AlarmCode::DeadLettersNew, "r", total, now),
                 expected,
                 "{second}"
             );

@@ -44,7 +44,7 @@ async fn route_waits_while_the_current_time_is_refused_too() {
     // That is more than the route's `dead_letter.max_attempts`.
     let has_retried = || script.received(refusal).len() > 20;
     gateway.wait_for("many attempts", has_retried).await;
-    let names_the_clock = || gateway.status().1.contains("correct the clock");
+    let names_the_clock = || gateway.status().1.contains("with the current time");
     gateway.wait_for("the reason", names_the_clock).await;
 
     script.answer_with(move |payload| match payload.strip_suffix(" restamped") {

@@ -45,6 +45,13 @@ impl<C: Codec> Queue<C> {
         self.state.lock().stalled_for(Instant::now())
     }
 
+    /// Returns the topic of a plain queue's oldest message, if the queue has consumers and none of
+    /// their filters matches it.
+    #[must_use]
+    pub fn unmatched_topic(&self) -> Option<String> {
+        self.state.lock().unmatched_topic()
+    }
+
     /// Lets a full plain queue dead-letter its oldest messages instead of refusing new ones, and
     /// keeps it within `max_bytes`. This ends with `None`, or when a consumer makes progress.
     pub fn give_way(&self, max_bytes: Option<u64>) {

@@ -37,7 +37,7 @@ pub(crate) struct Attachment {
 }
 
 pub(super) struct ConsumerState {
-    attachment: Attachment,
+    pub(super) attachment: Attachment,
     /// The key and instance name under which a later consumer replaces this one.
     identity: Option<(Fingerprint, Option<String>)>,
     /// The consumers that this one replaces. To keep the order, it gets no messages until they have

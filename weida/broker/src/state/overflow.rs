@@ -32,6 +32,23 @@ impl<C: Codec> QueueState<C> {
         }
     }
 
+    /// See [`Queue::unmatched_topic`](crate::Queue::unmatched_topic).
+    pub(crate) fn unmatched_topic(&self) -> Option<String> {
+        let group = self.groups.get(&SHARED_GROUP)?;
+        let topic = &self.log.row(self.log.first()?)?.topic;
+        let consumers = group
+            .consumers
+            .iter()
+            .filter_map(|key| self.consumers.get(key));
+        let mut filters = consumers
+            .map(|consumer| &consumer.attachment.filter)
+            .peekable();
+        filters.peek()?;
+        let is_matched =
+            filters.any(|filter| filter.is_empty() || weida_core::filter::matches(topic, filter));
+        (!is_matched).then(|| topic.to_string())
+    }
+
     /// See [`Queue::give_way`](crate::Queue::give_way).
     pub(crate) fn give_way(&mut self, max_bytes: Option<u64>) {
         let Some(group) = self.groups.get(&SHARED_GROUP) else {

@@ -398,6 +398,17 @@ fn changed_filter_keeps_the_backlog_and_applies_to_later_messages() {
 }
 
 #[test]
+fn message_is_unmatched_if_there_are_consumers_and_none_can_take_it() {
+    let mut queue = Fixture::new(false);
+    queue.send("valve.7", 1);
+    assert_eq!(queue.state.unmatched_topic(), None);
+    queue.attach(SHARED_GROUP, 1, "pump.#", 9);
+    assert_eq!(queue.state.unmatched_topic().as_deref(), Some("valve.7"));
+    queue.attach(SHARED_GROUP, 1, "valve.#", 0);
+    assert_eq!(queue.state.unmatched_topic(), None);
+}
+
+#[test]
 fn new_connection_takes_over_a_subscription_in_order() {
     let mut queue = Fixture::new(true);
     let group = queue.register(1, "site", "");

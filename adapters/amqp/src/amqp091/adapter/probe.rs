@@ -1,5 +1,6 @@
 //! Verifies the login and each route's queue or exchange, without changing anything.
 
+use weida_engine::Reason;
 use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
@@ -86,8 +87,6 @@ async fn verify(
     let Err(error) = object.check(connection).await else {
         return Ok(format!("{object} exists"));
     };
-    let failure =
-        |help: String| Err(ComponentError::new(format!("{object}: {error}")).with_help(help));
     match error {
         // The gateway would declare the queue, but no binding would route messages to it. The name
         // is usually a typo.
@@ -114,9 +113,11 @@ async fn verify(
         ClientError::Exception { code: 405, .. } => Ok(format!(
             "{object} exists, and is exclusive to another connection"
         )),
-        ClientError::Exception { code: 403, .. } => failure(format!(
-            "grant the user access to {object} with `rabbitmqctl set_permissions`"
-        )),
-        _ => failure("see the broker's log for the cause".to_owned()),
+        _ => {
+            let reason = Reason::from(format!("{object}: {error}"));
+            Err(ComponentError::from_reason(
+                &reason.or_remedy(error.remedy()),
+            ))
+        }
     }
 }

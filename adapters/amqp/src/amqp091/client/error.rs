@@ -1,6 +1,7 @@
 //! The errors of the AMQP 0-9-1 client.
 
 use lapin::ErrorKind;
+use weida_engine::{Reason, remedy};
 use weida_net::{Disconnect, DisconnectKind};
 
 /// The failure of an operation at the broker.
@@ -24,7 +25,7 @@ pub(crate) enum ClientError {
     #[error("the value cannot be encoded in AMQP 0-9-1")]
     Unencodable,
     /// The negotiated `channel_max` is reached.
-    #[error("the connection has no free channel; raise channel_max at the broker")]
+    #[error("the connection has no free channel")]
     NoChannel,
 }
 
@@ -35,6 +36,46 @@ impl ClientError {
             Self::Exception { code, .. } => Some(*code),
             Self::Lost | Self::Timeout | Self::Unencodable | Self::NoChannel => None,
         }
+    }
+
+    /// Describes the failure of `action`, which names the queue or exchange.
+    pub(crate) fn to_reason(&self, action: &str) -> Reason {
+        Reason::from(format!("cannot {action}: {self}")).or_remedy(self.remedy())
+    }
+
+    /// Returns the remedy for the reply code of an open connection.
+    pub(crate) fn remedy(&self) -> Option<&'static str> {
+        let (code, text) = match self {
+            Self::Exception { code, text } => (code, text),
+            Self::NoChannel => return Some("Raise `channel_max` at the broker."),
+            Self::Lost | Self::Timeout | Self::Unencodable => return None,
+        };
+        // RabbitMQ uses 403, 404 and 406 for several causes each, which only the text tells apart.
+        Some(match code {
+            311 => remedy::RAISE_SIZE_LIMIT,
+            403 if text.contains("exclusive use") => "Stop the queue's exclusive consumer.",
+            403 if text.contains("internal exchange") || text.contains("reserved prefix") => {
+                "Choose another name in the route."
+            }
+            403 => remedy::GRANT_PERMISSION,
+            404 if text.contains("home node") => "Start the broker's node that has the queue.",
+            404 => {
+                "Create the missing queue or exchange at the broker, or correct its name in the \
+                 route."
+            }
+            405 => "Close the connection that owns the exclusive queue, or choose another queue.",
+            406 if text.contains("inequivalent arg") => {
+                "Make the route's `declare` match the existing queue or exchange, or remove it."
+            }
+            406 if text.contains("message size ") => {
+                "Raise `max_message_size` at the broker, or send smaller messages."
+            }
+            406 if text.contains("acknowledgement on channel") => {
+                "Bring the route's destination back, or raise `consumer_timeout` at the broker."
+            }
+            506 => remedy::FREE_SPACE,
+            _ => return None,
+        })
     }
 
     /// Converts the error into the reason for a disconnect.
@@ -51,7 +92,9 @@ impl ClientError {
                 "the connection to the broker was lost",
             ),
         };
-        Disconnect::new(kind, reason).with_detail(self)
+        Disconnect::new(kind, reason)
+            .with_detail(self)
+            .or_remedy(self.remedy())
     }
 }
 

@@ -7,7 +7,6 @@
 //! Channels and delivery tags belong to one generation, so a route can never acknowledge an old
 //! delivery on a new connection.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +14,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, info, warn};
-use weida_engine::ConnectionState;
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
-use weida_net::{BrokerUrl, Disconnect, keep_connected};
+use weida_engine::{ConnectionState, Reason, remedy};
+use weida_net::{BrokerUrl, Disconnect, ExpectedServer, keep_connected};
 
 use super::{Connection, ConnectionEvent, Pace, open};
 use crate::amqp091::config::Broker;
@@ -47,7 +46,7 @@ impl ConnectionSnapshot {
         generation: 0,
         closed_generation: 0,
         connection: None,
-        state: ConnectionState::Reconnecting(Cow::Borrowed("the broker was not reached yet")),
+        state: ConnectionState::Reconnecting(Reason::new("the broker was not reached yet")),
     };
 
     /// Returns the connection if it is open and not blocked.
@@ -104,7 +103,7 @@ impl ManagedConnection {
         let state = reason.map_or(ConnectionState::Connected, |reason| {
             let broker = &self.broker.name;
             let reason = format!("broker {broker:?} has blocked publishing: {reason}");
-            ConnectionState::Reconnecting(reason.into())
+            ConnectionState::Reconnecting(Reason::from(reason).with_remedy(remedy::FREE_SPACE))
         });
         self.state.send_modify(|snapshot| snapshot.state = state);
     }
@@ -147,7 +146,10 @@ impl weida_net::Connector for &ManagedConnection {
             match event {
                 ConnectionEvent::Blocked(reason) => {
                     warn!(%reason, "broker blocked publishing");
-                    link.status.set(BrokerState::Blocked, Some(BLOCKED.into()));
+                    link.status.set(
+                        BrokerState::Blocked,
+                        Some(Reason::advised(BLOCKED, remedy::FREE_SPACE)),
+                    );
                     self.set_blocked(Some(&reason));
                 }
                 ConnectionEvent::Unblocked => {
@@ -170,6 +172,10 @@ impl weida_net::Connector for &ManagedConnection {
         // A broker that has blocked the connection does not read the close.
         timeout(CLOSE_TIMEOUT, connection.close()).await.ok();
         disconnect
+    }
+
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        self.broker.expected_server()
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {

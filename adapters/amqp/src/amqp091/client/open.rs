@@ -20,7 +20,7 @@ use lapin::{ConnectionProperties, ErrorKind};
 use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_engine::config::{Count, Secret};
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, dial_broker, with_timeout};
 
 use super::connection::Connection;
 use super::download::Pace;
@@ -29,7 +29,7 @@ use super::frame_sanitizer::SanitizedStream;
 use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;
 use crate::amqp091::config::{Broker, Mechanism};
-use crate::broker::{ONLY_AMQP10, tls_failure, vhost};
+use crate::broker::{ONLY_AMQP10, vhost};
 
 /// The user name and password that brokers are installed with.
 const GUEST: &str = "guest";
@@ -124,11 +124,9 @@ async fn handshake(
         .await
         .map(|inner| Connection::new(inner, returns, windows, heartbeat_monitor, progress))
         .map_err(|error| match error.kind() {
-            _ if is_amqp10.load(Ordering::Relaxed) => {
-                Disconnect::new(DisconnectKind::Refused, ONLY_AMQP10).broken()
-            }
+            _ if is_amqp10.load(Ordering::Relaxed) => ONLY_AMQP10,
             ErrorKind::IOError(error) => {
-                tls_failure(error).unwrap_or_else(|| ClientError::Lost.to_disconnect())
+                Disconnect::if_tls_error(error).unwrap_or_else(|| ClientError::Lost.to_disconnect())
             }
             _ => handshake_failure(broker, &map_error(&error)),
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use weida_engine::ConnectionState;
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry};
 
 use crate::amqp10::client::connection::{BrokerConnection, ClientError, Product};
 use crate::amqp10::config::broker::Broker;
@@ -149,6 +149,10 @@ impl weida_net::Connector for Dialer {
             }
             Err(error) => error.to_disconnect().with_progress(true),
         }
+    }
+
+    fn expected_server(&self, _: &BrokerUrl) -> Option<ExpectedServer> {
+        self.broker.expected_server()
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {

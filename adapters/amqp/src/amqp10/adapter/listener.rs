@@ -197,9 +197,8 @@ impl Adapter for Amqp10Listener {
         let mut listen = || TcpListener::bind(&text);
         let socket = cx.sockets.tcp(&name, &text, &mut listen);
         let socket = socket.map_err(|error| {
-            ComponentError::new(format!("cannot listen on {text}: {error}"))
-                .with_help("stop the program that uses this address, or change `bind`")
-                .with_key(format!("listener.{name}.bind"))
+            let message = format!("cannot listen on {text}: {error}");
+            ComponentError::bind_failed(&name, message, error.kind())
         })?;
         let handle = ListenerHandle {
             name,

@@ -1,10 +1,11 @@
 //! Verifies the login and each route's address by attaching a link that carries no messages.
 
 use tokio::sync::watch;
+use weida_engine::Reason;
 use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
-use crate::amqp10::client::{BrokerConnection, ClientError, LinkMismatch, LinkRequest, Product};
+use crate::amqp10::client::{BrokerConnection, LinkRequest, Product};
 use crate::amqp10::codec::Condition;
 use crate::amqp10::config::broker::{Broker, NodeSink, NodeSource, SUBJECT};
 
@@ -107,21 +108,18 @@ async fn verify(
     let Err(error) = attached else {
         return Ok(format!("address `{address}` exists"));
     };
-    let help = if matches!(error, ClientError::Unsuitable(LinkMismatch::NotAQueue(_))) {
-        "create a queue of this name at the broker, or write `address` to use the topic"
-    } else if matches!(error, ClientError::Unsuitable(LinkMismatch::Discards)) {
-        "`on_unroutable` needs a broker that reports such messages"
-    } else if matches!(error, ClientError::Unsuitable(_)) {
-        "the broker's documentation lists the filters that this kind of address supports"
-    } else if error.is(Condition::UnauthorizedAccess) {
-        "grant the user access to this address at the broker"
-    } else if is_rabbitmq && error.is(Condition::NotFound) {
-        "create it at the broker; with `protocol = \"amqp091\"`, `queue` declares a missing queue"
+    let mut reason =
+        Reason::from(format!("address `{address}`: {error}")).or_remedy(error.remedy());
+    if is_rabbitmq && error.is(Condition::NotFound) {
+        reason = reason.with_remedy(
+            "Create it at the broker. With `protocol = \"amqp091\"`, `queue` declares a missing \
+             queue.",
+        );
     } else if is_rabbitmq {
-        "RabbitMQ 4 has the addresses `/queues/NAME` and `/exchanges/NAME/KEY`; RabbitMQ 3 has \
-         `/amq/queue/NAME` and `/exchange/NAME`"
-    } else {
-        "create it at the broker, or correct the address"
-    };
-    Err(ComponentError::new(format!("address `{address}`: {error}")).with_help(help))
+        reason = reason.or_remedy(Some(
+            "RabbitMQ 4 has the addresses `/queues/NAME` and `/exchanges/NAME/KEY`. RabbitMQ 3 has \
+             `/amq/queue/NAME` and `/exchange/NAME`.",
+        ));
+    }
+    Err(ComponentError::from_reason(&reason))
 }

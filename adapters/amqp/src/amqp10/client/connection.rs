@@ -19,7 +19,7 @@ use crate::amqp10::config::listener::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
 use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::routes::client::rabbitmq_queue_address;
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
-use crate::broker::{Mechanism, tls_failure, vhost};
+use crate::broker::{Mechanism, vhost};
 
 /// How long to wait for the broker while ending sessions or closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,6 +87,22 @@ impl ClientError {
         self.error().is_some_and(|error| error.is(condition))
     }
 
+    /// Returns what an operator can do about the error of an open connection.
+    pub(crate) fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::Unsuitable(LinkMismatch::NotAQueue(_)) => Some(
+                "Create a queue of this name at the broker, or write `address` to use the topic.",
+            ),
+            Self::Unsuitable(LinkMismatch::Discards) => {
+                Some("Remove `on_unroutable`, which needs a broker that reports such messages.")
+            }
+            Self::Unsuitable(_) => {
+                Some("Use a filter that the broker supports for this kind of address.")
+            }
+            _ => self.error().and_then(super::remedy::for_error),
+        }
+    }
+
     /// Converts the error into the reason for a disconnect.
     pub(crate) fn to_disconnect(&self) -> Disconnect {
         let (kind, reason) = match self {
@@ -103,7 +119,9 @@ impl ClientError {
                 "the connection to the broker was lost",
             ),
         };
-        Disconnect::new(kind, reason).with_detail(self)
+        Disconnect::new(kind, reason)
+            .with_detail(self)
+            .or_remedy(self.remedy())
     }
 }
 
@@ -369,7 +387,7 @@ impl BrokerConnection {
                 Ok(count @ 1..) => self.input.record_read(count),
                 Ok(0) => return Err(ClientError::Lost),
                 Err(error) => {
-                    self.tls_error = tls_failure(&error);
+                    self.tls_error = Disconnect::if_tls_error(&error);
                     return Err(ClientError::Lost);
                 }
             },
@@ -391,6 +409,10 @@ fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
         broker.bad_login().with_detail(error)
     } else if error.is(Condition::NotAllowed) || error.is(Condition::NotFound) {
         broker.bad_vhost().with_detail(error)
+    } else if error.is(Condition::ResourceLimitExceeded) {
+        error
+            .to_disconnect()
+            .with_remedy(weida_engine::remedy::RAISE_CONNECTION_LIMIT)
     } else {
         error.to_disconnect()
     }

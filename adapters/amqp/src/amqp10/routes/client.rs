@@ -21,7 +21,7 @@ mod streams;
 mod subscriptions;
 
 use tracing::warn;
-use weida_engine::{ConnectionState, HeaderNames, RouteId};
+use weida_engine::{ConnectionState, HeaderNames, Reason, RouteId};
 
 use self::outcomes::Fault;
 use crate::amqp10::client::{ClientError, Product};
@@ -87,17 +87,16 @@ fn link_ended(
     if !cause.is(Condition::DetachForced) && metrics.set_problem(route, Some(&error)) {
         warn!(%route, address, error, "link failed");
     }
-    let reason = format!("address {address:?}: {error}");
+    let reason = Reason::from(format!("address {address:?}: {error}")).or_remedy(cause.remedy());
     if cause.is(Condition::Stolen) {
-        let help = "give each gateway its own amqp.container_id";
-        set_state(ConnectionState::Failed(format!("{reason}; {help}").into()));
+        set_state(ConnectionState::Failed(reason));
         // Attaching again would steal the link back, and the two would alternate forever.
         return Ok(ServeEnd::Halted);
     }
     set_state(if needs_operator(cause) {
-        ConnectionState::Failed(reason.into())
+        ConnectionState::Failed(reason)
     } else {
-        ConnectionState::Reconnecting(reason.into())
+        ConnectionState::Reconnecting(reason)
     });
     result
 }

@@ -84,7 +84,8 @@ async fn deleted_node_fails_its_route_until_it_is_recreated() {
     old.flush().await;
     let reason =
         r#"address "orders": the broker detached the link: amqp:resource-deleted: by an operator"#;
-    let failed = Some(ConnectionState::Failed(reason.into()));
+    let reason = weida_engine::Reason::advised(reason, weida_engine::remedy::CREATE_MISSING);
+    let failed = Some(ConnectionState::Failed(reason));
     assert!(eventually(|| harness.route_table.state_of("in") == failed, TIMEOUT).await);
     assert_eq!(harness.metrics.consumer_cancelled.get(), 1);
     let mut peer = broker.accept().await;

@@ -185,7 +185,10 @@ async fn route_that_names_a_queue_asks_for_one_and_refuses_a_topic() {
         assert!(matches!(event, Event::Closed(_)), "no credit: {event:?}");
         let reason =
             r#"address "orders": the route names a queue, but the broker's node is a topic"#;
-        assert!(has_state(ConnectionState::Failed(reason.into())).await);
+        let remedy =
+            "Create a queue of this name at the broker, or write `address` to use the topic.";
+        let reason = weida_engine::Reason::advised(reason, remedy);
+        assert!(has_state(ConnectionState::Failed(reason)).await);
         let _peer = accept_as(&[]).await;
         assert!(has_state(ConnectionState::Connected).await);
     }

@@ -12,6 +12,7 @@ use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::sink::DeliveryId;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
+use crate::message::remedy;
 
 /// The failure classes of `docs/guides/delivery.md`, and the two kinds of outcome that are not
 /// failures.
@@ -414,7 +415,7 @@ impl RouteCore {
 
 /// Describes an outcome that the sink gave no reason for.
 fn describe(outcome: &Outcome) -> Reason {
-    Reason::Borrowed(match outcome {
+    let text = match outcome {
         Outcome::Refused(Refusal::LimitExceeded(Some(phrase))) => {
             return format!("destination limit exceeded: {phrase}").into();
         }
@@ -432,5 +433,6 @@ fn describe(outcome: &Outcome) -> Reason {
                 "the destination is not accepting messages"
             }
         },
-    })
+    };
+    Reason::new(text).or_remedy(remedy::for_outcome(outcome))
 }

@@ -35,8 +35,8 @@ impl RouteCore {
             self.end_backoff(entry.key);
             return self.reject(index, outcome, cause, reason, now);
         }
-        let reason = format!("{reason}; the dead-letter queue is full");
-        self.retry(index, Some((WaitCause::Denied, reason.into())), now);
+        let reason = reason.map_text(|text| format!("{text}; the dead-letter queue is full"));
+        self.retry(index, Some((WaitCause::Denied, reason)), now);
     }
 
     /// Returns whether the spool is the place for a denied message. A queue can keep it instead, and

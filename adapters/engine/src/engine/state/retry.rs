@@ -177,14 +177,15 @@ impl RouteCore {
         let cause = DropCause::RefusedByDestination;
         match self.find_fault(index, now) {
             Some(Fault::Message) => {
-                let reason = format!("{reason} (a later message of the topic was accepted)");
+                let reason = reason
+                    .map_text(|text| format!("{text} (a later message of the topic was accepted)"));
                 self.end_backoff(key);
-                self.reject(index, outcome, cause, reason.into(), now);
+                self.reject(index, outcome, cause, reason, now);
             }
             Some(Fault::Key) => {
                 let evidence = "the topic has failed for ten minutes while others were accepted";
-                let reason = format!("{reason} ({evidence})");
-                self.handle_denial(index, outcome, cause, reason.into(), now);
+                let reason = reason.map_text(|text| format!("{text} ({evidence})"));
+                self.handle_denial(index, outcome, cause, reason, now);
             }
             None => {
                 self.retry(index, Some((WaitCause::Uncertain, reason)), now);

@@ -9,6 +9,7 @@ use super::timers::SINK_IDLE;
 use super::{RouteCore, State};
 use crate::engine::ConnectionState;
 use crate::message::outcome::Reason;
+use crate::message::remedy::{EMPTY_DEAD_LETTERS, SPEED_UP};
 use crate::metrics::RouteState::{self, Blocked, Broken, Failing, Paused, Retrying};
 
 /// How long a route counts as flowing after its last message, and as failing after a failure.
@@ -24,6 +25,17 @@ const UPLOAD_STEP: Duration = Duration::from_secs(20);
 
 /// How long the lag of a route without input may stand still.
 const LAG_STALL: Duration = Duration::from_secs(10);
+
+const PAUSED: Reason = Reason::advised(
+    "paused by an operator",
+    "Run `weida-gateway routes resume {route}`.",
+);
+const DEAD_LETTERS_FULL: Reason =
+    Reason::advised("the dead-letter queue is full", EMPTY_DEAD_LETTERS);
+const STORE_FAILING: Reason = Reason::advised(
+    "the store rejects writes (see the alarms); messages wait at the source",
+    "Make room in the store, or repair its disk.",
+);
 
 /// The state of a route and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,14 +172,12 @@ impl RouteCore {
     fn outages(&self, source: &(ConnectionState, Instant)) -> Vec<Status> {
         let mut problems = Vec::new();
         if self.controls.paused {
-            problems.push(Status::new(Paused, "paused by an operator", None));
+            problems.push(Status::new(Paused, PAUSED, None));
         }
         if self.halted {
             let (since, error) = self.activity.last_failure.clone().unzip();
-            let reason = format!(
-                "stopped at an undeliverable message ({}); retry it with `routes dead replay`",
-                error.unwrap_or_default()
-            );
+            let reason = error.unwrap_or_default().map_text(|error| format!(
+"stopped at an undeliverable message ({error}); retry it with `routes dead replay`"));
             problems.push(Status::new(Broken, reason, since));
         }
         let ends = [
@@ -186,13 +196,13 @@ impl RouteCore {
         }
         let mut blocked = |reason| problems.push(Status::new(Blocked, reason, self.oldest()));
         if let Some(reason) = self.controls.hold {
-            blocked(reason);
+            blocked(Reason::new(reason));
         }
         if self.dead_letters.is_store_full() {
-            blocked("the dead-letter queue is full");
+            blocked(DEAD_LETTERS_FULL);
         }
         if self.spool.is_failing() {
-            blocked("the store rejects writes (see the alarms); messages wait at the source");
+            blocked(STORE_FAILING);
         }
         problems
     }
@@ -205,15 +215,21 @@ impl RouteCore {
             && active_at + self.settings.unresponsive_after <= now
             && !self.window.is_empty()
         {
-            let reason = "the destination has not acknowledged the messages in flight";
+            let reason = Reason::advised(
+                "the destination has not acknowledged the messages in flight",
+                SPEED_UP,
+            );
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
         if is_still && active_at + SINK_IDLE <= now && self.has_deliveries(now) {
-            let reason = "the destination is not accepting messages";
+            let reason = Reason::advised("the destination is not accepting messages", SPEED_UP);
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
         if self.sources.has_backlog() {
-            let reason = "the buffer is full; applying backpressure to the source";
+            let reason = Reason::advised(
+                "the buffer is full; applying backpressure to the source",
+                SPEED_UP,
+            );
             return Some(Status::new(Blocked, reason, self.oldest()));
         }
         let lag = self.activity.lag.filter(|lag| lag.epoch == self.epoch)?;

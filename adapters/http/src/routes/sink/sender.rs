@@ -282,6 +282,8 @@ impl Sender {
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
         failure.pause = pause;
+        let remedy = response::remedy(status, &response.body, &self.client.url);
+        failure.reason = failure.reason.or_remedy(remedy);
         failure
     }
 
@@ -319,12 +321,14 @@ impl Sender {
     /// The route dead-letters a message that is `Indeterminate` several times in a row. That must
     /// not happen while the server is slow, or down behind a proxy that still accepts connections.
     async fn classify(&self, error: HttpError) -> Box<Failure> {
-        let reason = match &error {
-            HttpError::Connect(disconnect) => disconnect.to_string(),
-            HttpError::TimedOut(_) => format!("{error}; see `http.request_timeout`"),
-            HttpError::Lost { .. } => error.to_string(),
+        let mut failure = Failure::new(Outcome::Unavailable, &error);
+        failure.reason = match &error {
+            HttpError::Connect(disconnect) => disconnect.to_reason(),
+            HttpError::TimedOut(_) => failure
+                .reason
+                .with_remedy("Speed up the server, or raise `http.request_timeout`."),
+            HttpError::Lost { cause, .. } => failure.reason.or_remedy(cause.remedy),
         };
-        let mut failure = Failure::new(Outcome::Unavailable, reason);
         match error {
             HttpError::Connect(disconnect) => failure.disconnect = Some(disconnect),
             HttpError::TimedOut(_) => failure.may_have_arrived = true,

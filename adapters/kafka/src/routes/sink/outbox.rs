@@ -363,7 +363,7 @@ impl Outbox {
                 queue.parts.extend(parts.iter().filter(|part| **part > 0));
                 queue.put_back(failed);
             } else {
-                let reason = Reason::from(describe(error, &outcome));
+                let reason = describe(error, &outcome);
                 let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
                 let keys: HashSet<u64> = failed.iter().map(|queued| queued.delivery.key).collect();
                 for Queued { delivery, .. } in failed {
@@ -397,7 +397,7 @@ impl Outbox {
 
     /// Returns all messages to the route, after the producer was closed.
     pub(super) fn abandon(mut self, cause: &Disconnect) {
-        let reason = Reason::from(cause.to_string());
+        let reason = cause.to_reason();
         let topics = std::mem::take(&mut self.topics).into_values();
         for queue in topics.flat_map(|topic| topic.partitions) {
             let (sent, _) = queue.sent.unzip();

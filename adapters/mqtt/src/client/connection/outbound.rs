@@ -17,6 +17,7 @@ use crate::codec::{
     Ack, EncodeError, Packet, PacketId, PacketType, Publish, PublishRef, QoS, ReasonCode,
 };
 use crate::metrics::PublishResult;
+use crate::remedy;
 use crate::routes::client::{PendingDelivery, outcome_of};
 use crate::state::{NextPacket, OutboxAck};
 
@@ -267,11 +268,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     let broker = &self.session.broker.name;
                     let topic = pending.map_or("", PendingDelivery::topic);
                     let description = describe(code, ack.properties.reason_string.as_ref());
-                    format!(
+                    Reason::from(format!(
                         "broker {broker:?} did not accept the message from {topic:?}: {description}"
-                    )
+                    ))
+                    .or_remedy(remedy::for_code(code))
                 });
-                self.complete(sent, outcome, reason.map(Reason::from));
+                self.complete(sent, outcome, reason);
                 if code == ReasonCode::PacketIdentifierInUse {
                     // An earlier process left a QoS 2 exchange with this identifier unfinished.
                     // Release it; the message is retried with another identifier.

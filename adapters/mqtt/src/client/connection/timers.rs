@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_engine::{ConnectionState, Reason};
+use weida_engine::{ConnectionState, Reason, remedy};
 
 use super::{BrokerDriver, CloseReason};
 use crate::client::session::ClientSession;
@@ -120,7 +120,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let reason = format!(
             "broker {broker:?} is connected but has not acknowledged a message for {timeout:?}"
         );
-        let state = ConnectionState::Reconnecting(reason.into());
+        let state =
+            ConnectionState::Reconnecting(Reason::from(reason).with_remedy(remedy::SPEED_UP));
         session.endpoints.sinks.set_state(&state);
         Ok(())
     }

@@ -118,8 +118,10 @@ async fn filters_are_batched_and_rejections_retried_after_a_minute() {
         .map(|(_, filters)| filters.len())
         .collect();
     assert_eq!(sizes, [8, 8, 6]);
-    let refused =
-        SubscriptionStatus::Refused("the broker rejected the subscription: not authorized");
+    let refused = SubscriptionStatus::Refused(SubscriptionFailure {
+        reason: "the broker rejected the subscription: not authorized",
+        remedy: Some(weida_engine::remedy::GRANT_PERMISSION),
+    });
     assert!(subscriber.statuses().all(|(_, status)| status == refused));
     assert_eq!(subscriber.retry_at(), Some(start + RETRY_DELAY));
     subscriber.retry_rejected();
@@ -150,8 +152,8 @@ async fn unsupported_and_downgraded_subscriptions_are_rejected() {
     assert_eq!(
         refused,
         [
-            SubscriptionStatus::Refused("the broker does not support wildcard subscriptions"),
-            SubscriptionStatus::Refused("the broker does not support shared subscriptions"),
+            SubscriptionStatus::Refused(rejection(ReasonCode::WildcardSubscriptionsNotSupported)),
+            SubscriptionStatus::Refused(rejection(ReasonCode::SharedSubscriptionsNotSupported)),
             SubscriptionStatus::Refused(QOS_NOT_GRANTED),
         ]
     );
@@ -195,7 +197,7 @@ async fn rejected_wide_filter_falls_back_to_the_narrow_ones() {
         names(ack_all(&mut subscriber, ReasonCode::GrantedQos1)),
         ["a/b", "c"]
     );
-    let refused = SubscriptionStatus::Refused("the broker rejected the subscription");
+    let refused = SubscriptionStatus::Refused(rejection(ReasonCode::UnspecifiedError));
     let statuses: Vec<_> = subscriber.statuses().map(|(_, status)| status).collect();
     assert_eq!(
         statuses,

@@ -2,7 +2,8 @@
 
 use std::num::NonZeroU16;
 
-use weida_engine::Outcome;
+use crate::remedy::for_code;
+use weida_engine::{Outcome, Reason};
 
 use super::peer::id;
 use super::*;
@@ -47,9 +48,8 @@ async fn route_above_the_maximum_qos_fails_or_is_lowered() {
         (
             QosCap::Refuse,
             ConnectionState::Failed(
-                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \
-                 \"lower\""
-                    .into(),
+                Reason::new("the broker does not support the route's QoS")
+                    .or_remedy(for_code(ReasonCode::QosNotSupported)),
             ),
         ),
         (QosCap::Lower, ConnectionState::Connected),
@@ -88,10 +88,11 @@ async fn retaining_route_needs_retain_available() {
             assert!(peer.expect_publish().await.retain);
         } else {
             peer.expect_idle().await;
-            let reason = "the broker does not support retained messages; remove to.retain";
+            let reason = Reason::new("the broker does not support retained messages")
+                .or_remedy(for_code(ReasonCode::RetainNotSupported));
             assert_eq!(
                 fixture.route_table.state_of("out"),
-                Some(ConnectionState::Failed(reason.into()))
+                Some(ConnectionState::Failed(reason))
             );
         }
         fixture.stop().await;

@@ -270,13 +270,12 @@ async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
     assert_eq!(status.state, BrokerState::Broken);
     assert_eq!(
         status.reason.as_deref(),
-        Some(
-            "another client connected with the same client ID; set a unique mqtt.client_id: \
-             SessionTakenOver (0x8e)"
-        )
+        Some("another client connected with the same client ID: SessionTakenOver (0x8e)")
     );
-    let reason = format!("{} (mqtt://broker:1883)", status.reason.unwrap());
-    let failed = ConnectionState::Failed(reason.into());
+    let reason = status.reason.unwrap();
+    assert!(reason.remedy().unwrap().contains("mqtt.client_id"));
+    let failed =
+        ConnectionState::Failed(reason.map_text(|text| format!("{text} (mqtt://broker:1883)")));
     assert_eq!(fixture.route_table.state_of("in"), Some(failed));
     fixture.next_dial().await;
     assert_eq!(start.elapsed().as_secs(), 300);

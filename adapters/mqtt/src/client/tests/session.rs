@@ -107,7 +107,10 @@ async fn rejected_filter_fails_only_its_route() {
     assert_eq!(fixture.route_table.state_of("good"), CONNECTED);
     assert_eq!(
         fixture.route_table.state_of("bad"),
-        Some(ConnectionState::Failed(reason.into()))
+        Some(ConnectionState::Failed(weida_engine::Reason::advised(
+            reason,
+            weida_engine::remedy::GRANT_PERMISSION
+        )))
     );
     let start = Instant::now();
     let packet = timeout(Duration::from_secs(61), peer.next()).await;

@@ -19,6 +19,7 @@ use super::resync_backoff::ResyncBackoff;
 use crate::broker::session::message::seconds_left;
 use crate::codec::{Publish, QoS, ReasonCode};
 use crate::config::client::BrokerSink;
+use crate::remedy::{USE_MQTT_5, for_code};
 use crate::routes::outgoing::{PublishConverter, ReceiverLimits};
 use crate::state::NegotiatedParams;
 
@@ -110,31 +111,26 @@ impl BrokerRouteSink {
     }
 
     /// Returns the QoS to use with this broker, or why the route cannot use it.
-    fn negotiate(
-        &self,
-        granted: &NegotiatedParams,
-        may_lower_qos: bool,
-    ) -> Result<QoS, &'static str> {
+    fn negotiate(&self, granted: &NegotiatedParams, may_lower_qos: bool) -> Result<QoS, Reason> {
         let configured = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
         if self.config.awaits_replies() && !granted.version.is_v5() {
-            Err(NEEDS_MQTT_5)
+            Err(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
         } else if self.config.to.retain && !granted.retain {
-            Err("the broker does not support retained messages; remove to.retain")
+            Err(Reason::new("the broker does not support retained messages")
+                .or_remedy(for_code(ReasonCode::RetainNotSupported)))
         } else if configured > granted.max_qos && !may_lower_qos {
-            Err(
-                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \
-                 \"lower\"",
-            )
+            Err(Reason::new("the broker does not support the route's QoS")
+                .or_remedy(for_code(ReasonCode::QosNotSupported)))
         } else {
             Ok(configured.min(granted.max_qos))
         }
     }
 
-    fn set_qos(&mut self, qos: Result<QoS, &'static str>) {
-        self.qos = qos.ok();
+    fn set_qos(&mut self, qos: Result<QoS, Reason>) {
+        self.qos = qos.as_ref().ok().copied();
         self.handle.set_state(match qos {
             Ok(_) => ConnectionState::Connected,
-            Err(reason) => ConnectionState::Failed(reason.into()),
+            Err(reason) => ConnectionState::Failed(reason),
         });
     }
 
@@ -318,14 +314,14 @@ impl BrokerSinks {
     /// Stops or resumes the routes that need the subscription for replies.
     pub(crate) fn replies_subscribed(
         &mut self,
-        rejection: Option<&'static str>,
+        rejection: Option<Reason>,
         granted: &NegotiatedParams,
         may_lower_qos: bool,
     ) {
         for sink in &mut self.sinks {
             if sink.config.awaits_replies() {
-                let qos = match rejection {
-                    Some(reason) => Err(reason),
+                let qos = match &rejection {
+                    Some(reason) => Err(reason.clone()),
                     None => sink.negotiate(granted, may_lower_qos),
                 };
                 sink.set_qos(qos);

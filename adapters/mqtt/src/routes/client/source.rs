@@ -33,6 +33,7 @@ use super::sink::RouteWaker;
 use super::{OtherSource, SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
 use crate::config::client::{Broker, BrokerSource};
+use crate::remedy::USE_MQTT_5;
 use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::{REPLY_PREFIX, TopicCache, VIA};
@@ -642,7 +643,7 @@ impl BrokerSources {
             source.filters.set_status(filter, status);
             source.set_state(match source.filters.state() {
                 ConnectionState::Connected if source.config.route.is_request && !is_v5 => {
-                    ConnectionState::Failed(NEEDS_MQTT_5.into())
+                    ConnectionState::Failed(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
                 }
                 state => state,
             });

@@ -19,7 +19,14 @@ pub(crate) enum SubscriptionStatus {
     /// The broker granted the subscription.
     Granted,
     /// The subscription failed for the given reason.
-    Refused(&'static str),
+    Refused(SubscriptionFailure),
+}
+
+/// The reason why a subscription failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SubscriptionFailure {
+    pub(crate) reason: &'static str,
+    pub(crate) remedy: Option<&'static str>,
 }
 
 /// Returns the Subscription Identifier of a filter.

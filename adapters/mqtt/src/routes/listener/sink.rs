@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::{
     AckOn, BoxFuture, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Envelope,
-    Level, MessageId, Outcome, Reason, Reply, Resent, SinkHandle, Untrusted,
+    Level, MessageId, Outcome, Reason, Reply, Resent, SinkHandle, Untrusted, remedy,
 };
 
 use self::copies::CopySummary;
@@ -364,8 +364,9 @@ impl Egress {
     /// Returns a message to the route until no responsive subscriber delays `newest`.
     fn defer(&mut self, published: &PublishedMessage, newest: &Arc<Settlement>) {
         let topic = Untrusted(published.topic.as_str());
-        let reason = format!("topic {topic:?}: the subscriber is slow");
-        self.return_to_route(&published.delivery, reason.into());
+        let reason = Reason::from(format!("topic {topic:?}: the subscriber is slow"))
+            .with_remedy(remedy::READ_FASTER);
+        self.return_to_route(&published.delivery, reason);
         self.remember_overdue(published, Some(newest));
         newest.retry_when_resolved();
     }
@@ -551,7 +552,8 @@ impl Egress {
             Ok(outcome) => return self.complete_delivered(published, outcome),
             Err(failure) => failure,
         };
-        let describe = || Reason::from(format!("topic {:?}: {problem}", Untrusted(topic.as_str())));
+        let describe =
+            || problem.map_text(|text| format!("topic {:?}: {text}", Untrusted(topic.as_str())));
         match outcome {
             Outcome::Unavailable => {
                 self.return_to_route(delivery, describe());

@@ -64,7 +64,7 @@ impl Connect for Connection {
                 None => connection
                     .drive_io()
                     .await
-                    .map_err(|disconnect| classify_login_disconnect(disconnect, is_tls))?,
+                    .map_err(classify_login_disconnect)?,
                 Some(Event::Pong(_)) => return Ok(connection),
                 Some(Event::Notice(ServerNotice::Other(text))) => return Err(login_error(&text)),
                 Some(Event::Notice(_) | Event::Message(_)) => {}
@@ -91,9 +91,12 @@ async fn read_info(stream: &mut (impl AsyncRead + Unpin)) -> Result<ServerInfo, 
             Ok(None) => {}
         }
         match stream.read_buf(&mut buffer).await {
-            Ok(0) => return Err(reason::UNREACHABLE.with_detail("closed before the greeting")),
+            Ok(0) => return Err(reason::NO_HANDSHAKE.with_detail("closed before the greeting")),
             Ok(_) => {}
-            Err(error) => return Err(reason::UNREACHABLE.with_detail(error)),
+            Err(error) => {
+                let alert = Disconnect::if_tls_error(&error);
+                return Err(alert.unwrap_or_else(|| reason::NO_HANDSHAKE.with_detail(error)));
+            }
         }
     }
 }
@@ -151,26 +154,19 @@ fn split_credentials(text: &str) -> Option<(&str, &str)> {
 
 /// Classifies an error that the server sent instead of accepting the login.
 fn login_error(text: &str) -> Disconnect {
-    let lower = text.to_ascii_lowercase();
-    let is_about_login = lower.contains("authorization") || lower.contains("authentication");
-    if is_about_login && !lower.contains("timeout") {
-        reason::BAD_LOGIN.with_detail(text)
-    } else {
-        Disconnect::new(
-            DisconnectKind::Handshake,
-            "the server refused the connection",
-        )
+    reason::refusal(text)
+        .unwrap_or(reason::REFUSED)
         .with_detail(text)
-    }
 }
 
 /// Classifies a connection that ended during the login. With TLS 1.3, a rejected client certificate
 /// is reported only after the TLS handshake.
-fn classify_login_disconnect(disconnect: Disconnect, is_tls: bool) -> Disconnect {
-    let detail = disconnect.detail.unwrap_or_default();
-    if is_tls && detail.contains("alert") {
-        reason::TLS.with_detail(&detail)
-    } else {
-        reason::UNREACHABLE.with_detail(&detail)
+fn classify_login_disconnect(disconnect: Disconnect) -> Disconnect {
+    if disconnect.kind == DisconnectKind::Tls {
+        return disconnect;
+    }
+    Disconnect {
+        detail: disconnect.detail,
+        ..reason::NO_HANDSHAKE
     }
 }

@@ -6,6 +6,7 @@
 use async_nats::jetstream::ErrorCode;
 use serde::Deserialize;
 use serde_json::Value;
+use weida_engine::remedy;
 use weida_net::Disconnect;
 
 use crate::client::library::{ClientHandle, OutgoingMessage, RequestError};
@@ -39,6 +40,77 @@ impl ApiError {
     pub(crate) fn is(&self, code: ErrorCode) -> bool {
         matches!(self, Self::Server { err_code, .. } if *err_code == code)
     }
+
+    /// Returns what an operator can do about the error.
+    pub(crate) fn remedy(&self) -> Option<&'static str> {
+        const ENABLE: &str = "Enable JetStream for the server (`--jetstream`) and the account, and \
+                              check `nats.jetstream_domain` or `nats.jetstream_prefix`.";
+        let (code, description) = match self {
+            Self::Server {
+                err_code,
+                description,
+                ..
+            } => (*err_code, description),
+            Self::Request(RequestError::NoResponders) => return Some(ENABLE),
+            Self::Request(RequestError::Denied) => {
+                return Some(
+                    "Give the user the permission to publish to `$JS.API.>` and `$JS.ACK.>`, and to \
+                     subscribe below `nats.inbox_prefix` (by default `_INBOX.>`).",
+                );
+            }
+            Self::Request(_) | Self::Malformed => return None,
+        };
+        Some(match code {
+            ErrorCode::STREAM_NOT_FOUND => {
+                "Create the missing stream or bucket, or correct its name in the route."
+            }
+            ErrorCode::CONSUMER_NOT_FOUND => {
+                "Create the consumer, or set `provision = \"ensure\"` in `from`."
+            }
+            ErrorCode::JETSTREAM_NOT_ENABLED | ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT => {
+                ENABLE
+            }
+            ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
+            | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => remedy::RAISE_SIZE_LIMIT,
+            // The store has one code for its limits and for errors of the disk.
+            ErrorCode::STREAM_STORE_FAILED if description.starts_with("maximum") => {
+                "The stream is full. Raise its limits, let its consumers catch up, or purge it."
+            }
+            ErrorCode::ACCOUNT_RESOURCES_EXCEEDED => {
+                "Raise the account's JetStream limits, or delete stored messages."
+            }
+            ErrorCode::INSUFFICIENT_RESOURCES
+            | ErrorCode::MEMORY_RESOURCES_EXCEEDED
+            | ErrorCode::STORAGE_RESOURCES_EXCEEDED => {
+                "Raise the server's `max_file_store` or `max_memory_store`, or delete stored \
+                 messages."
+            }
+            ErrorCode::MAXIMUM_CONSUMERS_LIMIT => {
+                "Raise `max_consumers` of the stream or account, or delete unused consumers."
+            }
+            ErrorCode::MAXIMUM_STREAMS_LIMIT => {
+                "Raise the account's `max_streams`, or delete unused streams."
+            }
+            ErrorCode::STREAM_NOT_MATCH => {
+                "Correct `expect_stream`, because another stream has this subject."
+            }
+            ErrorCode::STREAM_SEALED => {
+                "Write to another stream, because a sealed one accepts no messages."
+            }
+            ErrorCode::STREAM_SUBJECT_OVERLAP => {
+                "Change `stream_subjects`, or read the stream that has these subjects."
+            }
+            ErrorCode::CONSUMER_WQ_MULTIPLE_UNFILTERED
+            | ErrorCode::CONSUMER_WQ_CONSUMER_NOT_UNIQUE => {
+                "A work queue has one consumer for each subject. Delete the other one, or name it \
+                 in `from.consumer`."
+            }
+            ErrorCode::CLUSTER_NOT_AVAILABLE | ErrorCode::STREAM_OFFLINE => {
+                "Start the missing servers of the cluster."
+            }
+            _ => return None,
+        })
+    }
 }
 
 /// An API error ends the connection, because the route cannot run without the API.
@@ -49,21 +121,21 @@ impl From<ApiError> for Disconnect {
             ApiError::Request(RequestError::Denied) => {
                 reason::misconfigured("no permission to use the JetStream API")
             }
-            ApiError::Request(RequestError::NoResponders) => reason::unavailable(
-                "JetStream is unavailable; check that it is enabled, and the domain or prefix",
-            ),
+            ApiError::Request(RequestError::NoResponders) => {
+                reason::unavailable("JetStream is unavailable")
+            }
             ApiError::Request(_) => reason::silent("the JetStream API did not respond in time"),
             _ if error.is(ErrorCode::STREAM_NOT_FOUND) => {
                 reason::unavailable("the stream does not exist")
             }
-            _ if error.is(ErrorCode::CONSUMER_NOT_FOUND) => reason::unavailable(
-                "the consumer does not exist; create it or set provision = \"ensure\"",
-            ),
+            _ if error.is(ErrorCode::CONSUMER_NOT_FOUND) => {
+                reason::unavailable("the consumer does not exist")
+            }
             ApiError::Server { .. } | ApiError::Malformed => {
                 reason::unavailable("a JetStream API request failed")
             }
         };
-        disconnect.with_detail(error)
+        disconnect.or_remedy(error.remedy()).with_detail(error)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use weida_engine::{
-    AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Refusal, Reply,
+    AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Reason, Refusal, Reply,
     SinkHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};
@@ -143,12 +143,17 @@ impl Outbox {
 
     /// Fails `message` with `outcome`. Unsent messages with the same ordering key are returned to
     /// the route too, so that they do not overtake it.
-    pub(super) fn return_to_route(&mut self, message: &InFlight, outcome: Outcome, reason: &str) {
-        self.sink.fail(message.id, outcome, reason.to_owned());
+    pub(super) fn return_to_route(
+        &mut self,
+        message: &InFlight,
+        outcome: Outcome,
+        reason: &Reason,
+    ) {
+        self.sink.fail(message.id, outcome, reason.clone());
         let sink = &self.sink;
         self.unsent.retain(|later| {
             if later.key == message.key {
-                sink.fail(later.id, Outcome::Unavailable, reason.to_owned());
+                sink.fail(later.id, Outcome::Unavailable, reason.clone());
             }
             later.key != message.key
         });

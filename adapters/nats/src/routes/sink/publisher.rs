@@ -224,7 +224,11 @@ fn on_core_reply(reply: MessageRef<'_>, outbox: &mut Outbox) {
             "no responders for subject {}: it has no subscriber",
             message.subject
         );
-        outbox.return_to_route(&message, Outcome::Dropped(DropCause::NoSubscriber), &reason);
+        outbox.return_to_route(
+            &message,
+            Outcome::Dropped(DropCause::NoSubscriber),
+            &reason.into(),
+        );
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::ErrorCode;
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_engine::{DropCause, Outcome, Refusal};
+use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
 use super::bucket::BucketMonitor;
@@ -308,13 +308,14 @@ impl StreamSession {
         let subject = message.subject.as_str();
         let is_not_captured =
             |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
-        let (outcome, reason) = match error {
+        let (outcome, reason, remedy) = match error {
             ApiError::Request(_)
                 if !self.is_bucket() && self.subjects.as_ref().is_some_and(is_not_captured) =>
             {
                 (
                     Outcome::Dropped(DropCause::Unroutable),
                     format!("no responders for subject {subject}: it is not a subject of {stream}"),
+                    Some("Add the subject to the stream, or correct the route's `subject`."),
                 )
             }
             ApiError::Request(_) => (
@@ -322,12 +323,18 @@ impl StreamSession {
                 format!(
                     "no responders for subject {subject}: {stream} does not exist or has no leader"
                 ),
+                Some(
+                    "Create the missing stream or bucket, or correct its name in the route. In a \
+                     cluster, start the missing servers.",
+                ),
             ),
             ApiError::Server { .. } | ApiError::Malformed => (
                 classify(error),
                 format!("{stream} refused the message for subject {subject}: {error}"),
+                error.remedy(),
             ),
         };
+        let reason = Reason::from(reason).or_remedy(remedy);
         if matches!(outcome, Outcome::Unavailable | Outcome::Uncertain) {
             if matches!(error, ApiError::Request(_)) {
                 self.on_unanswered();
@@ -416,7 +423,7 @@ impl StreamSession {
                         "{} did not acknowledge the message for subject {} within {:?}",
                         self.options.name, message.subject, self.timeout
                     );
-                    outbox.return_to_route(&message, message.timeout_outcome(), &reason);
+                    outbox.return_to_route(&message, message.timeout_outcome(), &reason.into());
                 }
             }
         }

@@ -107,7 +107,7 @@ impl Fetcher {
     /// Fails if `event` reports a missing permission that the consumer needs, including one that
     /// was revoked.
     pub(super) fn check_permissions(&self, event: ConnectionEvent) -> Result<(), Disconnect> {
-        let misconfigured = |message| Err(reason::misconfigured(message));
+        let denied = |message, remedy| Err(reason::misconfigured(message).with_remedy(remedy));
         match event {
             // Advisories are optional. Without them, exhausted messages are only found later.
             ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. })
@@ -118,16 +118,17 @@ impl Fetcher {
             ConnectionEvent::Notice(ServerNotice::PublishDenied(subject))
                 if *subject == *self.pull_subject.as_str() =>
             {
-                misconfigured(
-                    "no permission to pull from the consumer; allow publishing to its \
-                     CONSUMER.MSG.NEXT subject",
+                denied(
+                    "no permission to pull from the consumer",
+                    "Give the user the permission to publish to its `CONSUMER.MSG.NEXT` subject.",
                 )
             }
             ConnectionEvent::Notice(ServerNotice::PublishDenied(subject))
                 if subject.starts_with("$JS.ACK.") =>
             {
-                misconfigured(
-                    "no permission to acknowledge messages; allow publishing to $JS.ACK.>",
+                denied(
+                    "no permission to acknowledge messages",
+                    "Give the user the permission to publish to `$JS.ACK.>`.",
                 )
             }
             _ => Ok(()),

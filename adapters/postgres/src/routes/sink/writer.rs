@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
-    ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Refusal, Route, SinkHandle,
+    ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Reason, Refusal, Route,
+    SinkHandle,
 };
 use weida_net::{Disconnect, DisconnectKind, OpenConnection, Progress, SlowStart};
 
@@ -25,6 +26,7 @@ use crate::codec::row::{Row, RowError};
 use crate::codec::statement::statements;
 use crate::codec::table::{Index, Mismatch, Table, quote, quote_all};
 use crate::config::SinkConfig;
+use crate::remedy;
 use crate::state::batch_size::BatchSize;
 use crate::state::duplicates::DuplicateShare;
 
@@ -119,7 +121,7 @@ impl Writer {
         if disconnect.kind != DisconnectKind::Shutdown {
             self.handle.set_state(disconnect.route_state(link.url));
         }
-        self.return_unsent(|_| true, disconnect.reason);
+        self.return_unsent(|_| true, &disconnect.to_reason());
         disconnect.with_progress(self.has_committed)
     }
 
@@ -166,20 +168,26 @@ impl Writer {
         let interval = RECHECK_INTERVAL.max(started_at.elapsed() * RECHECK_FACTOR);
         self.recheck_at = Instant::now() + interval;
         self.refreshed_after = self.last_received;
+        let mismatch = |mismatch: Mismatch| {
+            let remedy = remedy::for_mismatch(&mismatch, &name, &self.config);
+            Reason::from(mismatch.to_string()).with_remedy(remedy)
+        };
         let problem = match result {
             Ok(Some(table)) => match table.check(&self.config) {
                 Ok(()) => return Ok(self.set_table(table)),
-                Err(mismatch) => mismatch.to_string(),
+                Err(found) => mismatch(found),
             },
-            Ok(None) => Mismatch::NoTable.to_string(),
-            Err(Failure::Refused(error)) => format!("cannot be used: {}", error.text),
+            Ok(None) => mismatch(Mismatch::NoTable),
+            Err(Failure::Refused(error)) => {
+                Reason::from(format!("cannot be used: {}", error.text)).or_remedy(error.remedy)
+            }
             Err(Failure::Disconnected(disconnect)) => return Err(disconnect),
         };
-        let reason = format!("the table {name} {problem}; run `check --connect`");
+        let reason = problem.map_text(|problem| format!("the table {name} {problem}"));
         self.table = None;
         self.refresh_at = Instant::now() + WAITING_INTERVAL;
         self.handle
-            .set_state(ConnectionState::Reconnecting(reason.clone().into()));
+            .set_state(ConnectionState::Reconnecting(reason.clone()));
         self.return_unsent(|_| true, &reason);
         Ok(true)
     }
@@ -336,7 +344,7 @@ impl Writer {
         } else if disconnect.kind == DisconnectKind::Lost {
             for id in ids {
                 self.handle
-                    .fail(id, Outcome::Indeterminate, disconnect.to_string());
+                    .fail(id, Outcome::Indeterminate, disconnect.to_reason());
             }
         } else {
             // The server is slow or has an outage, so no message is suspected.
@@ -358,10 +366,8 @@ impl Writer {
         if may_fit_now && self.refresh(connection).await? {
             return Ok(());
         }
-        let mut reason = format!("cannot write to {}: {}", table.sql_name(), error.text);
-        if let Some(remedy) = error.remedy {
-            reason += &format!("; {remedy}");
-        }
+        let reason = format!("cannot write to {}: {}", table.sql_name(), error.text);
+        let mut reason = Reason::from(reason).or_remedy(error.remedy);
         if error.class == ErrorClass::Outage {
             self.return_unsent(|_| true, &reason);
             return Ok(());
@@ -383,7 +389,8 @@ impl Writer {
         } else if error.class == ErrorClass::BadValue {
             if let Some(position) = row.position_quoted_in(&error.text) {
                 let column = quote(&table.columns[position].name);
-                reason += &format!("; the value is for the column {column}");
+                reason =
+                    reason.map_text(|text| format!("{text}; the value is for the column {column}"));
             }
             self.handle
                 .fail(delivery.id, Outcome::Refused(Refusal::Rejected), reason);
@@ -396,10 +403,9 @@ impl Writer {
         Ok(())
     }
 
-    fn return_unsent(&mut self, is_selected: impl Fn(&Delivery) -> bool, reason: &str) {
+    fn return_unsent(&mut self, is_selected: impl Fn(&Delivery) -> bool, reason: &Reason) {
         for id in self.outbox.remove(is_selected) {
-            self.handle
-                .fail(id, Outcome::Unavailable, reason.to_owned());
+            self.handle.fail(id, Outcome::Unavailable, reason.clone());
         }
     }
 }

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida_engine::adapter::{ComponentContext, ComponentError, DrainPhases, Task};
 use weida_engine::config::Bind;
+use weida_engine::{Reason, remedy};
 
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{Side, SocketRoutes, SocketSettings};
@@ -141,8 +142,13 @@ fn reserve_listener(
     }
 }
 
-fn endpoint_error(action: &str, endpoint: &str, error: impl std::error::Error) -> ComponentError {
-    ComponentError::new(format!("cannot {action} {endpoint}: {error}"))
+fn endpoint_error(action: &str, endpoint: &str, error: impl Into<io::Error>) -> ComponentError {
+    let error = error.into();
+    let mut reason = Reason::from(format!("cannot {action} {endpoint}: {error}"));
+    if action == "bind" {
+        reason = reason.or_remedy(remedy::for_bind(error.kind()));
+    }
+    ComponentError::from_reason(&reason)
 }
 
 impl SocketTask {

@@ -8,6 +8,7 @@ use weida_engine::config::Secret;
 
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{Side, SocketSettings};
+use crate::bridge::socket_context::remedy_for;
 use crate::monitor::EventKind;
 use crate::socket::handle::SocketHandle;
 use crate::{Context, ContextOptions};
@@ -55,12 +56,10 @@ async fn handshake(settings: &SocketSettings, endpoint: &str) -> Result<String, 
     let Ok(Some(event)) = timeout(settings.options.connect_timeout, events.next()).await else {
         return Err(ComponentError::new(format!("{endpoint} does not answer")));
     };
-    let help = match event.kind {
-        EventKind::HANDSHAKE_SUCCEEDED => return Ok(format!("connected to {endpoint}")),
-        EventKind::CLOSED => "start the peer, or correct `url`",
-        _ => "check `pattern`, and the login or the keys",
-    };
+    if event.kind == EventKind::HANDSHAKE_SUCCEEDED {
+        return Ok(format!("connected to {endpoint}"));
+    }
     let detail = Secret::redact_all(&event.detail);
     let message = format!("cannot connect to {endpoint}: {:?}", Untrusted(&detail));
-    Err(ComponentError::new(message).with_help(help))
+    Err(ComponentError::new(message).with_help(remedy_for(&event)))
 }

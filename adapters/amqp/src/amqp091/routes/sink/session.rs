@@ -383,7 +383,14 @@ impl<'a> PublishSession<'a> {
                 .extend(is_behind.then_some((delivery.id, Outcome::Unavailable)));
             !is_behind
         });
-        self.fail(&message, outcome, reason.into());
+        let mut reason = Reason::from(reason);
+        if outcome.had_no_subscribers() {
+            reason = reason.with_remedy(
+                "Bind a queue to the exchange for this routing key, or set `on_unroutable` on the \
+                 route.",
+            );
+        }
+        self.fail(&message, outcome, reason);
     }
 
     fn on_confirmed(&mut self, message: &UnconfirmedMessage) {
@@ -456,7 +463,7 @@ impl<'a> PublishSession<'a> {
             cause => cause,
         };
         let exchange = &self.sink.config.exchange;
-        let reason = Reason::from(format!("cannot publish to exchange {exchange:?}: {error}"));
+        let reason = error.to_reason(&format!("publish to exchange {exchange:?}"));
 
         let is_only_message = is_complete && messages.len() == 1;
         let is_named_in_error = |message: &UnconfirmedMessage| {

@@ -15,13 +15,14 @@ use tracing::{debug, info, warn};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
-    HeaderNames, Outcome, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
+    HeaderNames, Outcome, Reason, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
 use super::{ServeEnd, link_ended, remove_commands};
 use crate::amqp10::client::address::address_of;
+use crate::amqp10::client::remedy;
 use crate::amqp10::client::{BrokerConnection, ClientError, LinkRequest, Product};
 use crate::amqp10::codec::{Condition, DeliveryState, Message, Value};
 use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
@@ -57,7 +58,7 @@ pub(crate) struct NodeWriter {
     link_name: Box<str>,
     allowed_headers: HeaderNames,
     /// Subjects that the broker denied by ending a session, with the entry's expiry and the reason.
-    denied: HashMap<String, (Instant, String)>,
+    denied: HashMap<String, (Instant, Reason)>,
     /// The number of outcomes that remain until pipelining resumes.
     serial_remaining: usize,
 }
@@ -181,12 +182,14 @@ impl NodeWriter {
     }
 
     /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
-    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, (Outcome, String)> {
+    fn subject(&self, envelope: &Envelope, now: Instant) -> Result<String, (Outcome, Reason)> {
         let route = &self.config.route;
         let size = envelope.payload.len();
         let limit = route.max_message_bytes;
         if size > limit {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            let remedy = "Raise the route's `max_message_bytes`, or send smaller messages.";
+            let reason = Reason::from(reason).with_remedy(remedy);
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         // A subject is normally only a message property, so no names are reserved here. If the
@@ -194,12 +197,12 @@ impl NodeWriter {
         // reserved ones.
         let subject = route
             .destination_name(envelope, &ReservedNames::NONE)
-            .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
+            .map_err(|error| (Outcome::Dropped(error.cause), error.reason.into()))?;
         let literal_prefix = || route.literal_prefix(envelope);
         check_destination(&self.config.address, &subject, literal_prefix).map_err(|error| {
             (
                 Outcome::Dropped(route.reject_reserved(&error)),
-                error.to_string(),
+                error.to_string().into(),
             )
         })?;
         match self.denied.get(&subject) {
@@ -210,9 +213,9 @@ impl NodeWriter {
         }
     }
 
-    fn reason(&self, subject: &str, detail: impl std::fmt::Display) -> String {
+    fn reason(&self, subject: &str, detail: impl std::fmt::Display) -> Reason {
         let address = address_of(&self.config.address, subject);
-        format!("address {address:?}: {detail}")
+        format!("address {address:?}: {detail}").into()
     }
 }
 
@@ -308,7 +311,9 @@ impl SendingLink<'_> {
             let reason = format!("address {address:?}: the broker is not granting link credit");
             self.writer.metrics.set_blocked(is_blocked, now);
             self.writer.set_state(if is_blocked {
-                ConnectionState::Reconnecting(reason.into())
+                ConnectionState::Reconnecting(Reason::from(reason).with_remedy(
+                    "Check the broker's memory and disk alarms, and whether the queue is full.",
+                ))
             } else {
                 ConnectionState::Connected
             });
@@ -462,7 +467,11 @@ impl SendingLink<'_> {
         );
         let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
         let detail = format_args!("the broker {}", describe(state));
-        self.fail(&sent, outcome, self.writer.reason(&sent.subject, detail));
+        let mut reason = self.writer.reason(&sent.subject, detail);
+        if let Some(DeliveryState::Rejected(Some(error))) = state {
+            reason = reason.or_remedy(remedy::for_error(error));
+        }
+        self.fail(&sent, outcome, reason);
         if is_retried {
             // Later messages of the same key must not overtake it.
             self.unsent.retain(|later| {
@@ -474,7 +483,7 @@ impl SendingLink<'_> {
         }
     }
 
-    fn fail(&self, sent: &InFlight, outcome: Outcome, reason: String) {
+    fn fail(&self, sent: &InFlight, outcome: Outcome, reason: Reason) {
         if let Some((requests, correlation)) =
             self.replies.as_ref().zip(sent.correlation.as_deref())
         {
@@ -521,7 +530,14 @@ impl SendingLink<'_> {
                 EndCause::Message(_) | EndCause::Gateway => None,
             };
             match outcome {
-                Some(outcome) => self.fail(sent, outcome, writer.reason(&sent.subject, &detail)),
+                Some(outcome) => {
+                    let reason = writer.reason(&sent.subject, &detail);
+                    self.fail(
+                        sent,
+                        outcome,
+                        reason.or_remedy(error.and_then(ClientError::remedy)),
+                    );
+                }
                 None => writer.sink.interrupt([sent.delivery.id]),
             }
         }

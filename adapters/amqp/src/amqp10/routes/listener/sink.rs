@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
 use weida_engine::{
-    AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Refusal,
-    ReservedNames, RouteTableError, SinkHandle,
+    AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Reason,
+    Refusal, ReservedNames, RouteTableError, SinkHandle,
 };
 
 use super::copies::{ByteBudget, CopyReceiver, CopySender, SubjectFilter, copy_channel};
@@ -286,7 +286,10 @@ impl OutgoingAddress {
             .set_state(if receivers > 0 || self.config.fans_out {
                 ConnectionState::Connected
             } else {
-                ConnectionState::Reconnecting(self.reason("no receiver is attached").into())
+                ConnectionState::Reconnecting(
+                    Reason::from(self.reason("no receiver is attached"))
+                        .with_remedy("Start the receiver, or correct its address."),
+                )
             });
         self.completer.set_has_consumers(receivers > 0);
         // Competing receivers overtake each other.

@@ -4,10 +4,10 @@
 //! copy for its oldest matching filter, because a newer filter has no copies of the messages that
 //! were queued before it was added.
 
-use weida_engine::ConnectionState;
+use weida_engine::{ConnectionState, Reason};
 
 use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
-use crate::routes::client::{SubscriptionStatus, subscription_id};
+use crate::routes::client::{SubscriptionFailure, SubscriptionStatus, subscription_id};
 
 /// A route's filters, oldest first.
 pub(super) struct SourceFilters(Vec<SourceFilter>);
@@ -70,9 +70,10 @@ impl SourceFilters {
                     let reason = "waiting for the broker to acknowledge the subscription";
                     state = ConnectionState::Reconnecting(reason.into());
                 }
-                SubscriptionStatus::Refused(reason) => {
+                SubscriptionStatus::Refused(SubscriptionFailure { reason, remedy }) => {
                     let filter = entry.filter.as_str();
-                    return ConnectionState::Failed(format!("{reason} (filter {filter:?})").into());
+                    let reason = Reason::from(format!("{reason} (filter {filter:?})"));
+                    return ConnectionState::Failed(reason.or_remedy(remedy));
                 }
             }
         }

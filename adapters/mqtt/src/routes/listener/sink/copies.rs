@@ -1,6 +1,7 @@
 //! Derives the outcome of a routed message from the results of its copies.
 
-use weida_engine::{DropCause, Outcome, Refusal};
+use weida_engine::remedy::READ_FASTER;
+use weida_engine::{DropCause, Outcome, Reason, Refusal};
 
 use crate::broker::settlement::{QueueOutcomes, SettlementStatus};
 
@@ -22,10 +23,7 @@ impl CopySummary {
     ///
     /// A message counts as delivered once one subscriber has it. Waiting for a subscriber that is
     /// disconnected, stalled or full would block the topic for all the others.
-    pub(super) fn outcome(
-        &self,
-        status: SettlementStatus,
-    ) -> Result<Outcome, (Outcome, &'static str)> {
+    pub(super) fn outcome(&self, status: SettlementStatus) -> Result<Outcome, (Outcome, Reason)> {
         let QueueOutcomes {
             stored,
             confirming,
@@ -53,18 +51,21 @@ impl CopySummary {
             } else {
                 Outcome::Indeterminate
             };
-            return Err((outcome, "the subscriber left before it acknowledged"));
+            return Err((outcome, "the subscriber left before it acknowledged".into()));
         }
         if sent > 0 || status.any_sent() || (status.is_open() && !self.reliable) {
             return Ok(published);
         }
         if status.is_open() {
-            return Err((Outcome::Unavailable, "the subscriber does not acknowledge"));
+            return Err((
+                Outcome::Unavailable,
+                Reason::advised("the subscriber does not acknowledge", READ_FASTER),
+            ));
         }
         if status.any_rejected() && dropped == 0 {
             let problem = "the subscriber rejected the message, or it exceeds the subscriber's \
                            Maximum Packet Size, or the queue's overflow policy evicted it";
-            return Err((Outcome::Refused(Refusal::Rejected), problem));
+            return Err((Outcome::Refused(Refusal::Rejected), problem.into()));
         }
         if full + dropped > 0 {
             let outcome = if self.reliable {
@@ -75,8 +76,14 @@ impl CopySummary {
                     dropped: full + dropped,
                 }
             };
-            return Err((outcome, "the subscriber's queue is full"));
+            return Err((
+                outcome,
+                Reason::advised("the subscriber's queue is full", READ_FASTER),
+            ));
         }
-        Err((Outcome::Dropped(DropCause::NoSubscriber), "no subscriber"))
+        Err((
+            Outcome::Dropped(DropCause::NoSubscriber),
+            "no subscriber".into(),
+        ))
     }
 }

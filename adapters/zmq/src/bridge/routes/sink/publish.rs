@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_engine::{Delivery, DropCause, Outcome, Principal, RouteId};
+use weida_engine::{Delivery, DropCause, Outcome, Principal, Reason, RouteId, remedy};
 
 use super::subscriptions::SubscriptionTable;
 use crate::bridge::BATCH_MESSAGES;
@@ -228,7 +228,10 @@ impl PubSink {
         drop(core);
         sink.handle.complete(results);
         for id in waiting {
-            let reason = "all subscribers of the topic are at their high-water mark";
+            let reason = Reason::advised(
+                "all subscribers of the topic are at their high-water mark",
+                remedy::READ_FASTER,
+            );
             sink.handle.fail(id, Outcome::Unavailable, reason);
         }
         full_peers
