@@ -151,8 +151,12 @@ fn check_prints_the_guarantee_of_each_route() {
 fn check_says_where_messages_wait_and_how_many_bytes_fit() {
     let folder = tempfile::tempdir().unwrap();
     let topic = "from = { broker = 'plant', topic = 'a/#' }";
+    let web = "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:8080'
+        auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['#']";
     for (from, keys, expected) in [
-        (topic, "", "in the spool on disk (up to 9.2 MiB"),
+        // The temporary folder may be on a disk or on tmpfs.
+        (topic, "", "(up to 9.2 MiB for all routes)"),
+        ("from.listener = 'web'", web, "requests get the status 503"),
         (topic, "overflow = 'block'", "may discard them"),
         (
             "from = { broker = 'rabbit', queue = 'in' }",

@@ -179,6 +179,8 @@ pub struct SourceCaps {
     pub kept_credentials: Option<Vec<String>>,
     /// A header that the source verifies, and then treats as a credential.
     pub signature_header: Option<String>,
+    /// What a sender gets during an outage, if the source returns the messages that are not spooled.
+    pub outage_note: Option<&'static str>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
@@ -270,6 +272,7 @@ impl SourceCaps {
             topics_are_paths: false,
             kept_credentials: None,
             signature_header: None,
+            outage_note: None,
             acks: Support::Yes,
             acks_in_order: false,
             needs_prompt_acks: false,

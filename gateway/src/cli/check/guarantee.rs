@@ -1,6 +1,7 @@
 //! Formats what `check` prints for each route: its guarantee, and where its messages wait.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use weida_engine::adapter::{OwnPath, RouteSpec};
 use weida_engine::engine::{Ordering, Overflow};
@@ -63,12 +64,20 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     let is_reader = spec.source.own_path == Some(OwnPath::Published);
     let spool = || {
         let place = match store.engine {
+            StoreEngine::Log if is_in_memory(&store.path) => "on tmpfs, which a reboot erases",
             StoreEngine::Log => "on disk",
             StoreEngine::Memory => "in memory",
         };
         let size = approximate_size(spool_capacity(store));
         format!("messages wait in the spool {place} (up to {size} for all routes)")
     };
+    let may_spool = settings.overflow == Overflow::Spill || settings.spools_by_default;
+    if let Some(note) = spec.source.outage_note
+        && !may_spool
+        && spec.route.delivery == DeliveryClass::AtLeastOnce
+    {
+        return note.to_owned();
+    }
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
@@ -90,6 +99,17 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     };
     let count = settings.buffer_messages;
     format!("up to {count} messages ({buffer}) wait in memory; {then}")
+}
+
+/// Returns whether `path` is, or will be, on a file system in memory.
+fn is_in_memory(path: &Path) -> bool {
+    const TMPFS_MAGIC: i128 = 0x0102_1994;
+
+    let path = std::path::absolute(path).unwrap_or_default();
+    let mount = path
+        .ancestors()
+        .find_map(|folder| rustix::fs::statfs(folder).ok());
+    mount.is_some_and(|mount| i128::from(mount.f_type) == TMPFS_MAGIC)
 }
 
 /// Describes the delivery guarantee and the ordering of a route.
@@ -190,5 +210,16 @@ fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
              \"per-key\"`, which costs a round trip per message)",
         ),
         (true, Ordering::PerKey | Ordering::Total) => None,
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_that_does_not_exist_yet_has_the_file_system_of_its_parent() {
+        assert!(is_in_memory(Path::new("/dev/shm/absent/store")));
+        assert!(!is_in_memory(Path::new("/proc/absent/store")));
     }
 }
