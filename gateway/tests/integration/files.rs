@@ -40,7 +40,7 @@ fn codes_of(report: &Diagnostics) -> Vec<&'static str> {
 }
 
 /// Returns the diagnostics for `text`, ignoring this machine's memory size.
-fn diagnostics_for(folder: &Path, text: &str) -> Diagnostics {
+pub(crate) fn diagnostics_for(folder: &Path, text: &str) -> Diagnostics {
     diagnostics_with(folder, text, true)
 }
 

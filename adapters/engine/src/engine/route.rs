@@ -422,6 +422,21 @@ fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameE
 pub struct HeaderNames(Arc<[Box<str>]>);
 
 impl HeaderNames {
+    /// The credentials of HTTP itself. Only their exact names keep them, and no HTTP server receives
+    /// them from a message.
+    pub const HTTP_CREDENTIALS: [&str; 2] = ["authorization", "cookie"];
+
+    /// Returns whether these names, a source's `keep_headers`, keep the credential `name`.
+    #[must_use]
+    pub fn keeps_credential(&self, name: &str) -> bool {
+        let is_name = |other: &str| other.eq_ignore_ascii_case(name);
+        if Self::HTTP_CREDENTIALS.into_iter().any(is_name) {
+            self.0.iter().any(|kept| is_name(kept))
+        } else {
+            self.contains_any_spelling(name, true)
+        }
+    }
+
     /// Returns whether the lower-case `name` looks like that of a client's credential, such as
     /// `x-api-key` or `x-gitlab-token`.
     #[must_use]

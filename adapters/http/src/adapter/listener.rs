@@ -11,11 +11,12 @@ use weida_engine::adapter::{
     SourceCaps, Task,
 };
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
-use weida_engine::report;
+use weida_engine::{HeaderNames, report};
 
 use crate::config::listener::{ListenerOptions, SourceConfig, SourceMethod};
 use crate::listener::accept;
 use crate::listener::server::{self, ListenerState, Settings};
+use crate::routes::headers::is_local;
 use crate::routes::topic::{Filter, TOPICS};
 
 const FILTER_HELP: &str = "write the path without its first `/`, with `+` for one whole level and \
@@ -110,10 +111,12 @@ impl Adapter for HttpListener {
                 help: "write the name of the header that has the signature");
         }
         check_methods(source, cx, out);
+        check_kept_headers(source, cx, out);
         let mut methods = cx.instance().common.auth.iter();
         SourceCaps {
             filters: source.topic.to_vec(),
             topics_are_paths: true,
+            outage_note: Some("requests get the status 503, and their senders have to repeat them"),
             kept_credentials: Some(source.keep_headers.clone()),
             signature_header: source.signature.as_ref().map(|it| it.header.clone()),
             can_retain_undeliverable: false,
@@ -144,9 +147,8 @@ impl Adapter for HttpListener {
             .sockets
             .tcp(name, &text, &mut || TcpListener::bind(&text));
         let socket = socket.map_err(|error| {
-            ComponentError::new(format!("cannot listen on {text}: {error}"))
-                .with_help("stop the program that uses this address, or change `bind`")
-                .with_key(format!("listener.{name}.bind"))
+            let message = format!("cannot listen on {text}: {error}");
+            ComponentError::bind_failed(name, message, error.kind())
         })?;
         socket.set_nonblocking(true)?;
         weida_net::extend_backlog(&socket)?;
@@ -158,6 +160,32 @@ impl Adapter for HttpListener {
         let drain = spec.settings.drain_timeout;
         let task = Task::new(move |shutdown| accept::run(state, socket, drain, shutdown));
         Ok((handle, task))
+    }
+}
+
+fn check_kept_headers(
+    source: &SourceConfig,
+    cx: &EndContext<'_, HttpListener>,
+    out: &mut Diagnostics,
+) {
+    let has_logins = cx
+        .instance()
+        .common
+        .auth
+        .iter()
+        .any(AuthMethod::uses_password);
+    for (index, name) in source.keep_headers.iter().enumerate() {
+        let location = cx.section.item("keep_headers", index);
+        let lower = name.to_ascii_lowercase();
+        if lower == "authorization" && has_logins {
+            report!(out, error "E011" at location,
+                "the listener uses {name:?} for logins, so a route cannot keep it";
+                help: "remove it, or receive these requests at a listener without passwords and \
+                       tokens");
+        } else if is_local(&lower) && !HeaderNames::HTTP_CREDENTIALS.contains(&&*lower) {
+            report!(out, error "E011" at location, "the header {name:?} never leaves the listener";
+                help: "remove it from `keep_headers`, and do not read it in the route");
+        }
     }
 }
 

@@ -30,7 +30,8 @@ pub(crate) struct SourceConfig {
     /// Accepts only requests with an HMAC-SHA256 signature of their body, as GitHub sends it.
     pub(crate) signature: Option<SignatureConfig>,
     /// Headers that reach the destination although they look like credentials, such as
-    /// `"X-Gitlab-Token"`. A trailing `*` is a wildcard.
+    /// `"X-Gitlab-Token"`. A trailing `*` is a wildcard, which never keeps `Authorization` or
+    /// `Cookie`.
     pub(crate) keep_headers: Vec<String>,
 }
 

@@ -18,7 +18,7 @@ use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 use weida_engine::access::acl::Pattern;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
+use weida_engine::{Envelope, HeaderNames, HeadersError, Principal, Rejection, Topic, Trace};
 use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
@@ -187,6 +187,15 @@ impl Connection {
         envelope.session = Some(Arc::clone(&session.client.reference));
         envelope.content_type = headers::content_type(&head.headers);
         envelope.headers = headers::read(&head.headers)?;
+        for name in HeaderNames::HTTP_CREDENTIALS {
+            // The other routes withhold it like any credential.
+            if routes
+                .iter()
+                .any(|source| source.kept_headers.keeps_credential(name))
+            {
+                headers::read_local(&head.headers, name, &mut envelope.headers)?;
+            }
+        }
         if coding.is_some() {
             (envelope.headers).retain(|name, _| !ENCODED_BODY_FIELDS.contains(&name));
         }

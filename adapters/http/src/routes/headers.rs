@@ -180,6 +180,19 @@ pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
     Ok(headers)
 }
 
+/// Adds the field `name`, which [`read`] leaves out, to `headers`.
+pub(crate) fn read_local(
+    fields: &HeaderMap,
+    name: &str,
+    headers: &mut Headers,
+) -> Result<(), HeadersError> {
+    for value in fields.get_all(name) {
+        let (text, value_type) = header_value::from_bytes(value.as_bytes());
+        headers.push_received(name, (&*text, value_type), &[])?;
+    }
+    Ok(())
+}
+
 /// Returns `Content-Type` if a message can carry it.
 pub(crate) fn content_type(fields: &HeaderMap) -> Option<Box<str>> {
     let (text, value_type) = header_value::from_bytes(fields.get(CONTENT_TYPE)?.as_bytes());

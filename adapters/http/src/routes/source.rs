@@ -87,7 +87,7 @@ impl RouteSource {
             |verifier: &SignatureVerifier| verifier.config.header.eq_ignore_ascii_case(name);
         let mut verifiers = routes.iter().filter_map(|route| route.signature.as_ref());
         (HeaderNames::is_credential(name) || verifiers.any(is_signature))
-            && !self.kept_headers.contains_any_spelling(name, true)
+            && !self.kept_headers.keeps_credential(name)
     }
 
     /// Returns the response, and whether the route filtered the message.

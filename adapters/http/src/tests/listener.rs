@@ -26,7 +26,7 @@ const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==\r\n";
 const ANONYMOUS: &str = "auth = ['anonymous']";
 const SIGNED: &str = r#"topic = "signed"
 signature.secret = "It's a Secret to Everybody"
-keep_headers = ["X-Gitlab-*"]"#;
+keep_headers = ["X-Gitlab-*", "Cookie", "Auth*"]"#;
 
 /// A listener with the route `r` for `in/#` and `signed`, a route with a signature for `signed`,
 /// one that takes GET and PUT for `url`, and two request routes for `ask`, of which one filters
@@ -222,6 +222,7 @@ async fn only_a_signed_body_reaches_a_route_with_a_signature() {
         let mut client = listener.connect().await;
         let request = format!(
             "POST /signed HTTP/1.1\r\n{field}\r\nx-gitlab-token: t\r\n\
+             cookie: c\r\nauthorization: a\r\n\
              content-length: 13\r\n\r\n{body}"
         );
         client.write(&request).await;
@@ -229,7 +230,12 @@ async fn only_a_signed_body_reaches_a_route_with_a_signature() {
     }
     assert_eq!(listener.signed.seen(), 1);
     let message = listener.signed.next().await;
-    assert!(message.headers.iter().eq([("x-gitlab-token", "t")]));
+    assert!(
+        message
+            .headers
+            .iter()
+            .eq([("x-gitlab-token", "t"), ("cookie", "c")])
+    );
     assert!(listener.route.next().await.headers.iter().next().is_none());
 }
 

@@ -316,11 +316,23 @@ fn check_withheld_headers(
         return;
     };
     let kept = HeaderNames::from_iter(kept.iter().map(String::as_str));
+    for name in HeaderNames::HTTP_CREDENTIALS {
+        let is_removed = options
+            .headers
+            .remove
+            .iter()
+            .any(|removed| removed.eq_ignore_ascii_case(name));
+        if draft.to.adapter.protocol == "http" && kept.keeps_credential(name) && !is_removed {
+            report!(out, warning "W015" at section.value("from.keep_headers"),
+                "the route can read the header {name:?}, but an HTTP destination never receives it";
+                help: "give the destination a login of its own, and add `headers.remove = [{name:?}]`");
+        }
+    }
     let mut check = |name: &str, location: Location| {
         let is_signature = |header: &String| header.eq_ignore_ascii_case(name);
         let is_credential = HeaderNames::is_credential(&name.to_ascii_lowercase())
             || source.signature_header.as_ref().is_some_and(is_signature);
-        if is_credential && !kept.contains_any_spelling(name, true) {
+        if is_credential && !kept.keeps_credential(name) {
             report!(out, error "E058" at location,
                 "the listener drops the header {name:?}, because it looks like a credential";
                 help: "add `from.keep_headers = [{name:?}]`; to hide it from the destination, also \

@@ -341,6 +341,54 @@ fn route_cannot_read_a_credential_that_its_listener_drops() {
     }
 }
 
+#[test]
+fn credentials_of_http_are_kept_only_by_name_and_where_they_can_arrive() {
+    for (auth, kept, read, url, expected) in [
+        ("anonymous", "cookie", "cookie", "mqtt://localhost", &[][..]),
+        (
+            "anonymous",
+            "Authorization",
+            "authorization",
+            "mqtt://localhost",
+            &[],
+        ),
+        ("anonymous", "*", "cookie", "mqtt://localhost", &["E058"]),
+        (
+            "anonymous",
+            "cookie",
+            "cookie",
+            "http://localhost",
+            &["W015"],
+        ),
+        (
+            "anonymous",
+            "set-cookie",
+            "set-cookie",
+            "mqtt://localhost",
+            &["E011"],
+        ),
+        (
+            "password",
+            "authorization",
+            "authorization",
+            "mqtt://localhost",
+            &["E011"],
+        ),
+    ] {
+        let text = format!(
+            "[[broker]]\nname = 'b'\nurl = '{url}'
+            [[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:8080'\nauth = ['{auth}']
+            [[route]]\nname = 'hook'\nfrom = {{ listener = 'web', keep_headers = ['{kept}'] }}
+            to.broker = 'b'\nwhen = '\"{read}\" in headers'"
+        );
+        let folder = tempfile::tempdir().unwrap();
+        let report = crate::files::diagnostics_for(folder.path(), &text);
+        let mut codes = Vec::from_iter(report.entries().iter().map(|entry| entry.code));
+        codes.retain(|code| ["E011", "E058", "W015"].contains(code));
+        assert_eq!(codes, expected, "{text}");
+    }
+}
+
 /// Returns a configuration with one route from MQTT to the HTTP `path`, with further `keys`.
 fn route_to_http(path: &str, keys: &str) -> String {
     format!(
