@@ -177,6 +177,14 @@ impl ServerContext {
     /// Returns the granted expiry in seconds for a client that requested `requested`.
     pub(crate) fn session_expiry(&self, requested: u32, principal: &Principal) -> u32 {
         if principal.is_anonymous() && !self.config.options.anonymous_sessions {
+            let has_warned = &self.metrics.has_warned_of_anonymous_session;
+            if requested > 0 && !has_warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    listener = &*self.name,
+                    "anonymous client asked for a persistent session and gets none, so it misses \
+                     messages while it is away; set `anonymous_sessions = true` or give it a login"
+                );
+            }
             return 0;
         }
         requested.min(seconds(self.config.options.session_expiry_max))

@@ -2,6 +2,7 @@
 
 use std::array::from_fn;
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ pub struct ListenerMetrics {
     subacks: Mutex<BTreeMap<u8, Counter>>,
     pub(crate) slow_subscriber: SlowSubscriber,
     pub(crate) id_conflicts: IdConflicts,
+    /// Whether the log has a warning that anonymous clients get no persistent session.
+    pub(crate) has_warned_of_anonymous_session: AtomicBool,
     /// Sessions with a connection.
     pub sessions: Gauge,
     /// The value of `sessions` again, exported as `mqtt_sessions`.
@@ -99,6 +102,7 @@ impl ListenerMetrics {
             subacks: Mutex::default(),
             slow_subscriber: SlowSubscriber::default(),
             id_conflicts: IdConflicts::default(),
+            has_warned_of_anonymous_session: AtomicBool::new(false),
             sessions: gauge(&general::LISTENER_SESSIONS),
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
             sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
