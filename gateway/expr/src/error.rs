@@ -82,9 +82,7 @@ impl CompileProblem {
                 "expressions are written in CEL, as in `json.temp > 30 && json.unit == \"C\"`"
             }
             Self::TooLong | Self::TooDeep | Self::TooExpensive => "simplify the expression",
-            Self::UnknownFunction { .. } => {
-                "the guide \"Filter and reshape messages\" lists the functions"
-            }
+            Self::UnknownFunction { .. } => "the page \"Expression reference\" lists the functions",
             Self::HiddenVariable(_) => "rename the loop variable",
             Self::PayloadIsBytes => "write `string(payload)`",
             Self::AlwaysFails(reason) if reason.contains("` failed: ") => "correct the argument",
