@@ -246,8 +246,8 @@ impl StateRecorder {
             warn!(
                 code = "RTE030", route = %self.name, broker = self.broker, object,
                 volume = %folder.display(),
-                "gateway has a new ID, so it does not resume an earlier one at the broker; keep \
-                 the data folder on a named volume"
+                "gateway has a new ID, which is normal at the very first start; otherwise its data \
+                 folder and spool were lost, and the folder belongs on a named volume"
             );
         }
     }
