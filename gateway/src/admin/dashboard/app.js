@@ -88,6 +88,8 @@ const currentView = () => {
 function header() {
   const status = store.status;
   const fingerprint = status.fingerprint.replace("sha256:", "");
+  // A problem changes the state only once it has lasted long enough for an alarm.
+  const caution = problemCount() > 0 ? " with-problems" : "";
   return [
     h(
       "a",
@@ -95,7 +97,7 @@ function header() {
       h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }),
       h("h1", {}, status.name),
     ),
-    h("span", { class: `ready ${status.state}`, "data-key": "state" }, status.state),
+    h("span", { class: `ready ${status.state}${caution}`, "data-key": "state" }, status.state),
     h(
       "dl",
       {},
