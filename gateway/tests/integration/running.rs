@@ -3,6 +3,7 @@
 mod brokers;
 mod clients;
 mod expressions;
+mod first_mistakes;
 mod http;
 mod logs;
 mod operators;
