@@ -193,15 +193,14 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
             config += &format!(
                 "[[broker]]\nname = '{name}'\nprotocol = '{protocol}'
                 url = '{scheme}://127.0.0.1:{port}'\nconnect_timeout = '{timeout}'
-                reconnect = {{ initial = '100ms', max = '1s' }}\n{user}\n{keys}
+                reconnect = {{ min = '100ms', max = '1s' }}\n{user}\n{keys}
                 [[route]]\nname = '{name}'\nfrom = {{ listener = 'mqtt', topic = 'a' }}
                 to.broker = '{name}'\n{to}\n"
             );
             expected.push((name, cause, remedy));
         }
     }
-    let listener = crate::common::running::MQTT;
-    let builder = Gateway::builder().config(&base_config(&format!("{listener}{config}")));
+    let builder = Gateway::builder().config(&base_config(&config));
     let stranger = TestCa::new().unwrap().client("stranger").unwrap();
     builder.write("ca.pem", ca.pem());
     builder.write("cert", &stranger.cert_pem);
