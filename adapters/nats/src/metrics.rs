@@ -29,7 +29,7 @@ weida_engine::metrics! {
     NOTICES_LOST: Counter "nats_notices_lost_total" ["broker"]
         "Server errors and announcements that were lost in a burst.";
     NO_REPLY_SUBJECT: Counter "nats_no_reply_subject_total" ["broker"]
-        "Requests ignored because they had no usable reply subject.";
+        "Requests dropped because their reply subject is not allowed.";
     REPLY_UNDELIVERABLE: Counter "nats_reply_undeliverable_total" ["broker"]
         "Replies that could not be sent.";
     RESERVED_META_REMOVED: Counter "nats_reserved_meta_removed_total" ["broker"]

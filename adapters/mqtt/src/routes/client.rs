@@ -128,13 +128,7 @@ impl BrokerEndpoints {
             }
         }
         let endpoints = Self {
-            sources: BrokerSources::new(
-                sources,
-                broker,
-                cx.process.gateway_id,
-                replies.as_ref(),
-                has_sinks,
-            ),
+            sources: BrokerSources::new(sources, broker, replies.as_ref(), has_sinks),
             sinks: BrokerSinks::new(sinks),
             requests,
             replies_subscription: replies.as_ref().map(subscription_id),

@@ -21,6 +21,10 @@ pub const MQTT: TopicSyntax = weida_engine::message::names::syntax::MQTT;
 /// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.
 pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
+/// The [`VIA`] of every gateway's replies at a broker. It counts only as a hop, whereas a forwarded
+/// message has the mark of its route.
+pub(crate) const REPLY_MARK: &str = "0000000000ffffff";
+
 /// The start of the response topics of gateways at a broker.
 pub(crate) const REPLY_PREFIX: &str = "weida-reply/";
 

@@ -37,13 +37,24 @@ pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> Rese
 }
 
 /// The starts of the reply subjects that clients and servers use by default.
-pub(super) const STANDARD_INBOXES: [&str; 4] = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."];
+const STANDARD_INBOXES: [&str; 4] = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."];
+/// The starts of the reply subjects that people commonly choose.
+const COMMON_INBOXES: [&str; 5] = ["inbox", "INBOX", "reply", "replies", "response"];
+
+/// Returns whether `subject` is an inbox, given a route's `reply_prefixes`. The common words do not
+/// count, because the subject of an event may start with them too.
+pub(super) fn is_inbox(subject: &[u8], reply_prefixes: &[String]) -> bool {
+    let configured = reply_prefixes.iter().map(String::as_str);
+    let configured = configured.filter(|prefix| !COMMON_INBOXES.contains(prefix));
+    let mut prefixes = configured.chain(STANDARD_INBOXES);
+    prefixes.any(|prefix| subject.starts_with(prefix.as_bytes()))
+}
 
 /// Returns the starts of the reply subjects that clients and servers use by default, of those that
 /// people commonly choose, and of the gateway's own.
 pub(crate) fn inbox_prefixes(own: &Subject) -> Vec<String> {
     let standard = STANDARD_INBOXES.map(String::from);
-    let common = ["inbox", "INBOX", "reply", "replies", "response"].map(String::from);
+    let common = COMMON_INBOXES.map(String::from);
     [&standard[..], &common, &[format!("{own}.")]].concat()
 }
 

@@ -248,11 +248,12 @@ async fn request_route_takes_an_event_but_not_a_reply() {
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let source = TestEndpoint::new(route("in", Pattern::Request), Table::new("subject = '>'"));
+    let mut source = TestEndpoint::new(route("in", Pattern::Request), Table::new("subject = '>'"));
+    source.spec.route.replies.prefixes = vec!["a.inbox.".into()];
     let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let sid = peer.wait_for_subscription(">").await;
-    for subject in ["_INBOX.x", "a.b"] {
+    for subject in ["_INBOX.x", "a.inbox.7", "a.b"] {
         peer.write(&server::message(subject, &sid, None, b"x"))
             .await;
     }

@@ -136,7 +136,7 @@ async fn broker_client_gets_the_reply_of_a_weida_peer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn own_reply_is_not_forwarded_as_a_one_way_message() {
+async fn reply_or_stored_value_is_not_forwarded_as_a_one_way_message() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("ask", Outcome::Reply(Box::default()));
     let sources = vec![request_source("ask")];
@@ -144,6 +144,9 @@ async fn own_reply_is_not_forwarded_as_a_one_way_message() {
     let mut peer = fixture.accept_connection(false).await;
     peer.write(&request(Some("ask/back"), 1)).await;
     let reply = next_publish(&mut peer).await;
+    let mut stored = peer::publish("ask/door", "open", QoS::AtMostOnce, 0);
+    stored.retain = true;
+    peer.write(&Packet::Publish(stored)).await;
     peer.write(&Packet::Publish(reply)).await;
     peer.write(&request(None, 9)).await;
     for _ in 0..2 {

@@ -20,7 +20,7 @@ use weida_engine::{Completer, DeliveryId, GatewayId, Outcome};
 use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
 use crate::routes::headers::to_reply;
 use crate::routes::requester::Requester;
-use crate::routes::topic::{REPLY_PREFIX, VIA};
+use crate::routes::topic::{REPLY_MARK, REPLY_PREFIX, VIA};
 
 pub(crate) const NEEDS_MQTT_5: &str =
     "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
@@ -40,7 +40,6 @@ struct PendingRequest {
 ///
 /// Each route's `max_pending_replies` limits the number of its requests.
 pub(crate) struct BrokerRequests {
-    gateway: GatewayId,
     /// The start of our Response Topics. Topics that start with `$` belong to the broker.
     prefix: String,
     pending: HashMap<RequestToken, PendingRequest>,
@@ -52,7 +51,6 @@ pub(crate) struct BrokerRequests {
 impl BrokerRequests {
     pub(crate) fn new(gateway: GatewayId, connection: usize) -> Self {
         Self {
-            gateway,
             prefix: format!("{REPLY_PREFIX}{gateway}/{connection}/"),
             pending: HashMap::new(),
             deadlines: BTreeSet::new(),
@@ -70,12 +68,10 @@ impl BrokerRequests {
         let Some(mut publish) = requester.into_reply(outcome) else {
             return;
         };
-        // Add our `weida-via` marker, so that a request route that subscribes to the Response Topic
-        // ignores this reply.
-        if let Ok(marker) = Utf8Bytes::parse(&self.gateway.to_string()) {
-            let properties = &mut publish.properties.message.user_properties;
-            properties.push(&Utf8Bytes::from_static(VIA), &marker);
-        }
+        // A request route that subscribes to the Response Topic must not forward this reply.
+        let mark = Utf8Bytes::from_static(REPLY_MARK);
+        let properties = &mut publish.properties.message.user_properties;
+        properties.push(&Utf8Bytes::from_static(VIA), &mark);
         self.replies.push_back(publish);
     }
 

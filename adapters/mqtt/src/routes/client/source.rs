@@ -21,9 +21,8 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, GatewayId,
-    Outcome, REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted,
-    Via,
+    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
+    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
 };
 
 use self::filters::SourceFilters;
@@ -36,7 +35,7 @@ use crate::config::client::{Broker, BrokerSource};
 use crate::remedy::USE_MQTT_5;
 use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::{RequestRoutes, Requester};
-use crate::routes::topic::{REPLY_PREFIX, TopicCache, VIA};
+use crate::routes::topic::{REPLY_MARK, REPLY_PREFIX, TopicCache, VIA};
 
 /// The backlog at which an at-most-once message suspends reading: in messages, and as a divisor of
 /// the route's window.
@@ -291,15 +290,17 @@ impl BrokerRouteSource {
         {
             return self.discard(publish, &Outcome::Filtered);
         }
-        if route.is_request && shared.is_reply(publish) {
-            return self.discard(publish, &Outcome::Filtered);
-        }
         if route.is_request && publish.properties.message.response_topic.is_some() {
             let disposition = self.request(incoming, shared, request_routes);
             routed.disposition = routed.disposition.max(disposition);
             return;
         }
-        // A request route acknowledges a one-way message at once, like a request.
+        // A value of the retained set would call the service again at every subscription.
+        if route.is_request && (is_reply(publish) || incoming.novelty != Novelty::Live) {
+            return self.discard(publish, &Outcome::Filtered);
+        }
+        // A request route acknowledges a one-way message at once, like a request. It cannot spool,
+        // and a late acknowledgement would hold back those of all later messages.
         let defers_ack = self.defers_acks && !route.is_request;
         let tag = if defers_ack { incoming.tag } else { None };
         if tag.is_some() {
@@ -451,17 +452,13 @@ struct SourceShared {
     max_block: Duration,
     /// Replies that wait for capacity in the send window. They count as open requests.
     unsent_replies: usize,
-    /// The `weida-via` of the replies that this gateway publishes.
-    reply_marker: String,
 }
 
-impl SourceShared {
-    /// Returns whether `publish` is a reply from this gateway, or to any gateway.
-    fn is_reply(&self, publish: &Publish) -> bool {
-        let mut properties = publish.properties.message.user_properties.iter();
-        publish.topic.as_str().starts_with(REPLY_PREFIX)
-            || properties.any(|(name, value)| name == VIA && value == self.reply_marker)
-    }
+/// Returns whether `publish` is a reply from or to a gateway.
+fn is_reply(publish: &Publish) -> bool {
+    let mut properties = publish.properties.message.user_properties.iter();
+    publish.topic.as_str().starts_with(REPLY_PREFIX)
+        || properties.any(|property| property == (VIA, REPLY_MARK))
 }
 
 /// The routes that read one connection.
@@ -490,7 +487,6 @@ impl BrokerSources {
     pub(crate) fn new(
         mut sources: Vec<BrokerRouteSource>,
         broker: &Broker,
-        gateway: GatewayId,
         replies: Option<&TopicFilter>,
         has_sinks: bool,
     ) -> Self {
@@ -534,7 +530,6 @@ impl BrokerSources {
                 session,
                 max_block,
                 unsent_replies: 0,
-                reply_marker: gateway.to_string(),
             },
             has_several_subscribers,
             blocked_until: None,

@@ -29,7 +29,7 @@ use crate::codec::{HeaderList, MessageRef, PublishRef, QueueGroup, Subject, matc
 use crate::config::SourceConfig;
 use crate::metrics::BrokerMetrics;
 use crate::routes::reply::{from_failure, from_reply};
-use crate::routes::topic::STANDARD_INBOXES;
+use crate::routes::topic::is_inbox;
 
 /// Replies are dropped while the write buffer exceeds this size, which means that the server is not
 /// reading.
@@ -271,7 +271,8 @@ impl SubjectSource {
             .then(|| reply_subject(&self.route, message))
             .flatten();
         let is_one_way = self.route.is_request && message.reply.is_none();
-        if is_one_way && is_reply(message) {
+        // A wide filter also matches the replies of other responders.
+        if is_one_way && is_inbox(message.subject, &self.route.replies.prefixes) {
             return self
                 .source
                 .discard(message.payload.len(), &Outcome::Filtered);
@@ -392,12 +393,6 @@ async fn poll_previous(
         Some((connection, _)) => connection.drive_io().await,
         None => pending().await,
     }
-}
-
-/// Returns whether a message is addressed to an inbox, as a route that subscribes to `>` sees it.
-fn is_reply(message: MessageRef<'_>) -> bool {
-    let mut inboxes = STANDARD_INBOXES.iter();
-    inboxes.any(|prefix| message.subject.starts_with(prefix.as_bytes()))
 }
 
 /// Returns the subject for the reply, unless it is a system subject or the route rejects it.
