@@ -281,7 +281,10 @@ impl ActiveRoutes {
             tasks.push(Box::pin(stop.run_until_cancelled_owned(events).map(drop)));
         } else if config.own_path() == Some(OwnPath::Queue) {
             let turn = self.paths.consumer_turn(route.id());
-            let reader = QueueReader::new(route, config, context, self.services.subscribe());
+            let is_durable = config.subscription.is_some();
+            let registration = is_durable.then(|| self.queues.await_registration(&config.weida));
+            let services = self.services.subscribe();
+            let reader = QueueReader::new(route, config, context, services, registration);
             tasks.push(Box::pin(reader.run(turn, stop)));
         } else if let Some(path) = config.path() {
             for listener in starter.listeners {

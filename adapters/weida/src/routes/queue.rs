@@ -301,6 +301,8 @@ pub(crate) struct ActiveQueues {
     by_route: HashMap<RouteId, RouteQueues>,
     /// They outlast a route's sinks, as the streams of consumers do.
     resyncs: HashMap<RouteId, Arc<Notify>>,
+    /// For each path, a channel that is open while routes have yet to register subscriptions there.
+    registrations: HashMap<String, watch::Sender<()>>,
     pub(super) served: Vec<ServedQueue>,
     memory_high: Option<u64>,
 }
@@ -410,11 +412,21 @@ impl ActiveQueues {
             let resync = Arc::clone(self.resyncs.entry(sink.route.id().clone()).or_default());
             self.by_route
                 .insert(sink.route.id().clone(), Arc::clone(&sink.queues));
-            tasks.push(Box::pin(sink.run(resync, context.stop_sinks.clone())));
+            let registrations = self.registrations.entry(sink.path.clone()).or_default();
+            let stop = context.stop_sinks.clone();
+            tasks.push(Box::pin(sink.run(resync, registrations.clone(), stop)));
         }
+        self.registrations
+            .retain(|_, channel| channel.sender_count() > 1 || !channel.is_closed());
         for (id, queues) in &self.by_route {
             queues.store(Arc::new(by_route.remove(id).unwrap_or_default()));
         }
+    }
+
+    /// Keeps messages out of the queue at `path` until the returned guard is dropped.
+    pub(super) fn await_registration(&mut self, path: &str) -> watch::Receiver<()> {
+        let registrations = self.registrations.entry(path.to_owned()).or_default();
+        registrations.subscribe()
     }
 
     /// Lets the queues end with their sinks and endpoints.

@@ -137,6 +137,22 @@ async fn durable_subscription_collects_messages_while_its_route_is_disabled() {
     expect(&mut b, "b/plant/7/temp", 0..10).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn new_subscriptions_all_get_the_backlog_of_their_writer() {
+    let waits = "overflow = 'spill'\non_unroutable = 'retry'";
+    let mut gateway = Gateway::run(&config("subscriptions", waits)).await;
+    send(&gateway, 0..20).await;
+    gateway.stop().await;
+    let names = ["a", "b", "c", "d"];
+    let readers = names.map(|name| reader(name, &format!("subscription = '{name}'")));
+    gateway.edit(waits, &format!("{waits}\n{}", readers.concat()));
+    gateway.restart().await;
+    for name in names {
+        let mut client = subscriber(&gateway, &format!("{name}/#")).await;
+        expect(&mut client, &format!("{name}/{TOPIC}"), 0..20).await;
+    }
+}
+
 #[test]
 fn check_prints_the_guarantee_from_each_outer_source() {
     let nats = "[[broker]]\nname = 'nats'\nurl = 'nats://localhost'

@@ -44,6 +44,8 @@ pub(in crate::routes) struct QueueReader {
     /// The way to each unacknowledged message's result, by its tag.
     results: Slab<oneshot::Sender<Result<(), u64>>>,
     acks: Vec<Ack>,
+    /// Makes the queue's writers wait until the route has tried to register its subscription.
+    registration: Option<watch::Receiver<()>>,
 }
 
 impl QueueReader {
@@ -52,6 +54,7 @@ impl QueueReader {
         config: &SourceConfig,
         context: &RuntimeContext,
         services: watch::Receiver<Services>,
+        registration: Option<watch::Receiver<()>>,
     ) -> Self {
         let mut consumer = LocalConsumer::default();
         consumer.filter = config.filters()[0].as_str().to_owned();
@@ -70,6 +73,7 @@ impl QueueReader {
             copier: Copier::new(route.spec()),
             results: Slab::new(),
             acks: Vec::new(),
+            registration,
             route,
         }
     }
@@ -77,6 +81,10 @@ impl QueueReader {
     /// Runs until `stop` is cancelled, and the queue has the results of all messages. It starts when
     /// it can lock `turn`.
     pub(in crate::routes) async fn run(mut self, turn: Arc<Mutex<()>>, stop: CancellationToken) {
+        if turn.try_lock().is_err() {
+            // The previous configuration may wait for its destination, and has a subscription.
+            self.registration = None;
+        }
         let Some(_turn) = stop.run_until_cancelled(turn.lock()).await else {
             return;
         };
@@ -133,7 +141,9 @@ impl QueueReader {
     ) -> Result<(), ConsumeError> {
         let (handoff, deliveries) = mpsc::channel(HANDOFF);
         let attached = served.lease.queue.consume(self.consumer.clone(), handoff);
-        let Some(sending) = stop.run_until_cancelled(attached).await.transpose()? else {
+        let attached = stop.run_until_cancelled(attached).await;
+        self.registration = None;
+        let Some(sending) = attached.transpose()? else {
             return Ok(());
         };
         let _counted = Arc::clone(&served.lease.own_consumers);

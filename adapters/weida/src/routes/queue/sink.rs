@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use weida_broker::{OfferError, PendingCommits, QueueKind};
 use weida_engine::engine::Unroutable;
@@ -48,8 +48,14 @@ type Uncommitted = PendingCommits<(Option<(DeliveryId, Outcome)>, Vec<SentValue>
 
 impl QueueSink {
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
-    /// `resync` signals that a consumer asks for the source's state.
-    pub(super) async fn run(mut self, resync: Arc<Notify>, stop: CancellationToken) {
+    /// `resync` signals that a consumer asks for the source's state. No message is added while
+    /// `registrations` is open, because a new subscription would miss it.
+    pub(super) async fn run(
+        mut self,
+        resync: Arc<Notify>,
+        registrations: watch::Sender<()>,
+        stop: CancellationToken,
+    ) {
         let completer = self.sink.completer();
         let mut requests = pin!(forward_requests(&resync, &completer));
         let queues = self.queues.load_full();
@@ -81,6 +87,9 @@ impl QueueSink {
                 }
                 taken = self.sink.recv_many(&mut batch, max), if !is_closed => {
                     is_closed = taken.is_none();
+                    if stop.run_until_cancelled(registrations.closed()).await.is_none() {
+                        return;
+                    }
                     self.offer(&mut room, batch.drain(..), &mut uncommitted);
                     tokio::task::coop::consume_budget().await;
                 }
