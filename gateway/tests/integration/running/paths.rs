@@ -97,6 +97,22 @@ async fn paused_reader_spools_and_holds_up_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn renamed_reader_keeps_what_its_writer_was_holding_for_it() {
+    let subscribe = "pattern = 'subscribe'";
+    let blocks = "on_unroutable = 'retry'\noverflow = 'block'";
+    let readers = reader("live", subscribe) + &reader("old", subscribe) + blocks;
+    let gateway = Gateway::run(&config("publish", &readers)).await;
+    let mut live = subscriber(&gateway, "live/#").await;
+    tokio::join!(send(&gateway, 0..1), async {
+        expect(&mut live, "live/plant/7/temp", 0..1).await;
+        gateway.reload_with("name = 'old'", "name = 'new'").await;
+    });
+    gateway
+        .wait_for_page("/api/v1/status", "spool_orphaned", TIMEOUT)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn route_consumes_a_queue_across_a_pause_a_reload_and_a_retirement() {
     let gateway = Gateway::run(&config("queue", &reader("out", "pattern = 'queue'"))).await;
     send(&gateway, 0..10).await;

@@ -74,6 +74,13 @@ impl RouteTarget {
         self.source.backlog() == 0 && self.source.outstanding() == 0 && self.retired.is_empty()
     }
 
+    /// Has the route spool the messages that it cannot deliver promptly, whatever its `overflow` is.
+    pub(in crate::routes) fn spool_when_slow(&mut self) {
+        for source in self.retired.iter_mut().chain([&mut self.source]) {
+            source.set_spool_when_slow(true);
+        }
+    }
+
     /// Takes back the messages that their sender still has, unless they are in flight.
     pub(super) fn recall(&mut self) {
         for source in self.retired.iter_mut().chain([&mut self.source]) {

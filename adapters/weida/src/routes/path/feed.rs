@@ -54,6 +54,12 @@ impl Feed {
         self.is_removed = false;
     }
 
+    /// Has a removed reader spool what it cannot deliver. The writer cannot keep such a message for
+    /// it, and other readers may have taken it.
+    pub(super) fn spool_remainder(&mut self) {
+        self.target.spool_when_slow();
+    }
+
     /// Returns the number that identifies the reader among those of its path.
     pub(super) const fn key(&self) -> u64 {
         self.copier.key

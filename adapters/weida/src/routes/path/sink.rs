@@ -172,6 +172,8 @@ impl PathSink {
         }
         self.feeds
             .retain(|feed| !(feed.is_removed && feed.is_idle()));
+        let removed = self.feeds.iter_mut().filter(|feed| feed.is_removed);
+        removed.for_each(Feed::spool_remainder);
         self.sink.retry_now();
     }
 
