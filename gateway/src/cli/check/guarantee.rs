@@ -85,7 +85,7 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
         Overflow::Block if settings.spools_by_default => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
-        Overflow::Block if is_reader && settings.keeps_until_sent => {
+        Overflow::Block if is_reader && spec.source.acks.is_yes() => {
             "then the path's writers and its other readers wait too"
         }
         Overflow::Block if is_reader => "further ones are dropped",
