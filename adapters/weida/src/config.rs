@@ -220,6 +220,10 @@ impl SourceConfig {
                     "{text:?} looks like another protocol's filter; weida's wildcards are `*` and \
                      `#`";
                     help: "{help}");
+            } else if self.own_path().is_some() && text.contains('/') && !text.contains('.') {
+                report!(out, warning "W022" at section.item("topic", index),
+                    "{text:?} looks like an MQTT topic; at a path, `.` separates the levels";
+                    help: "write {:?}", text.replace('/', "."));
             }
         }
     }

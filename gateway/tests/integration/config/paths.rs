@@ -95,10 +95,12 @@ fn bridge_through_two_paths_is_two_way() {
 fn mistakes_at_a_path_are_reported() {
     let queue = "weida = '/p', pattern = 'queue'";
     let next_queue = "weida = '/q', pattern = 'queue'";
+    let slashes = format!("{READ}, topic = 'plant/7'");
     for (routes, expected) in [
         (&[(A, WRITE)][..], &["W031"][..]),
         (&[(READ, TO_B)], &["W031"]),
         (&[(A, queue)], &["W031"]),
+        (&[(A, WRITE), (&slashes, TO_B)], &["W022"]),
         (&[(A, WRITE), (WRITE, TO_B)], &["E034"]),
         (&[(A, WRITE), (queue, TO_B)], &["E034"]),
         (&[(A, queue), (READ, TO_B)], &["E034"]),
