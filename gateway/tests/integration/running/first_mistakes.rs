@@ -130,6 +130,7 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
         };
         let (other, other_name) = match protocol {
             "mqtt" | "nats" | "http" => ("amqp091", "protocol: AMQP"),
+            "amqp091" => ("nats", "protocol: NATS"),
             _ => ("mqtt", "protocol: MQTT"),
         };
         let mut mistakes = vec![

@@ -20,7 +20,7 @@ use lapin::{ConnectionProperties, ErrorKind};
 use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_engine::config::{Count, Secret};
-use weida_net::{BrokerUrl, Disconnect, dial_broker, with_timeout};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, dial_broker, with_timeout};
 
 use super::connection::Connection;
 use super::download::Pace;
@@ -140,6 +140,11 @@ fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
             broker.connection_limit().with_detail(error)
         }
         Some(530 | 402) => broker.bad_vhost().with_detail(error),
+        // `lapin` raises these itself for bytes that it cannot parse.
+        Some(501 | 502) => Disconnect::new(
+            DisconnectKind::Handshake,
+            "the server's answer is not AMQP 0-9-1",
+        ),
         _ => error.to_disconnect(),
     }
 }
