@@ -83,7 +83,11 @@ async fn read_info(stream: &mut (impl AsyncRead + Unpin)) -> Result<ServerInfo, 
     let mut buffer = Vec::with_capacity(MIN_READ);
     loop {
         match ControlOp::parse(&buffer) {
-            Ok(Some((ControlOp::Info(json), _))) => {
+            Ok(Some((ControlOp::Info(json), length))) => {
+                // A server at its connection limit sends the error without waiting for `CONNECT`.
+                if let Ok(Some((ControlOp::Error(text), _))) = ControlOp::parse(&buffer[length..]) {
+                    return Err(login_error(&text));
+                }
                 return serde_json::from_slice(json).map_err(|_| reason::NOT_NATS);
             }
             Ok(Some((ControlOp::Error(text), _))) => return Err(login_error(&text)),
