@@ -10,8 +10,12 @@ pub(crate) const CORRECT_VERSION: &str = "Set `mqtt.version` to one that the bro
 /// Returns the remedy for a code in CONNACK.
 pub(crate) const fn for_connack(code: ReasonCode) -> Option<&'static str> {
     Some(match code {
-        // Brokers use both codes for a wrong password.
-        ReasonCode::BadUserNameOrPassword | ReasonCode::NotAuthorized => remedy::CORRECT_LOGIN,
+        ReasonCode::BadUserNameOrPassword => remedy::CORRECT_LOGIN,
+        // Brokers use this code for a wrong password, and for a client ID that a rule denies.
+        ReasonCode::NotAuthorized => {
+            "Correct `username` and the password, and reload. Check that the broker has this \
+             account and allows this client ID."
+        }
         ReasonCode::UnsupportedProtocolVersion => CORRECT_VERSION,
         ReasonCode::ClientIdentifierNotValid => {
             "Set `mqtt.client_id` to an ID that the broker allows for this login."
