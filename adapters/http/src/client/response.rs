@@ -58,7 +58,7 @@ pub(crate) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
 pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option<&'static str> {
     Some(match status.as_u16() {
         300..=399 => "Write the target of the redirect in `url` or `path`.",
-        400 if !url.tls && asks_for_tls(body) => "Start `url` with https://, or correct its port.",
+        400 if asks_for_tls(body, url) => "Start `url` with https://, or correct its port.",
         401 => "Correct `token`, `oauth`, or `username` and the password, and reload.",
         403 => "At the server, give the gateway's login the permission for this request.",
         404 | 410 => "Correct the path and query in `url` and the route, or create what they name.",
@@ -77,7 +77,10 @@ pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option
 
 /// Returns whether a 400 response is the page of nginx, Apache or Go for a plain request to a TLS
 /// port. HTTP has no status for that.
-fn asks_for_tls(body: &[u8]) -> bool {
+pub(crate) fn asks_for_tls(body: &[u8], url: &BrokerUrl) -> bool {
+    if url.tls {
+        return false;
+    }
     let body = String::from_utf8_lossy(body);
     [
         "to HTTPS port",
@@ -191,6 +194,15 @@ fn collect_messages<'a>(json: &'a Value, messages: &mut Vec<&'a str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_page_of_a_tls_port_asks_for_tls() {
+        let page = b"<h1>400 Bad Request</h1>The plain HTTP request was sent to HTTPS port";
+        let [plain, secure] = ["http://a", "https://a"].map(|url| URLS.parse(url).unwrap());
+        assert!(asks_for_tls(page, &plain));
+        assert!(!asks_for_tls(page, &secure));
+        assert!(!asks_for_tls(b"invalid JSON", &plain));
+    }
 
     #[test]
     fn json_error_appears_as_its_message() {

@@ -282,6 +282,12 @@ impl Sender {
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
         failure.pause = pause;
+        if status == StatusCode::BAD_REQUEST
+            && response::asks_for_tls(&response.body, &self.client.url)
+        {
+            // No message is at fault.
+            failure.outcome = Outcome::Unavailable;
+        }
         let remedy = response::remedy(status, &response.body, &self.client.url);
         failure.reason = failure.reason.or_remedy(remedy);
         failure
