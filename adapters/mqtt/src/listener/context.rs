@@ -162,7 +162,7 @@ impl ServerContext {
 
     /// Returns the Session Expiry Interval that a CONNECT requests, in seconds. MQTT 3.1.1 has
     /// none, so the listener's setting applies.
-    pub(crate) fn requested_expiry(&self, connect: &Connect) -> u32 {
+    fn requested_expiry(&self, connect: &Connect) -> u32 {
         match connect.version {
             Version::V5 => connect.properties.session_expiry_secs.unwrap_or_default(),
             Version::V311 if connect.clean_start => 0,
@@ -177,17 +177,27 @@ impl ServerContext {
     /// Returns the granted expiry in seconds for a client that requested `requested`.
     pub(crate) fn session_expiry(&self, requested: u32, principal: &Principal) -> u32 {
         if principal.is_anonymous() && !self.config.options.anonymous_sessions {
-            let has_warned = &self.metrics.has_warned_of_anonymous_session;
-            if requested > 0 && !has_warned.swap(true, Ordering::Relaxed) {
-                tracing::warn!(
-                    listener = &*self.name,
-                    "anonymous client asked for a persistent session and gets none, so it misses \
-                     messages while it is away; set `anonymous_sessions = true` or give it a login"
-                );
-            }
             return 0;
         }
         requested.min(seconds(self.config.options.session_expiry_max))
+    }
+
+    /// Returns the expiry in seconds that a CONNECT is granted. Logs the first refusal of an
+    /// anonymous client's session, of which MQTT 3.1.1 cannot tell the client.
+    pub(crate) fn grant_expiry(&self, connect: &Connect, principal: &Principal) -> u32 {
+        let requested = self.requested_expiry(connect);
+        // With MQTT 3.1.1, `requested` is the listener's own limit, which may be 0.
+        let is_persistent = requested > 0 || (!connect.version.is_v5() && !connect.clean_start);
+        let is_refused = principal.is_anonymous() && !self.config.options.anonymous_sessions;
+        let has_warned = &self.metrics.has_warned_of_anonymous_session;
+        if is_persistent && is_refused && !has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                listener = &*self.name,
+                "anonymous client asked for a persistent session and gets none, so it misses \
+                 messages while it is away; set `anonymous_sessions = true` or give it a login"
+            );
+        }
+        self.session_expiry(requested, principal)
     }
 
     /// Returns whether sessions are written to the store.

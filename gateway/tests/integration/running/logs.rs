@@ -48,3 +48,23 @@ fn only_an_unoptimized_build_warns_once_at_its_start() {
     let expected = if cfg!(debug_assertions) { 1 } else { 0 };
     assert_eq!(warnings.count(), expected, "{log:?}");
 }
+
+#[test]
+fn refused_anonymous_session_is_logged_once_and_raises_no_alarm() {
+    let gateway = BlockingGateway::run(MQTT);
+    for id in [b"a", b"b"] {
+        // MQTT 3.1.1 without flags: a persistent session, and no login.
+        let mut client = gateway.dial();
+        client.send(0x10, &[&b"\0\x04MQTT\x04\0\0\0\0\x01"[..], id].concat());
+        assert_eq!(client.receive(0x20)[1], 0);
+    }
+    assert_eq!(gateway.get("status")["alarms"], serde_json::json!([]));
+    let count = || {
+        let lines = gateway.log().into_iter().map(|line| line.to_string());
+        lines
+            .filter(|line| line.contains("anonymous_sessions"))
+            .count()
+    };
+    wait_until(|| count() > 0);
+    assert_eq!(count(), 1);
+}

@@ -105,7 +105,7 @@ impl Handshake<'_> {
             // An offline session could not be evicted.
             0
         } else {
-            server.session_expiry(server.requested_expiry(connect), principal)
+            server.grant_expiry(connect, principal)
         };
         // Do not start a session that cannot be persisted. With a full store, existing sessions may
         // still resume and drain their messages.
