@@ -386,7 +386,8 @@ fn check_top_level(root: &Section, out: &mut Diagnostics) -> Section {
                 "`{key}` must be {expected}"; help: "write its keys below the header {header}");
         }
     }
-    if !root.has("listener") && !root.has("broker") {
+    // A route between two weida peers needs neither.
+    if !root.has("listener") && !root.has("broker") && !root.has("route") {
         report!(out, error "E009" at root.key("broker"), "there is no broker and no listener";
             help: "add a `[[broker]]` or a `[[listener]]`, or run `weida-gateway init`");
     }
