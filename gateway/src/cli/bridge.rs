@@ -27,7 +27,7 @@ use super::draft::{
     RouteEndpoint, UrlArgument, UrlError, WeidaAddress, is_incomplete, toml_entry, url_forms,
     without_login,
 };
-use super::ports::reachable;
+use super::ports::{self, reachable};
 use super::run::{block_on, finish, runtime};
 use super::serving::{self, TOKEN_FILE};
 use super::{Exit, GlobalArgs, config_input, terminal};
@@ -207,6 +207,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     save(&draft, &input, &dir)?;
     earlier_state::report(&dir, &draft);
     // Only now is it certain that the port is not held by the same bridge.
+    if let Some(address) = arguments.weida
+        && ports::in_use(&config).contains(&address)
+    {
+        return Err(terminal::fail_with(format!(
+            "{address} is already in use: stop the other program, or choose another address with \
+             --weida"
+        )));
+    }
     if let Some(previous) = moved_from {
         terminal::note(format!(
             "warning: {previous} is now in use by another program, so weida peers need the new \

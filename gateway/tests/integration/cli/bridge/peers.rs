@@ -10,6 +10,7 @@ use weida::{
 use weida_testkit::{Process, Signal, TIMEOUT, free_address};
 
 use super::{Broker, assert_prints, send, start_bridge, with_key};
+use crate::cli::{run_gateway, text};
 
 /// Returns what follows `prefix` in the first line that contains it.
 async fn printed_after(bridge: &Process, prefix: &str) -> String {
@@ -137,4 +138,17 @@ async fn bridge_between_weida_peers_forwards_only_its_topics() {
     };
     let message = repeat_until(publish, puller.recv_message(64)).await;
     assert_eq!(message.unwrap().payload(), b"plant.7");
+}
+
+#[test]
+fn requested_address_that_is_in_use_is_an_error_that_names_the_flag() {
+    let folder = tempfile::tempdir().unwrap();
+    let other_program = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = other_program.local_addr().unwrap();
+    let command = format!("bridge --from /in --to /out --data-dir state --weida {address}");
+    let words: Vec<_> = command.split(' ').collect();
+    let output = run_gateway(folder.path(), &words, "");
+    assert_eq!(output.status.code(), Some(1));
+    let errors = text(&output.stderr);
+    assert!(errors.contains("another address with --weida"), "{errors}");
 }
