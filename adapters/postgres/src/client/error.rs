@@ -54,6 +54,8 @@ pub(crate) enum ErrorClass {
     BadValue,
     /// No row can be written now.
     Outage,
+    /// A row breaks a constraint, which a migration may have made too strict.
+    Constraint,
     /// A row or the table may be at fault.
     Uncertain,
 }
@@ -71,6 +73,7 @@ impl ErrorClass {
             | SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT
             | SqlState::DISK_FULL => Self::Outage,
             _ if code.code().starts_with("22") => Self::BadValue,
+            _ if code.code().starts_with("23") => Self::Constraint,
             _ => Self::Uncertain,
         }
     }
@@ -98,7 +101,9 @@ impl From<tokio_postgres::Error> for Failure {
         }
         let kind = match class {
             ErrorClass::Outage => DisconnectKind::Refused,
-            ErrorClass::BadValue | ErrorClass::Uncertain => DisconnectKind::Lost,
+            ErrorClass::BadValue | ErrorClass::Constraint | ErrorClass::Uncertain => {
+                DisconnectKind::Lost
+            }
         };
         let disconnect = Disconnect::new(kind, "the server closed the connection");
         Self::Disconnected(
@@ -199,10 +204,8 @@ mod tests {
         for (codes, expected) in [
             ("22001 22003 22P02", ErrorClass::BadValue),
             ("42P01 55P03 40P01 53100", ErrorClass::Outage),
-            (
-                "2200H 23502 23505 23514 42501 42703 P0001",
-                ErrorClass::Uncertain,
-            ),
+            ("23502 23505 23514", ErrorClass::Constraint),
+            ("2200H 42501 42703 P0001", ErrorClass::Uncertain),
         ] {
             for code in codes.split(' ') {
                 assert_eq!(

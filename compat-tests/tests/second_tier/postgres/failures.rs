@@ -47,6 +47,11 @@ async fn waits_out_failures(db: &Postgres, address: SocketAddr) {
             "DROP TRIGGER f ON t",
         ),
         (
+            "ALTER TABLE t ADD CONSTRAINT too_strict CHECK (n > 9) NOT VALID",
+            "23514",
+            "ALTER TABLE t DROP CONSTRAINT too_strict",
+        ),
+        (
             "SELECT setval('t_id_seq', 2147483647)",
             "maximum value",
             "SELECT setval('t_id_seq', 1)",
@@ -78,13 +83,12 @@ async fn waits_out_failures(db: &Postgres, address: SocketAddr) {
     with_lock(db, Box::pin(locked)).await;
     expect_rows(db, NUMBERS, &["123"]).await;
 
-    // An uncertain failure holds back only its own topic.
-    send(gateway.mqtt_port, "t/b", &[r#"{"n": -5}"#, r#"{"n": 6}"#]).await;
-    send(gateway.mqtt_port, "t/a", &[r#"{"n": 4}"#]).await;
-    expect_rows(db, NUMBERS, &["1234"]).await;
-    db.sql("ALTER TABLE t DROP CONSTRAINT t_n_check").await;
-    expect_rows(db, NUMBERS, &["1234-56"]).await;
+    // A row that breaks a constraint is at fault if a later one is stored.
     expect_count(&gateway, "t", "dead_lettered", 0).await;
+    let rows = [r#"{"n": -5}"#, r#"{"n": 4}"#];
+    send(gateway.mqtt_port, "t/b", &rows).await;
+    expect_rows(db, NUMBERS, &["1234"]).await;
+    expect_count(&gateway, "t", "dead_lettered", 1).await;
 }
 
 #[tokio::test]

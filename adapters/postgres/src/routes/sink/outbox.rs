@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use weida_engine::{Delivery, DeliveryId, Envelope};
+use weida_engine::{Delivery, DeliveryId, Envelope, Reason};
 
 use crate::codec::row::{Row, RowError};
 use crate::state::batch_size::MAX_ROWS;
@@ -20,6 +20,10 @@ pub(super) struct Outbox {
     pub(super) unconverted: VecDeque<Delivery>,
     /// The messages that could not be converted.
     pub(super) unfit: Vec<(Delivery, RowError)>,
+    /// The rows that have broken a constraint and wait for a later row, with their errors.
+    pub(super) suspects: Vec<(Delivery, Row, Reason)>,
+    /// The last suspect that has returned to `rows` after a later row was stored.
+    pub(super) last_retried_suspect: Option<DeliveryId>,
 }
 
 impl Outbox {
@@ -85,7 +89,10 @@ impl Outbox {
     pub(super) fn discard_rows(&mut self) {
         let converted = self.rows.drain(..).map(|(delivery, _)| delivery);
         let unfit = self.unfit.drain(..).map(|(delivery, _)| delivery);
-        self.unconverted.extend(converted.chain(unfit));
+        let suspects = self.suspects.drain(..).map(|(delivery, ..)| delivery);
+        self.unconverted
+            .extend(converted.chain(unfit).chain(suspects));
+        self.last_retried_suspect = None;
         self.unconverted
             .make_contiguous()
             .sort_by_key(|delivery| delivery.id);
@@ -104,6 +111,7 @@ impl Outbox {
         };
         self.rows.retain(|(delivery, _)| keeps(delivery));
         self.unfit.retain(|(delivery, _)| keeps(delivery));
+        self.suspects.retain(|(delivery, ..)| keeps(delivery));
         self.unconverted.retain(keeps);
         self.row_bytes = self.rows.iter().map(|(_, row)| row.bytes()).sum();
         removed.sort_unstable();

@@ -3,6 +3,8 @@
 //! A batch is whatever has arrived during the previous transaction. No message fails because of
 //! the table unless the catalogue was read after its arrival, since a migration may make it fit.
 
+mod evidence;
+
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
@@ -137,6 +139,7 @@ impl Writer {
                     disconnect = stop_requested(link) => return Err(disconnect),
                 };
             }
+            self.wait_for_witness().await?;
             let refresh = sleep_until(self.refresh_at);
             tokio::select! {
                 biased;
@@ -302,7 +305,7 @@ impl Writer {
                 self.batch_size.record_commit(rows.len());
                 self.allow_for(started_at.elapsed());
                 self.has_committed = true;
-                self.acknowledge(&batch, duplicates);
+                self.committed(batch, duplicates);
                 Ok(())
             }
             Err(Failure::Refused(error)) => {
@@ -394,6 +397,8 @@ impl Writer {
             }
             self.handle
                 .fail(delivery.id, Outcome::Refused(Refusal::Rejected), reason);
+        } else if error.class == ErrorClass::Constraint {
+            self.suspect(batch, reason);
         } else {
             self.handle
                 .fail(delivery.id, Outcome::Uncertain, reason.clone());
