@@ -36,7 +36,7 @@ use weida_engine::engine::{
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId,
 };
 use weida_expr::Pipeline;
 
@@ -48,7 +48,7 @@ use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::{RouteConfig, paths};
-use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
+use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
 /// Maximum number of queued replays per route, and of queued moves.
@@ -441,50 +441,59 @@ impl RouteHandle {
         self.storage().map(RouteStorage::dead_letters)
     }
 
-    /// Replays dead letters, and returns how many of `numbers` were queued for replay. Dead letters
+    /// Replays dead letters, and returns how many of `numbers` and `rest` were queued for replay. Dead letters
     /// without a payload are skipped.
     ///
     /// A broker may still deliver messages for a filter that was removed from the configuration,
     /// and a route dead-letters those. Such a message is replayed through every route in `all` that
     /// now subscribes to its topic, and is skipped if no route does.
-    pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
+    pub(crate) async fn replay(
+        &self,
+        numbers: Vec<u64>,
+        mut rest: Option<Unindexed>,
+        all: &[Arc<Self>],
+    ) -> usize {
         let Some(dead_letters) = self.dead_letters() else {
             return 0;
         };
         let may_be_from_removed_filter = matches!(self.config.source.node, GraphNode::Broker(_));
         let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
         for number in numbers {
-            if !dead_letters.can_replay(number) {
+            let usage = dead_letters.usage(number).await;
+            let Some(usage) = usage.filter(|usage| !usage.lacks_payload) else {
                 continue;
-            }
+            };
             let mut readers = Vec::new();
-            if may_be_from_removed_filter {
+            if may_be_from_removed_filter && usage.has_removed_filter {
                 let Ok(Some(dead_letter)) = dead_letters.get(number).await else {
                     continue;
                 };
-                if dead_letter.error.ends_with(REMOVED_FILTER) {
-                    let source = &self.config.source.node;
-                    readers.extend((0..all.len()).filter(|&index| {
-                        let route = &all[index];
-                        route.config.source.node.is_same_node(source)
-                            && !route.config.route.is_request
-                            && route.config.subscribes_to(&dead_letter.topic)
-                    }));
-                    if readers.is_empty() {
-                        continue;
-                    }
+                let source = &self.config.source.node;
+                readers.extend((0..all.len()).filter(|&index| {
+                    let route = &all[index];
+                    route.config.source.node.is_same_node(source)
+                        && !route.config.route.is_request
+                        && route.config.subscribes_to(&dead_letter.topic)
+                }));
+                if readers.is_empty() {
+                    continue;
                 }
             }
             by_readers.entry(readers).or_default().push(number);
+        }
+        if rest.is_some() {
+            by_readers.entry(Vec::new()).or_default();
         }
         let pipeline = self.config.pipeline.as_deref();
         let has_condition = self.config.filters() || pipeline.is_some_and(Pipeline::splits);
         let mut queued = 0;
         for (readers, numbers) in by_readers {
-            let count = numbers.len();
+            let rest = rest.take_if(|_| readers.is_empty());
+            let count = numbers.len() + rest.as_ref().map_or(0, |rest| rest.messages);
             let targets = readers.iter().map(|&index| all[index].ends.clone());
             let replay = Replay {
                 numbers,
+                rest,
                 routes: targets.collect(),
                 applies_when: readers.is_empty() && has_condition,
             };

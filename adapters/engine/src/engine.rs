@@ -47,7 +47,7 @@ pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
     DeadLetterTarget, DedupSettings, Ordering, Overflow, ReportSettings, RequestSettings,
-    RouteSettings, Unroutable,
+    RouteSettings, SpoolPlan, Spooling, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
@@ -321,7 +321,6 @@ impl Engine {
                 requests.extend(std::iter::from_fn(|| shared.core.poll_store()));
                 if let Some(store) = store {
                     store.set_spooled_bytes(shared.core.spooled_bytes());
-                    shared.core.set_dead_letter_room(store.dead_letter_room());
                 }
                 shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
@@ -360,11 +359,11 @@ impl Engine {
         changed.unwrap_or(false)
     }
 
-    /// Returns the destination's answer if messages of a denied topic wait in the spool, because the
-    /// dead-letter queue is full.
+    /// Describes the site, login or client that has sent most of the messages in the spool, such as
+    /// `the login "user:ann"`. The senders of rows from before a restart are unknown.
     #[must_use]
-    pub fn denial(&self) -> Option<Reason> {
-        self.lock().core.denial()
+    pub fn main_sender(&self) -> Option<String> {
+        self.lock().core.main_sender().map(str::to_owned)
     }
 
     /// Makes the route treat its destination as disconnected, or ends that for `None`. The route's
@@ -412,8 +411,8 @@ impl Engine {
         self.update(|shared, now| shared.core.resume(now));
     }
 
-    /// Records that the caller has deleted rows from the spool of a closed route. They are counted
-    /// as filtered.
+    /// Records that the caller has deleted rows from the spool of a closed or
+    /// [unloaded](SpoolLock::unload) route. They are counted as filtered.
     pub fn forget_spooled(&self, messages: u64, payload_bytes: u64) {
         self.lock().core.forget_spooled(messages, payload_bytes);
     }

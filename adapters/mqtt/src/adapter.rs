@@ -52,6 +52,7 @@ fn sink_caps(sink: &SinkConfig) -> SinkCaps {
         deletions: Deletions::Applied,
         ack_only: sink.reply == Some(ReplyMode::None),
         unroutable: Unroutable::Filter,
+        forgets_unless: (!sink.retain).then_some(crate::routes::headers::RETAINED_HEADERS),
         ..caps
     }
 }

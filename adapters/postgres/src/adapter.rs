@@ -106,6 +106,7 @@ impl Adapter for PostgresAdapter {
             preview: Some(preview),
             fixed_destination: true,
             deletions: Deletions::Filtered,
+            refuses_in_order: true,
             names_senders: Support::No("a row has no headers"),
             confirms: Level::Stored,
             max_ack: (Level::Stored, "a commit does not say who has read a row"),

@@ -15,7 +15,7 @@ use weida_engine::adapter::{
     SinkCaps, SourceCaps, Support, Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
-use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
+use weida_engine::engine::{DeadLetterTarget, Unroutable};
 use weida_engine::{AckOn, Adapter, ComponentContext, Level, RouteId, WEIDA, report};
 
 pub use self::component::Inspector;
@@ -235,7 +235,6 @@ impl Adapter for WeidaAdapter {
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
             deletions: Deletions::Applied,
-            carries_timeout: pattern != SinkPattern::Request,
             initial_status: (!binds).then_some(NOT_CONNECTED),
             ..caps
         }
@@ -473,7 +472,7 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
 fn check_delays(spec: &Spec, out: &mut Diagnostics) {
     for sink in &spec.sinks {
         let settings = &sink.spec.settings;
-        let spools = settings.overflow == Overflow::Spill || settings.spools_by_default;
+        let spools = settings.spool.takes_late();
         if !sink.config.max_delay().is_zero() && !spools {
             let can_spill = sink.spec.route.ack_on != AckOn::Processed
                 && settings.dead_letter != DeadLetterTarget::Source;

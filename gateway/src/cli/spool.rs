@@ -1,4 +1,4 @@
-//! `spool`: manages the stored messages of routes that were removed or disabled.
+//! `spool`: manages the stored messages of routes that were removed, disabled or paused.
 
 use std::io::{self, Write as _};
 
@@ -26,13 +26,8 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Print the spooled messages and dead letters of such a route as JSON lines.
-    Export {
-        /// Route ID, as printed by `list`.
-        #[arg(value_name = "ID")]
-        #[arg(allow_hyphen_values = true)]
-        name: String,
-    },
+    /// Print the spooled messages and dead letters of such a route, or a paused one, as JSON lines.
+    Export(Selection),
     /// Move the messages to a running route. The gateway continues in the background.
     Move {
         /// Route ID, as printed by `list`.
@@ -44,12 +39,28 @@ enum Command {
         to: String,
     },
     /// Permanently delete the messages and positions. Nothing is deleted at a broker.
-    Discard {
-        /// Route ID, as printed by `list`.
-        #[arg(value_name = "ID")]
-        #[arg(allow_hyphen_values = true)]
-        name: String,
-    },
+    ///
+    /// For a paused route, or with `--topic`, only spooled messages are deleted.
+    Discard(Selection),
+}
+
+#[derive(Debug, Args)]
+struct Selection {
+    /// Route ID, as printed by `list`, or the name of a paused route.
+    #[arg(value_name = "ID")]
+    #[arg(allow_hyphen_values = true)]
+    name: String,
+    /// Only the messages whose topic matches this filter, in the syntax of the route's source.
+    #[arg(long, value_name = "FILTER")]
+    topic: Option<String>,
+}
+
+impl Selection {
+    /// Returns the query parameter for the filter after `separator`, if there is one.
+    fn query(&self, separator: char) -> String {
+        let topic = self.topic.as_deref().map(percent_encode);
+        topic.map_or_else(String::new, |topic| format!("{separator}topic={topic}"))
+    }
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
@@ -62,7 +73,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     })?;
     match &arguments.command {
         Command::List { json } => list(&client, *json),
-        Command::Export { name } => export(&client, name),
+        Command::Export(selection) => export(&client, selection),
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
             let messages = &client.json(Method::Post(""), &path)?["messages"];
@@ -70,8 +81,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
                 "moving {messages} messages to {to}; `weida-gateway spool list` shows what is left"
             )))
         }
-        Command::Discard { name } => {
-            let result = client.json(Method::Post(""), &format!("{}:discard", spool_path(name)))?;
+        Command::Discard(selection) => {
+            let path = spool_path(&selection.name);
+            let path = format!("{path}:discard{}", selection.query('?'));
+            let result = client.json(Method::Post(""), &path)?;
             Ok(terminal::out(dead_letter::summary(&result, "discard")))
         }
     }
@@ -103,12 +116,13 @@ fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
 }
 
 /// Prints one page at a time, because a spool can be larger than memory.
-fn export(client: &AdminClient, name: &str) -> Result<Exit, Exit> {
-    let path = spool_path(name);
+fn export(client: &AdminClient, selection: &Selection) -> Result<Exit, Exit> {
+    let path = spool_path(&selection.name);
+    let path = format!("{path}?limit=1000{}", selection.query('&'));
     let mut cursor = String::new();
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     loop {
-        let page = client.json(Method::Get, &format!("{path}?limit=1000{cursor}"))?;
+        let page = client.json(Method::Get, &format!("{path}{cursor}"))?;
         let mut messages = as_array(&page["items"]).iter();
         let written = messages.try_for_each(|message| writeln!(stdout, "{message}"));
         match (

@@ -152,6 +152,11 @@ pub struct DeadLetterBounds {
     pub max_messages: usize,
     /// Maximum total payload size, in bytes.
     pub max_bytes: u64,
+    /// Whether `max_messages` is a default, which a store on disk applies only to the overflow of
+    /// queues.
+    pub has_default_messages: bool,
+    /// Whether `max_bytes` is such a default. The room in the store then replaces it.
+    pub has_default_bytes: bool,
     /// The policy when either limit is reached.
     pub on_full: DeadLetterOverflow,
     /// Replaces `on_full` for a message from the spool, which can no longer be refused.
@@ -161,10 +166,15 @@ pub struct DeadLetterBounds {
 }
 
 impl DeadLetterBounds {
+    const MAX_MESSAGES: usize = 10_000;
+    const MAX_BYTES: u64 = 64 << 20;
+
     fn new(options: &DeadLetterOptions, on_full: DeadLetterOverflow) -> Self {
         Self {
-            max_messages: options.max_messages.get(),
-            max_bytes: options.max_bytes.as_u64(),
+            max_messages: (options.max_messages).map_or(Self::MAX_MESSAGES, |max| max.get()),
+            max_bytes: (options.max_bytes).map_or(Self::MAX_BYTES, |max| max.as_u64()),
+            has_default_messages: options.max_messages.is_none(),
+            has_default_bytes: options.max_bytes.is_none(),
             on_full_if_spooled: None,
             evicts_overflow: options.on_full != Some(DeadLetterFullPolicy::Block),
             on_full: match options.on_full {

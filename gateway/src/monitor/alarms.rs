@@ -375,10 +375,6 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         if let Some(reason) = route.engine().recreated_source() {
             current.push(alarm(AlarmCode::SourceRecreated, name, reason));
         }
-        if let Some(denial) = route.engine().denial() {
-            let message = format!("{denial}, so messages wait in the spool");
-            current.push(alarm(AlarmCode::TopicDenied, name, message));
-        }
         let evicted = route.dead_letters().and_then(|queue| queue.last_eviction());
         if evicted.is_some_and(|at| is_recent(AlarmCode::DeadLettersEvicted, at, now)) {
             let message = "the dead-letter queue is full; older dead letters are being evicted";
@@ -625,7 +621,7 @@ mod tests {
         assert_eq!(
             [
                 AlarmCode::ClientsBanned,
-                AlarmCode::TopicDenied,
+                AlarmCode::QueueTimeout,
                 AlarmCode::DiskFull
             ]
             .map(with),

@@ -267,10 +267,11 @@ impl GatewayState {
                     level.refuses_writes = true;
                 }
             }
-            let size = route.dead_letters().map(|queue| queue.counted_size());
-            if let Some((count @ 1.., bytes)) = size {
+            if let Some(queue) = route.dead_letters()
+                && let (count @ 1.., bytes) = queue.counted_size()
+            {
                 let name = route.name().as_str();
-                let max = route.config().dead_letter_bounds;
+                let max = queue.nearest_bounds(&route.config().dead_letter_bounds);
                 let count = count as u64;
                 let max_count = max.max_messages as u64;
                 let limit = "dead_letter.max_bytes";

@@ -1,6 +1,5 @@
 //! The alarms for a full disk or store, and for routes and queues that have used their share of the store.
 
-use weida_engine::engine::Overflow;
 use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
@@ -28,7 +27,10 @@ impl GatewayState {
             });
             let others: Vec<_> = others.map(|other| format!("`{}`", other.name())).collect();
             let name = route.name().as_str();
-            let message = describe(&format!("route `{name}`"), others);
+            let mut message = describe(&format!("route `{name}`"), others);
+            if let Some(sender) = route.engine().main_sender() {
+                message += &format!(" Most of its backlog is from {sender}.");
+            }
             alarms.push(alarm(AlarmCode::StoreFull, name, message).with_remedy(remedy(limit)));
         }
         let registry = self.started_registry();
@@ -77,7 +79,7 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     };
     // At a broker, a route that spills has a session of its own.
     let is_separate = from.section.has("broker")
-        && [route.settings.overflow, other.settings.overflow].contains(&Overflow::Spill);
+        && (route.settings.spool.has_own_session || other.settings.spool.has_own_session);
     let has_same_source =
         from.instance == other_from.instance && route.source.address == other.source.address;
     route.source.needs_prompt_acks && has_same_source && !is_separate

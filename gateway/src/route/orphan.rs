@@ -1,25 +1,30 @@
-//! Exports, sends and discards the stored messages of a route that is not running.
+//! Exports, sends and discards the stored messages of a route that is not running, or is paused.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
 use tracing::{info, warn};
 use weida_engine::RouteId;
 use weida_engine::engine::RouteStore as _;
 
-use super::RouteShared;
-use crate::storage::{RouteStorage, SpoolPage};
+use super::{RouteHandle, RouteShared};
+use crate::storage::{MessageRow, RouteStorage, SpoolPage};
 
 /// The most rows and bytes that are moved or discarded at once.
 const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 8 << 20;
+/// How long a paused route may take to write the messages that it has in memory.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Exclusive access to the spool and dead letters of a route that is not running.
+/// Exclusive access to the spool and dead letters of a route that is not running, or is paused.
 #[derive(Debug)]
 pub(crate) struct Orphan {
     pub(super) route: Arc<RouteShared>,
     pub(super) storage: Arc<RouteStorage>,
+    is_running: bool,
     _exclusive: OwnedMutexGuard<()>,
 }
 
@@ -55,7 +60,25 @@ impl RouteShared {
         Ok(Orphan {
             route: Arc::clone(self),
             storage,
+            is_running: false,
             _exclusive: exclusive,
+        })
+    }
+}
+
+impl RouteHandle {
+    /// Opens the stored messages of a paused route.
+    pub(crate) fn open_paused(&self) -> Result<Orphan, OrphanError> {
+        let storage = self.shared.storage.clone().ok_or(OrphanError::NotFound)?;
+        if !self.engine().is_paused() || self.config().route.is_request {
+            return Err(OrphanError::NotFound);
+        }
+        let exclusive = Arc::clone(&self.shared.orphan_lock).try_lock_owned();
+        Ok(Orphan {
+            route: Arc::clone(&self.shared),
+            storage,
+            is_running: true,
+            _exclusive: exclusive.map_err(|_| OrphanError::Busy)?,
         })
     }
 }
@@ -63,6 +86,30 @@ impl RouteShared {
 impl Orphan {
     pub(crate) fn storage(&self) -> &RouteStorage {
         &self.storage
+    }
+
+    pub(crate) const fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// Deletes the selected messages from the spool, and returns how many there were.
+    pub(crate) async fn discard_spooled(
+        self,
+        is_selected: impl Fn(&MessageRow<'_>) -> bool,
+    ) -> Result<usize, OrphanError> {
+        let lock = self.route.engine.lock_spool();
+        if self.is_running {
+            let unloaded = timeout(UNLOAD_TIMEOUT, lock.unload()).await;
+            unloaded.map_err(|_| OrphanError::Busy)?;
+        }
+        let mut from = 0;
+        let mut discarded = 0;
+        while let Some(mut page) = self.next_page(&mut from).await {
+            page.retain(|(_, row)| is_selected(row));
+            discarded += page.len();
+            self.remove(&page).await;
+        }
+        Ok(discarded)
     }
 
     /// Deletes all messages, and returns how many there were.
@@ -75,7 +122,8 @@ impl Orphan {
         }
         self.forget_damaged().await;
         let dead_letters = self.storage.dead_letters();
-        discarded + dead_letters.discard_all(dead_letters.numbers()).await
+        let (numbers, rest) = dead_letters.select(None);
+        discarded + dead_letters.discard_selected(numbers, rest).await
     }
 
     pub(crate) fn log_move(&self, to: &RouteId) {
@@ -94,7 +142,7 @@ impl Orphan {
         let page = self.storage.read_spool_page(*from, PAGE_ROWS, PAGE_BYTES);
         let page = page.await.ok()?;
         *from = page.last()?.0 + 1;
-        self.route.is_stopped().then_some(page)
+        (self.is_running || self.route.is_stopped()).then_some(page)
     }
 
     /// Resets the count of an empty spool, which still includes the rows that were quarantined.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weida_engine::engine::RouteEnds;
 use weida_engine::{Envelope, Outcome, SourceHandle};
 
-use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
+use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage, Unindexed};
 
 /// Maximum number of replayed messages in the route at once.
 const MAX_IN_FLIGHT: usize = 64;
@@ -17,6 +17,8 @@ const MAX_IN_FLIGHT: usize = 64;
 #[derive(Debug)]
 pub(super) struct Replay {
     pub(super) numbers: Vec<u64>,
+    /// The dead letters that follow `numbers`.
+    pub(super) rest: Option<Unindexed>,
     /// If this is not empty, the messages are sent through each of these routes instead of their
     /// own.
     pub(super) routes: Vec<RouteEnds>,
@@ -49,16 +51,17 @@ impl Replay {
             in_flight: HashMap::new(),
         };
         for number in self.numbers {
-            let Some(mut envelope) = window.take_dead_letter(storage, number).await else {
-                continue;
-            };
-            envelope.pin_arrival();
-            envelope.received_at = Instant::now();
-            envelope.clear_expiry();
-            for source in &mut window.sources {
-                source.push(Some(number), envelope.clone());
+            window.send(storage, number).await;
+        }
+        if let Some(mut rest) = self.rest {
+            while let Some(page) = window.dead_letters.next_page(&mut rest).await {
+                for (number, usage) in page {
+                    // The readers of a removed filter are looked up only for indexed dead letters.
+                    if !usage.lacks_payload && !usage.has_removed_filter {
+                        window.send(storage, number).await;
+                    }
+                }
             }
-            window.wait_until_at_most(MAX_IN_FLIGHT - 1).await;
         }
         window.wait_until_at_most(0).await;
     }
@@ -84,10 +87,24 @@ struct ReplayedDeadLetter {
 }
 
 impl ReplayWindow<'_> {
+    async fn send(&mut self, storage: &RouteStorage, number: u64) {
+        let Some(mut envelope) = self.take_dead_letter(storage, number).await else {
+            return;
+        };
+        envelope.pin_arrival();
+        envelope.received_at = Instant::now();
+        envelope.clear_expiry();
+        for source in &mut self.sources {
+            source.push(Some(number), envelope.clone());
+        }
+        self.wait_until_at_most(MAX_IN_FLIGHT - 1).await;
+    }
+
     async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
-        let envelope = storage.read_dead_letter(number).await?;
+        let row = self.dead_letters.read(number).await.ok()??;
+        let envelope = storage.envelope(row.message.clone())?;
         let dead_letter = ReplayedDeadLetter {
-            usage: self.dead_letters.unindex(number)?,
+            usage: self.dead_letters.take_row(number, &row)?,
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,

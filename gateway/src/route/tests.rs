@@ -29,6 +29,8 @@ use crate::storage::tests::{FaultyStore, list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
+/// The header of a message that the test broker retains.
+const RETAINED: &str = "retained";
 const SPILL: &str = "overflow = \"spill\"";
 
 /// A broker adapter that is only used for configuration. The tests drive the route's source and
@@ -86,6 +88,7 @@ impl Adapter for TestBroker {
         SinkCaps {
             template: sink.topic.clone(),
             initial_status: Some("not connected"),
+            forgets_unless: Some(&[RETAINED]),
             ..SinkCaps::new(&WEIDA)
         }
     }
@@ -236,22 +239,66 @@ async fn full_tenant_quota_blocks_only_that_tenant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn denied_backlog_evicts_no_dead_letters() {
-    for limit in ["max_messages = 3", "max_bytes = '3KiB'"] {
-        let keys = format!("{SPILL}\ndead_letter.{limit}");
-        let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", &keys);
-        route.send("t", 1..=9).await;
-        let denials = route.complete_all(Outcome::Dropped(DropCause::NotAuthorized));
-        assert!(
-            timeout(SECOND * 60, denials).await.is_err(),
-            "no more retries"
-        );
-        assert_eq!(route.dead_letters().await, [1, 2, 3]);
-        assert_eq!(
-            route.complete_all(Outcome::Receipt).await,
-            [4, 5, 6, 7, 8, 9]
-        );
+async fn rejected_backlog_is_replayed_completely_and_in_order() {
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
+    // More than the index of the dead letters holds.
+    for _ in 0..3 {
+        route.send("t", 0..200).await;
     }
+    let denied = Outcome::Dropped(DropCause::NotAuthorized);
+    let sent = route.complete_all(denied).await;
+    assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 600));
+    let stored = route.dead_letters().await;
+    assert_eq!(stored.len(), sent.len());
+    let (numbers, rest) = route.handle.dead_letters().unwrap().select(None);
+    assert_eq!(route.handle.replay(numbers, rest, &[]).await, 600);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, stored);
+    assert_eq!(route.handle.dead_letters().unwrap().size(), (0, 0));
+    assert_eq!(disk.rows(b'D').await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn topic_is_discarded_from_the_backlog_of_a_paused_route() {
+    let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", SPILL);
+    route.send("good.a", 1..=2).await;
+    route.send("flood.x", 3..=7).await;
+    route.send("good.b", 8..=9).await;
+    assert!(route.handle.open_paused().is_err());
+    route.handle.engine().set_paused(true);
+    let spool = route.handle.open_paused().unwrap();
+    let discarded = spool.discard_spooled(|row| row.matches("flood.*")).await;
+    assert_eq!(discarded, Ok(5));
+    route.handle.engine().set_paused(false);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2, 8, 9]);
+    assert_eq!(route.handle.engine().counters().dropped.total(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explicit_timeout_counts_an_outage() {
+    let persistence = open_persistence(&FaultyStore::new()).await;
+    let mut route = TestRoute::new(&persistence, "r", &format!("{SPILL}\ntimeout = '30s'"));
+    route.send("t", [1]).await;
+    tokio::time::sleep(SECOND * 30).await;
+    route.send("t", [2]).await;
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [2]);
+    assert_eq!(route.dead_letters().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_once_message_is_forgotten_after_a_minute_unless_it_is_retained() {
+    let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", "");
+    for (number, at_most_once, header) in [(1, true, "a"), (2, true, RETAINED), (3, false, "a")] {
+        let topic = Topic::new(&WEIDA, "t");
+        let mut envelope = Envelope::new(topic, vec![number].into(), Instant::now());
+        envelope.at_most_once = at_most_once;
+        envelope.headers.push(header, "1").unwrap();
+        route.source.push(None, envelope);
+    }
+    route.unacknowledged().await;
+    tokio::time::sleep(SECOND * 60).await;
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [2, 3]);
+    assert_eq!(route.handle.engine().counters().expired, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -263,7 +310,7 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
     assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
     for (outcome, rows) in [(REJECTED, 2), (Outcome::Receipt, 0)] {
         let numbers = route.handle.dead_letters().unwrap().numbers();
-        assert_eq!(route.handle.replay(numbers, &[]).await, 2);
+        assert_eq!(route.handle.replay(numbers, None, &[]).await, 2);
         assert_eq!(route.complete_all(outcome).await, [1, 2]);
         assert_eq!(
             (route.dead_letters().await.len(), disk.rows(b'D').await),
@@ -281,7 +328,10 @@ async fn dead_letter_without_its_payload_is_not_replayed() {
         .reject(Some(1), envelope, DropCause::TooLarge, "not kept");
     assert_eq!(route.unacknowledged().await, 0);
     let dead_letters = route.handle.dead_letters().unwrap();
-    assert_eq!(route.handle.replay(dead_letters.numbers(), &[]).await, 0);
+    assert_eq!(
+        route.handle.replay(dead_letters.numbers(), None, &[]).await,
+        0
+    );
     assert_eq!(dead_letters.size().0, 1);
 }
 
@@ -309,11 +359,14 @@ async fn dead_letter_of_a_removed_filter_is_replayed_through_matching_routes() {
     assert_eq!(
         dead_letter_route
             .handle
-            .replay(numbers.clone(), &all[..1])
+            .replay(numbers.clone(), None, &all[..1])
             .await,
         0
     );
-    assert_eq!(dead_letter_route.handle.replay(numbers, &all).await, 1);
+    assert_eq!(
+        dead_letter_route.handle.replay(numbers, None, &all).await,
+        1
+    );
     assert_eq!(archive.complete_all(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 1);
     assert_eq!(reader.complete_all(Outcome::Receipt).await, [7]);

@@ -1,20 +1,21 @@
 //! The dead-letter queue of a route.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{BuildHasher, RandomState};
-use std::ops::Bound;
-use std::sync::Arc;
+mod index;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
+use weida_engine::StoreError;
 use weida_engine::engine::{DeadLetter, StoreUnavailable};
-use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::store::{Batch, StoreClock};
-use weida_engine::{DropCause, StoreError};
-use weida_expr::EvalError;
 
+use self::index::ROW_OVERHEAD_BYTES;
+pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage};
 use super::keys::Table;
 use super::quota::QuotaMember;
 use super::route_store::ScopedStore;
@@ -24,13 +25,25 @@ use weida_engine::adapter::DeadLetterOverflow;
 
 /// Maximum number of rows deleted in one batch.
 const DELETE_BATCH_ROWS: usize = 1024;
-/// The most parts that do not count toward `max_messages`. It bounds the index, and is more than
-/// one message can be split into.
-const MAX_UNCOUNTED_PARTS: usize = 100_000;
-/// In a nearly full store, the overflow of queues shrinks to this part of it.
-const SCARCE_OVERFLOW_DIVISOR: u64 = 256;
-/// The assumed size of a dead letter without its payload.
-const ROW_OVERHEAD_BYTES: u64 = 256;
+/// The most rows and bytes in one scan.
+const PAGE_ROWS: usize = if cfg!(test) { 64 } else { 1024 };
+const PAGE_BYTES: usize = 1 << 20;
+/// By default, the dead letters of all routes may take half of the store. Those of one route may take
+/// a sixteenth of it, up to the default `max_bytes`, whatever the others have.
+const ROOM_DIVISOR: u64 = 2;
+const MIN_ROOM_DIVISOR: u64 = 16;
+
+/// The dead-letter queues that share the room in a store on disk.
+pub(super) type SharedRoom = Mutex<Vec<Weak<DeadLetterQueue>>>;
+
+/// The dead letters that were not indexed when they were selected.
+#[derive(Debug)]
+pub(crate) struct Unindexed {
+    numbers: Range<u64>,
+    group: Option<u64>,
+    /// How many they are, as far as that is known.
+    pub(crate) messages: usize,
+}
 
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
@@ -41,55 +54,12 @@ const ROW_OVERHEAD_BYTES: u64 = 256;
 pub struct DeadLetterQueue {
     store: Arc<ScopedStore>,
     index: Mutex<DeadLetterIndex>,
-}
-
-/// In-memory index of a route's dead letters: their row numbers and sizes.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct DeadLetterIndex {
-    pub(crate) next_number: u64,
-    pub(crate) rows: BTreeMap<u64, DeadLetterUsage>,
-    bytes: u64,
-    /// The overflow of each full queue or subscription, by the hash of its path.
-    overflow: Groups,
-    /// The other dead letters, by the hash of their topic.
-    topics: Groups,
-    /// The number of dead letters of each split message.
-    parts: HashMap<u64, usize>,
-    /// The sum of `parts`, without the first of each message.
-    further_parts: usize,
-    hasher: RandomState,
-    evicted: u64,
-    last_eviction: Option<Instant>,
-}
-
-/// The payload bytes and row numbers of each group of dead letters.
-type Groups = HashMap<u64, (u64, BTreeSet<u64>)>;
-
-/// The space that one dead letter uses.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct DeadLetterUsage {
-    bytes: u64,
-    topic: u64,
-    /// See [`DeadLetterGroup::id`].
-    group: u64,
-    /// The hash of the queue or subscription that gave the message up because it was full.
-    overflow_of: Option<u64>,
-    /// See [`MessageRow::part_of`]. `None` for the overflow of a subscription.
-    part_of: Option<u64>,
-    /// Whether the payload is missing because it was too large or unreadable at the source. Such a
-    /// dead letter cannot be replayed.
-    lacks_payload: bool,
-}
-
-/// The dead letters of a route that have the same reason.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct DeadLetterGroup {
-    /// The hash of the cause, and of the error without its digits, which are mostly positions and
-    /// sizes. It changes at a restart.
-    pub(crate) id: u64,
-    pub(crate) messages: usize,
-    /// The number of the newest dead letter.
-    pub(crate) newest: u64,
+    /// `None` for a store in memory.
+    room: Option<Arc<SharedRoom>>,
+    /// The numbers whose rows are being written. Indexing the tail must not pass them.
+    writing: Mutex<BTreeSet<u64>>,
+    /// Held while the tail is indexed, and while busy numbers are forgotten.
+    refilling: tokio::sync::Mutex<()>,
 }
 
 /// A stored dead letter, as the admin API shows it.
@@ -117,168 +87,6 @@ pub struct StoredDeadLetter {
     pub payload: Bytes,
 }
 
-impl DeadLetterIndex {
-    pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
-        let message = &row.message;
-        let causes = [DropCause::TooLarge, DropCause::BadPayload];
-        let is_overflow = row.cause == DropCause::StoreFull.as_str();
-        let subscription = message.headers.get(SUBSCRIPTION_HEADER);
-        let overflow_of = match subscription.or_else(|| message.headers.get(QUEUE_HEADER)) {
-            Some(path) if is_overflow => Some(self.hasher.hash_one(path)),
-            _ => None,
-        };
-        // A message that reached an expression or the destination was read, and may be empty.
-        let was_read = row.attempts > 0 || row.error.starts_with(EvalError::PREFIX);
-        let words = row.error.replace(|char: char| char.is_ascii_digit(), "");
-        DeadLetterUsage {
-            group: self.hasher.hash_one((&row.cause, words)),
-            overflow_of,
-            part_of: if is_overflow { None } else { message.part_of() },
-            lacks_payload: message.payload.is_empty()
-                && !was_read
-                && causes.iter().any(|cause| cause.as_str() == row.cause),
-            bytes: message.payload.len() as u64,
-            topic: self.hasher.hash_one(&message.topic),
-        }
-    }
-
-    pub(crate) fn insert(&mut self, number: u64, usage: DeadLetterUsage) {
-        self.next_number = self.next_number.max(number + 1);
-        self.rows.insert(number, usage);
-        self.bytes += usage.bytes;
-        if let Some(whole) = usage.part_of {
-            let parts = self.parts.entry(whole).or_default();
-            *parts += 1;
-            if *parts > 1 {
-                self.further_parts += 1;
-            }
-        }
-        let (groups, key) = self.groups_of(usage);
-        let (bytes, numbers) = groups.entry(key).or_default();
-        *bytes += usage.bytes;
-        numbers.insert(number);
-    }
-
-    fn remove(&mut self, number: u64) -> Option<DeadLetterUsage> {
-        let usage = self.rows.remove(&number)?;
-        self.bytes -= usage.bytes;
-        if let Some(whole) = usage.part_of {
-            match self.parts.get_mut(&whole) {
-                Some(parts) if *parts > 1 => {
-                    *parts -= 1;
-                    self.further_parts -= 1;
-                }
-                Some(_) | None => {
-                    self.parts.remove(&whole);
-                }
-            }
-        }
-        let (groups, key) = self.groups_of(usage);
-        let (bytes, numbers) = groups.get_mut(&key)?;
-        *bytes -= usage.bytes;
-        numbers.remove(&number);
-        if numbers.is_empty() {
-            groups.remove(&key);
-        }
-        Some(usage)
-    }
-
-    /// Returns the map that lists a dead letter, and its key there.
-    const fn groups_of(&mut self, usage: DeadLetterUsage) -> (&mut Groups, u64) {
-        match usage.overflow_of {
-            Some(subscription) => (&mut self.overflow, subscription),
-            None => (&mut self.topics, usage.topic),
-        }
-    }
-
-    /// Returns how many dead letters do not count toward `max_messages`.
-    fn uncounted(&self) -> usize {
-        self.further_parts.min(MAX_UNCOUNTED_PARTS)
-    }
-
-    /// Returns whether a new dead letter would count toward `max_messages`.
-    fn would_count(&self, new: DeadLetterUsage) -> bool {
-        let is_further_part = new
-            .part_of
-            .is_some_and(|whole| self.parts.contains_key(&whole));
-        !is_further_part || self.further_parts >= MAX_UNCOUNTED_PARTS
-    }
-
-    /// Returns the number and the size of either the overflow or the other dead letters.
-    fn size_of(&self, is_overflow: bool) -> (usize, u64) {
-        let count = self.overflow.values().map(|(_, rows)| rows.len()).sum();
-        let bytes = self.overflow.values().map(|(bytes, _)| bytes).sum();
-        if is_overflow {
-            (count, bytes)
-        } else {
-            (
-                self.rows.len() - count - self.uncounted(),
-                self.bytes - bytes,
-            )
-        }
-    }
-
-    /// Lowers `bounds`, so that a `new` overflow evicts twice its size from a nearly full store.
-    fn shrink_overflow(&self, new: DeadLetterUsage, capacity: u64, bounds: &mut DeadLetterBounds) {
-        let (count, bytes) = self.size_of(true);
-        let min_bytes = capacity / SCARCE_OVERFLOW_DIVISOR;
-        let min_count = usize::try_from(min_bytes / ROW_OVERHEAD_BYTES).unwrap_or(usize::MAX);
-        let max_bytes = bytes.saturating_sub(new.bytes).max(min_bytes);
-        let max_count = count.saturating_sub(1).max(min_count);
-        bounds.max_bytes = bounds.max_bytes.min(max_bytes);
-        bounds.max_messages = bounds.max_messages.min(max_count);
-    }
-
-    /// Evicts dead letters from the index until the `new` one fits, and returns the
-    /// evicted entries. Returns `None` if the queue is full and the route's policy does not evict.
-    ///
-    /// The bounds apply separately to the overflow of durable subscriptions and to the other dead
-    /// letters, so that neither displaces the other.
-    fn evict_for(
-        &mut self,
-        new: DeadLetterUsage,
-        bounds: &DeadLetterBounds,
-    ) -> Option<Vec<(u64, DeadLetterUsage)>> {
-        let mut evicted = Vec::new();
-        let is_overflow = new.overflow_of.is_some();
-        while let (count @ 1.., bytes) = self.size_of(is_overflow) {
-            let too_many = count >= bounds.max_messages && self.would_count(new);
-            if !too_many && bytes + new.bytes <= bounds.max_bytes {
-                break;
-            }
-            let victim = match bounds.on_full {
-                _ if is_overflow => {
-                    if !bounds.evicts_overflow {
-                        return None;
-                    }
-                    let subscriptions = self.overflow.values();
-                    let (_, numbers) = subscriptions.max_by_key(|(_, numbers)| numbers.len())?;
-                    *numbers.first()?
-                }
-                DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => return None,
-                DeadLetterOverflow::DropOldest => {
-                    let mut rows = self.rows.iter();
-                    *rows.find(|(_, usage)| usage.overflow_of.is_none())?.0
-                }
-                DeadLetterOverflow::EvictLargestTopic => {
-                    let topics = self.topics.values();
-                    let (_, numbers) = topics.max_by_key(|(bytes, numbers)| {
-                        let space = if too_many {
-                            numbers.len() as u64
-                        } else {
-                            *bytes
-                        };
-                        (space, std::cmp::Reverse(numbers.first()))
-                    })?;
-                    *numbers.first()?
-                }
-            };
-            evicted.push((victim, self.remove(victim)?));
-        }
-        Some(evicted)
-    }
-}
-
 impl QuotaMember for DeadLetterQueue {
     fn quota_bytes(&self) -> u64 {
         self.size().1
@@ -286,33 +94,78 @@ impl QuotaMember for DeadLetterQueue {
 }
 
 impl DeadLetterQueue {
-    pub(crate) fn new(store: Arc<ScopedStore>, recovered: DeadLetterIndex) -> Arc<Self> {
-        Arc::new(Self {
+    pub(super) fn new(
+        store: Arc<ScopedStore>,
+        recovered: DeadLetterIndex,
+        room: Option<Arc<SharedRoom>>,
+    ) -> Arc<Self> {
+        let queue = Arc::new(Self {
             store,
             index: Mutex::new(recovered),
-        })
+            room,
+            writing: Mutex::default(),
+            refilling: tokio::sync::Mutex::default(),
+        });
+        if let Some(room) = &queue.room {
+            let mut queues = room.lock();
+            queues.retain(|other| other.strong_count() > 0);
+            queues.push(Arc::downgrade(&queue));
+        }
+        queue
     }
 
     /// Returns the number of dead letters and their total payload size in bytes.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
-        let index = self.index.lock();
-        (index.rows.len(), index.bytes)
+        self.index.lock().size()
     }
 
     /// Like [`size`](Self::size), but counts the messages as `max_messages` does.
     pub(crate) fn counted_size(&self) -> (usize, u64) {
         let index = self.index.lock();
-        (index.rows.len() - index.uncounted(), index.bytes)
+        let (messages, bytes) = index.size();
+        (messages - index.uncounted(), bytes)
     }
 
-    /// Returns how many more dead letters and payload bytes are within `bounds`.
-    pub(crate) fn room(&self, bounds: &DeadLetterBounds) -> (usize, u64) {
-        let (count, bytes) = self.index.lock().size_of(false);
-        (
-            bounds.max_messages.saturating_sub(count),
-            bounds.max_bytes.saturating_sub(bytes),
-        )
+    /// Replaces the default limits by the room that the store has for this queue now.
+    fn bounds_by_room(&self, mut bounds: DeadLetterBounds) -> DeadLetterBounds {
+        let (Some(room), Some(capacity)) = (&self.room, self.store.capacity()) else {
+            return bounds;
+        };
+        if bounds.has_default_messages {
+            bounds.max_messages = usize::MAX;
+        }
+        if bounds.has_default_bytes {
+            let overhead = |messages: usize| messages as u64 * ROW_OVERHEAD_BYTES;
+            let mut others = 0;
+            for queue in room.lock().iter().filter_map(Weak::upgrade) {
+                if !std::ptr::eq(&*queue, self) {
+                    let (messages, bytes) = queue.index.lock().size_of(false);
+                    others += bytes + overhead(messages);
+                }
+            }
+            let least = bounds.max_bytes.min(capacity / MIN_ROOM_DIVISOR);
+            let room = (capacity / ROOM_DIVISOR).saturating_sub(others).max(least);
+            let (messages, bytes) = self.index.lock().size_of(false);
+            // The size of the rows counts, but `max_bytes` is compared with their payloads.
+            let row_bytes = bytes / messages.max(1) as u64 + ROW_OVERHEAD_BYTES;
+            let fitting = usize::try_from(room / row_bytes).unwrap_or(usize::MAX);
+            bounds.max_messages = bounds.max_messages.min(fitting.max(1));
+            bounds.max_bytes = room;
+        }
+        bounds
+    }
+
+    /// Returns the limits of the overflow if that is most of the queue, and else those of the rest.
+    pub(crate) fn nearest_bounds(&self, bounds: &DeadLetterBounds) -> DeadLetterBounds {
+        let index = self.index.lock();
+        let is_overflow = index.size_of(true).0 > index.size_of(false).0;
+        drop(index);
+        if is_overflow {
+            *bounds
+        } else {
+            self.bounds_by_room(*bounds)
+        }
     }
 
     /// See [`RouteStore::overflow_room`](weida_engine::engine::RouteStore::overflow_room).
@@ -380,7 +233,9 @@ impl DeadLetterQueue {
     pub(crate) async fn adopt(&self, other: &Self, mut bounds: DeadLetterBounds) {
         bounds.on_full = DeadLetterOverflow::Refuse;
         bounds.evicts_overflow = false;
-        for number in other.numbers() {
+        let mut after = None;
+        while let Ok(Some(number)) = other.number_after(after).await {
+            after = Some(number);
             let Ok(Some(mut row)) = other.read(number).await else {
                 continue;
             };
@@ -395,8 +250,10 @@ impl DeadLetterQueue {
             {
                 return;
             }
-            other.unindex(number);
+            other.take_row(number, &row);
+            other.forget([number]).await;
         }
+        other.refill().await;
     }
 
     /// Writes a row, and deletes the row that it `replaces` in the same `batch`.
@@ -407,11 +264,15 @@ impl DeadLetterQueue {
         replaces: Option<Bytes>,
         bounds: &DeadLetterBounds,
     ) -> Result<(), StoreUnavailable> {
+        self.refill().await;
+        let usage = self.index.lock().usage(row);
+        let mut bounds = match usage.overflow_of {
+            Some(_) => *bounds,
+            None => self.bounds_by_room(*bounds),
+        };
         let (number, evicted) = {
             let mut index = self.index.lock();
             let number = index.next_number;
-            let usage = index.usage(row);
-            let mut bounds = *bounds;
             if usage.overflow_of.is_some()
                 && bounds.evicts_overflow
                 && let Some(capacity) = self.store.scarce_capacity()
@@ -421,6 +282,7 @@ impl DeadLetterQueue {
             let evicted = index.evict_for(usage, &bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
+            self.writing.lock().insert(number);
             (number, evicted)
         };
         let key = Table::DeadLetter.key(self.store.hash, number);
@@ -433,19 +295,75 @@ impl DeadLetterQueue {
             batch = batch.delete(key);
         }
         let written = self.store.write_or_move(batch, is_move).await;
-        let mut index = self.index.lock();
-        if written.is_err() {
-            index.remove(number);
-            for (number, usage) in evicted {
-                index.insert(number, usage);
+        let unused = {
+            let mut index = self.index.lock();
+            self.writing.lock().remove(&number);
+            if written.is_err() {
+                index.take(number, usage);
+                index.busy.remove(&number);
+                for (number, usage) in evicted {
+                    index.restore(number, usage);
+                }
+                return Err(StoreUnavailable);
             }
-            return Err(StoreUnavailable);
-        }
-        if !evicted.is_empty() {
+            if evicted.is_empty() {
+                return Ok(());
+            }
             index.evicted += evicted.len() as u64;
             index.last_eviction = Some(Instant::now());
-        }
+            evicted.into_iter().map(|(number, _)| number)
+        };
+        self.forget(unused).await;
         Ok(())
+    }
+
+    /// Indexes more of the tail if the index has room. A store that cannot be read postpones that.
+    async fn refill(&self) {
+        if self.index.lock().refill_from().is_none() {
+            return;
+        }
+        let _refilling = self.refilling.lock().await;
+        loop {
+            let numbers = {
+                let index = self.index.lock();
+                let Some(start) = index.refill_from() else {
+                    return;
+                };
+                let writing = self.writing.lock().range(start..).next().copied();
+                start..writing.unwrap_or(index.next_number)
+            };
+            let start = numbers.start;
+            let Ok((found, end)) = self.scan(numbers).await else {
+                return;
+            };
+            self.index.lock().refill(found, end);
+            if end == start {
+                return;
+            }
+        }
+    }
+
+    /// Reads the first rows of `numbers`, and returns them with the number up to which it has read.
+    async fn scan(
+        &self,
+        numbers: Range<u64>,
+    ) -> Result<(Vec<(u64, DeadLetterUsage)>, u64), StoreError> {
+        let range = Table::DeadLetter.range(self.store.hash, numbers.start, numbers.end);
+        let rows = self.store.scan_page(range, PAGE_ROWS, PAGE_BYTES).await?;
+        let mut found = Vec::new();
+        let mut end = numbers.end;
+        for (key, value) in rows {
+            let Some((_, number)) = Table::DeadLetter.parse(&key) else {
+                continue;
+            };
+            end = number + 1;
+            match decode_row(&key, &value) {
+                Ok(row) => found.push((number, self.index.lock().usage(&row))),
+                Err(StoreError::Corrupt { .. }) => self.store.quarantine(key, value).await,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((found, end))
     }
 
     /// Returns one dead letter.
@@ -457,59 +375,87 @@ impl DeadLetterQueue {
         Ok(row.map(|row| StoredDeadLetter::new(number, row, &self.store.clock)))
     }
 
-    /// Returns the lowest dead letter number above `after`, or the lowest of all if `after` is
-    /// `None`.
-    #[must_use]
-    pub fn number_after(&self, after: Option<u64>) -> Option<u64> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let index = self.index.lock();
-        let mut rows = index.rows.range((from, Bound::Unbounded));
-        rows.next().map(|(number, _)| *number)
+    /// Returns the lowest number above `after` that may be a dead letter, or the lowest of all if
+    /// `after` is `None`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub async fn number_after(&self, after: Option<u64>) -> Result<Option<u64>, StoreError> {
+        let from = after.map_or(0, |after| after.saturating_add(1));
+        let start = {
+            let index = self.index.lock();
+            let indexed = index.rows.range(from..).next().map(|(number, _)| *number);
+            match index.tail_start() {
+                Some(start) if indexed.is_none_or(|number| number >= start) => start,
+                Some(_) | None => return Ok(indexed),
+            }
+        };
+        let range = Table::DeadLetter.range(self.store.hash, start.max(from), u64::MAX);
+        let first = self.store.scan(range, 1).await?.pop();
+        let first = first.and_then(|(key, _)| Table::DeadLetter.parse(&key));
+        Ok(first.map(|(_, number)| number))
     }
 
-    /// Returns the numbers of all dead letters.
+    /// Returns the numbers of the oldest dead letters, which are all of them unless there are many
+    /// thousands.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
-        self.index.lock().rows.keys().copied().collect()
+        self.select(None).0
     }
 
-    /// Returns the numbers of the dead letters in one of the [`groups`](Self::groups).
-    pub(crate) fn numbers_in(&self, group: u64) -> Vec<u64> {
+    /// Selects all dead letters, or those in one of the [`groups`](Self::groups). Returns the numbers
+    /// of the indexed ones, and a cursor for the rest.
+    pub(crate) fn select(&self, group: Option<u64>) -> (Vec<u64>, Option<Unindexed>) {
         let index = self.index.lock();
-        let members = index.rows.iter().filter(|(_, usage)| usage.group == group);
-        members.map(|(number, _)| *number).collect()
+        let rows = index.rows.iter();
+        let members = rows.filter(|(_, usage)| group.is_none_or(|group| usage.group == group));
+        let rest = index.tail_start().map(|start| Unindexed {
+            numbers: start..index.next_number,
+            group,
+            messages: index.tail_messages(group),
+        });
+        (members.map(|(number, _)| *number).collect(), rest)
     }
 
-    /// Groups the dead letters by their reason.
-    pub(crate) fn groups(&self) -> Vec<DeadLetterGroup> {
-        let mut groups = HashMap::new();
-        for (&number, usage) in &self.index.lock().rows {
-            let group = groups.entry(usage.group).or_insert(DeadLetterGroup {
-                id: usage.group,
-                messages: 0,
-                newest: number,
-            });
-            group.messages += 1;
-            group.newest = number;
+    /// Returns the next dead letters of a selection, or `None` at its end or if the store fails.
+    pub(crate) async fn next_page(
+        &self,
+        rest: &mut Unindexed,
+    ) -> Option<Vec<(u64, DeadLetterUsage)>> {
+        if rest.numbers.is_empty() {
+            return None;
         }
-        groups.into_values().collect()
+        let (mut found, end) = self.scan(rest.numbers.clone()).await.ok()?;
+        rest.numbers.start = end;
+        found.retain(|(_, usage)| rest.group.is_none_or(|group| usage.group == group));
+        Some(found)
     }
 
-    /// Returns whether a dead letter exists and has its payload.
-    pub(crate) fn can_replay(&self, number: u64) -> bool {
-        let index = self.index.lock();
-        index
-            .rows
-            .get(&number)
-            .is_some_and(|usage| !usage.lacks_payload)
+    /// Groups the dead letters by their reason. Of those from before a restart, only the indexed ones
+    /// are counted.
+    pub(crate) fn groups(&self) -> Vec<DeadLetterGroup> {
+        self.index.lock().groups()
+    }
+
+    /// Describes a dead letter, if it exists.
+    pub(crate) async fn usage(&self, number: u64) -> Option<DeadLetterUsage> {
+        let indexed = self.index.lock().rows.get(&number).copied();
+        if indexed.is_some() {
+            return indexed;
+        }
+        let row = self.read(number).await.ok()??;
+        Some(self.index.lock().usage(&row))
     }
 
     pub(crate) async fn read(
         &self,
         number: u64,
     ) -> Result<Option<DeadLetterRow<'static>>, StoreError> {
-        if !self.index.lock().rows.contains_key(&number) {
-            return Ok(None);
+        {
+            let index = self.index.lock();
+            if !index.rows.contains_key(&number) && !index.is_in_tail(number) {
+                return Ok(None);
+            }
         }
         let key = Table::DeadLetter.key(self.store.hash, number);
         let Some(value) = self.store.get(key.clone()).await? else {
@@ -519,7 +465,7 @@ impl DeadLetterQueue {
             Ok(row) => Ok(Some(row)),
             Err(StoreError::Corrupt { .. }) => {
                 self.store.quarantine(key, value).await;
-                self.unindex(number);
+                self.index.lock().remove(number);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -527,29 +473,66 @@ impl DeadLetterQueue {
     }
 
     /// Removes dead letters, and returns how many of them existed.
-    pub async fn discard_all(&self, mut numbers: Vec<u64>) -> usize {
-        numbers.retain(|number| self.unindex(*number).is_some());
-        let discarded = numbers.len();
-        self.remove_rows(numbers).await;
+    pub async fn discard_all(&self, numbers: Vec<u64>) -> usize {
+        let mut found = Vec::new();
+        for number in numbers {
+            found.extend(self.usage(number).await.map(|usage| (number, usage)));
+        }
+        self.discard(found).await
+    }
+
+    /// Removes the dead letters of a [selection](Self::select), and returns how many there were.
+    pub(crate) async fn discard_selected(
+        &self,
+        numbers: Vec<u64>,
+        rest: Option<Unindexed>,
+    ) -> usize {
+        let mut discarded = self.discard_all(numbers).await;
+        if let Some(mut rest) = rest {
+            while let Some(page) = self.next_page(&mut rest).await {
+                discarded += self.discard(page).await;
+            }
+        }
         discarded
     }
 
-    /// Removes a dead letter from the index while it is replayed. Its row remains in the store.
-    pub(crate) fn unindex(&self, number: u64) -> Option<DeadLetterUsage> {
-        self.index.lock().remove(number)
+    async fn discard(&self, mut found: Vec<(u64, DeadLetterUsage)>) -> usize {
+        found.retain(|(number, usage)| self.index.lock().take(*number, *usage));
+        let numbers = found.iter().map(|(number, _)| *number);
+        self.remove_rows(numbers.collect()).await;
+        found.len()
     }
 
-    /// Undoes [`unindex`](Self::unindex).
+    /// Takes a dead letter out of the queue while it is replayed. Its row remains in the store.
+    pub(crate) fn take_row(&self, number: u64, row: &DeadLetterRow<'_>) -> Option<DeadLetterUsage> {
+        let mut index = self.index.lock();
+        let usage = index.usage(row);
+        index.take(number, usage).then_some(usage)
+    }
+
+    /// Undoes [`take_row`](Self::take_row).
     pub(crate) fn restore(&self, number: u64, usage: DeadLetterUsage) {
-        self.index.lock().insert(number, usage);
+        self.index.lock().restore(number, usage);
     }
 
+    /// Deletes the rows of dead letters that were taken out of the queue.
     pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {
         for chunk in numbers.chunks(DELETE_BATCH_ROWS) {
             let key = |number: &u64| Table::DeadLetter.key(self.store.hash, *number);
             self.store
                 .remove(chunk.iter().map(key).collect::<Vec<_>>())
                 .await;
+        }
+        self.forget(numbers).await;
+        self.refill().await;
+    }
+
+    /// Forgets busy numbers whose rows are gone, once no scan can return them any more.
+    async fn forget(&self, numbers: impl IntoIterator<Item = u64>) {
+        let _refilling = self.refilling.lock().await;
+        let mut index = self.index.lock();
+        for number in numbers {
+            index.busy.remove(&number);
         }
     }
 }
@@ -578,80 +561,6 @@ impl StoredDeadLetter {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             payload: message.payload,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overflow_of_a_queue_shrinks_in_a_nearly_full_store() {
-        let mut row = DeadLetterRow {
-            message: MessageRow::default(),
-            cause: DropCause::StoreFull.as_str().to_owned(),
-            attempts: 0,
-            error: String::new(),
-            at: 0,
-        };
-        row.message.payload = vec![0; 1000].into();
-        row.message.headers.push(QUEUE_HEADER, "/down/s7").unwrap();
-        let mut index = DeadLetterIndex::default();
-        let usage = index.usage(&row);
-        for number in 0..10 {
-            index.insert(number, usage);
-        }
-        let mut bounds = DeadLetterBounds {
-            max_messages: 100,
-            max_bytes: 100_000,
-            on_full: DeadLetterOverflow::Block,
-            on_full_if_spooled: None,
-            evicts_overflow: true,
-        };
-        index.shrink_overflow(usage, 100_000, &mut bounds);
-        assert_eq!(index.evict_for(usage, &bounds).unwrap().len(), 2);
-    }
-
-    #[test]
-    fn overflow_and_other_dead_letters_do_not_displace_each_other() {
-        for (max_messages, max_bytes) in [(2, 100), (100, 2)] {
-            let mut index = DeadLetterIndex::default();
-            let mut push = |overflow_of, on_full, evicts_overflow| {
-                let bounds = DeadLetterBounds {
-                    max_messages,
-                    max_bytes,
-                    on_full,
-                    on_full_if_spooled: None,
-                    evicts_overflow,
-                };
-                let usage = DeadLetterUsage {
-                    bytes: 1,
-                    topic: 0,
-                    group: 0,
-                    overflow_of,
-                    part_of: None,
-                    lacks_payload: false,
-                };
-                let evicted = index.evict_for(usage, &bounds)?;
-                index.insert(index.next_number, usage);
-                Some(Vec::from_iter(evicted.iter().map(|(number, _)| *number)))
-            };
-            let block = DeadLetterOverflow::Block;
-            for overflow_of in [Some(7), None, None, Some(7)] {
-                assert_eq!(push(overflow_of, block, true), Some(vec![]));
-            }
-            assert_eq!(push(None, block, true), None);
-            assert_eq!(push(Some(7), block, false), None);
-            assert_eq!(
-                push(None, DeadLetterOverflow::DropOldest, true),
-                Some(vec![1])
-            );
-            assert_eq!(
-                push(None, DeadLetterOverflow::EvictLargestTopic, true),
-                Some(vec![2])
-            );
-            assert_eq!(push(Some(7), block, true), Some(vec![0]));
         }
     }
 }

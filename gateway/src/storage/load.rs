@@ -13,7 +13,7 @@ use weida_engine::store::{Batch, ClockReading, KeyRange, StoreClock, Write};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
-use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
+use super::dead_letter::{DeadLetterIndex, DeadLetterQueue, SharedRoom};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
 use super::quota::TenantQuota;
@@ -38,6 +38,7 @@ pub struct Persistence {
     /// The quotas by tenant name.
     quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
     routes: Mutex<RouteData>,
+    dead_letter_room: Arc<SharedRoom>,
     moves: Arc<PendingMoves>,
 }
 
@@ -64,12 +65,12 @@ struct RecoveredRoute {
 
 impl RecoveredRoute {
     fn messages(&self) -> u64 {
-        self.spool.messages + self.dead_letters.rows.len() as u64
+        self.spool.messages + self.dead_letters.size().0 as u64
     }
 }
 
 impl Persistence {
-    /// Reads the dead letters and the start of each spool. `failed` is cancelled if the store later
+    /// Reads the start of each spool and dead-letter queue. `failed` is cancelled if the store later
     /// closes.
     ///
     /// # Errors
@@ -92,16 +93,7 @@ impl Persistence {
             damaged: 0,
         };
         let mut recovered = scanner.spools().await?;
-        let visit = |route, number, row: Option<(DeadLetterRow<'_>, usize)>| {
-            let entry: &mut RecoveredRoute = recovered.entry(route).or_default();
-            let index = &mut entry.dead_letters;
-            index.next_number = index.next_number.max(number + 1);
-            let Some((row, _)) = row else { return };
-            index.insert(number, index.usage(&row));
-            entry.route = row.message.route.into();
-        };
-        let table = Table::DeadLetter;
-        scanner.visit(table, table.all(), usize::MAX, visit).await?;
+        scanner.dead_letters(&mut recovered).await?;
         let damaged = scanner.damaged;
         if damaged > 0 {
             warn!(
@@ -117,6 +109,7 @@ impl Persistence {
             is_durable: true,
             store_failed: failed,
             quotas: HashMap::new(),
+            dead_letter_room: Arc::default(),
             routes: Mutex::new(RouteData {
                 recovered,
                 ..RouteData::default()
@@ -270,7 +263,8 @@ impl Persistence {
         let index = index.map_or_else(DeadLetterIndex::default, |recovered| {
             std::mem::take(&mut recovered.dead_letters)
         });
-        let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index);
+        let room = self.is_durable.then(|| Arc::clone(&self.dead_letter_room));
+        let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index, room);
         if let Some(quota) = routes.quotas.get(&key) {
             quota.add_member(key, &dead_letters);
         }
@@ -326,7 +320,7 @@ impl Persistence {
     pub fn log_orphans(&self, disabled: &[crate::config::RouteConfig]) {
         for recovered in self.routes.lock().recovered.values() {
             let messages = recovered.spool.messages;
-            let dead_letter_count = recovered.dead_letters.rows.len();
+            let dead_letter_count = recovered.dead_letters.size().0;
             let is_disabled = disabled
                 .iter()
                 .any(|config| config.route.id.as_str() == recovered.route);
@@ -380,6 +374,64 @@ impl TableScanner<'_> {
         Ok(routes)
     }
 
+    /// Finds the dead letters of all routes.
+    async fn dead_letters(
+        &mut self,
+        routes: &mut HashMap<RouteHash, RecoveredRoute>,
+    ) -> Result<(), StoreError> {
+        let table = Table::DeadLetter;
+        let mut range = table.all();
+        while let Some((key, _)) = self.store.scan(range.clone(), 1).await?.pop() {
+            let Some((route, first)) = table.parse(&key) else {
+                range = range.after(&key);
+                continue;
+            };
+            let recovered = routes.entry(route).or_default();
+            self.dead_letter_queue(route, first, recovered).await?;
+            range = range.after(&table.key(route, u64::MAX));
+        }
+        Ok(())
+    }
+
+    /// Indexes the oldest dead letters of a route, and summarizes the others like a spool.
+    async fn dead_letter_queue(
+        &mut self,
+        route: RouteHash,
+        mut next: u64,
+        recovered: &mut RecoveredRoute,
+    ) -> Result<(), StoreError> {
+        let table = Table::DeadLetter;
+        let mut sampled = 0u64;
+        let mut overhead = 0u64;
+        while recovered.dead_letters.room() > 0 {
+            let visit = |_, number, row: Option<(DeadLetterRow<'_>, usize)>| {
+                let index = &mut recovered.dead_letters;
+                let Some((row, size)) = row else {
+                    index.next_number = index.next_number.max(number + 1);
+                    return;
+                };
+                sampled += 1;
+                overhead += (size - row.message.payload.len()) as u64;
+                index.index(number, index.usage(&row));
+                recovered.route = row.message.route.into();
+            };
+            let range = table.range(route, next, u64::MAX);
+            match self.visit(table, range, 1, visit).await? {
+                Some(last) => next = last + 1,
+                None => return Ok(()),
+            }
+        }
+        let summary = self.store.summarize(table.range(route, next, u64::MAX));
+        let summary = summary.await?;
+        if let Some((_, last)) = summary.last_key.and_then(|key| table.parse(&key)) {
+            let overhead = overhead.saturating_mul(summary.entries) / sampled.max(1);
+            let bytes = summary.value_bytes.saturating_sub(overhead);
+            let messages = usize::try_from(summary.entries).unwrap_or(usize::MAX);
+            recovered.dead_letters.set_tail(next, last, messages, bytes);
+        }
+        Ok(())
+    }
+
     /// Summarizes a spool without reading all of it. The store knows only the size of whole rows,
     /// so the payload size of a large spool is estimated from its first rows.
     async fn spool(&mut self, route: RouteHash, first: u64) -> Result<RecoveredRoute, StoreError> {
@@ -408,20 +460,22 @@ impl TableScanner<'_> {
 
     /// Visits the rows of `range` with their sizes until `max_bytes` are read, and quarantines
     /// unreadable ones. If the store is too full for that, they stay and are visited as `None`, so
-    /// that the process can still start.
+    /// that the process can still start. Returns the number of the last row.
     async fn visit<T: DeserializeOwned>(
         &mut self,
         table: Table,
         mut range: KeyRange,
         mut max_bytes: usize,
         mut visit: impl FnMut(RouteHash, u64, Option<(T, usize)>),
-    ) -> Result<(), StoreError> {
+    ) -> Result<Option<u64>, StoreError> {
+        let mut last_number = None;
         while max_bytes > 0 {
             let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let Some((last, _)) = rows.last() else {
                 break;
             };
             range = range.after(last);
+            last_number = last_number.max(table.parse(last).map(|(_, number)| number));
             let mut batch = Batch::new();
             let mut unreadable = Vec::new();
             for (key, value) in rows {
@@ -454,7 +508,7 @@ impl TableScanner<'_> {
                 }
             }
         }
-        Ok(())
+        Ok(last_number)
     }
 }
 

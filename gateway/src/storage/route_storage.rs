@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
-use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
@@ -63,12 +62,6 @@ impl RouteStorage {
     /// Returns the limit because of which the route cannot store more, if there is one.
     pub(crate) fn reached_limit(&self) -> Option<StoreLimit> {
         self.store.reached_limit()
-    }
-
-    /// Reads a dead letter's message.
-    pub(crate) async fn read_dead_letter(&self, number: u64) -> Option<Envelope> {
-        let row = self.dead_letters.read(number).await.ok()??;
-        self.envelope(row.message)
     }
 
     /// Reads spooled messages that start at the number `from`, up to `max_rows` and about
@@ -151,9 +144,9 @@ impl RouteStore for RouteStorage {
         Box::pin(async { self.spool()?.append(rows).await })
     }
 
-    fn read(&self, rows: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
-        Box::pin(async {
-            let rows = self.spool()?.read(rows).await?.into_iter();
+    fn read(&self, rows: Rows, max_bytes: usize) -> StoreFuture<'_, Vec<SpoolRow>> {
+        Box::pin(async move {
+            let rows = self.spool()?.read(rows, max_bytes).await?.into_iter();
             let rows = rows.map(|(seq, row)| SpoolRow {
                 seq,
                 envelope: row.and_then(|row| self.envelope(row)),
@@ -188,15 +181,6 @@ impl RouteStore for RouteStorage {
                 .push(&dead_letter, row, &settings.bounds)
                 .await
         })
-    }
-
-    fn dead_letter_room(&self) -> Option<(usize, u64)> {
-        let settings = self.settings.load();
-        // The operator has chosen what becomes of further dead letters.
-        if settings.forward.is_some() || settings.bounds.on_full == DeadLetterOverflow::DropOldest {
-            return None;
-        }
-        Some(self.dead_letters.room(&settings.bounds))
     }
 
     fn overflow_room(&self) -> Option<(usize, u64)> {

@@ -110,6 +110,11 @@ impl ScopedStore {
         slot.map(|refused| refused.limit)
     }
 
+    /// Returns the size that the store can reach, if it has a limit.
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        self.store.space().map(capacity)
+    }
+
     /// Returns the store's capacity, if more than three quarters of it are used.
     pub(crate) fn scarce_capacity(&self) -> Option<u64> {
         let space = self.store.space()?;
@@ -214,10 +219,19 @@ impl ScopedStore {
     }
 
     /// Scans a range, retrying on errors. Returns `None` if the store is closed.
-    pub(crate) async fn read(&self, range: KeyRange, limit: usize) -> Option<Vec<(Bytes, Bytes)>> {
+    pub(crate) async fn read(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        max_bytes: usize,
+    ) -> Option<Vec<(Bytes, Bytes)>> {
         let mut backoff = Backoff::new();
         loop {
-            match self.store.scan(range.clone(), limit).await {
+            match self
+                .store
+                .scan_page(range.clone(), limit, max_bytes as u64)
+                .await
+            {
                 Ok(rows) => return Some(rows),
                 Err(StoreError::Closed) => return None,
                 Err(error) => {
@@ -241,6 +255,19 @@ impl ScopedStore {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store.scan(range, limit).await
+    }
+
+    /// Like [`scan`](Self::scan), but stops at about `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub(crate) async fn scan_page(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.store.scan_page(range, limit, max_bytes as u64).await
     }
 
     /// Counts the rows of a range.

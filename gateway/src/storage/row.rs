@@ -14,7 +14,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
-use weida_engine::{Envelope, GatewayId, Headers, MessageId, Original, StoreError, Topic, Via};
+use weida_engine::{
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Via,
+};
 
 use super::clock::provisional_mark;
 use super::route_store::ScopedStore;
@@ -139,6 +141,8 @@ enum SenderRow<'a> {
     None,
     Session(SessionRow<'a>),
     Login(SessionRow<'a>, ClaimsRow),
+    /// A client without a login, and its client ID, which tells it from the others.
+    Client(SessionRow<'a>, Option<ClaimsRow>, Cow<'a, str>),
 }
 
 impl<'a> SenderRow<'a> {
@@ -146,6 +150,12 @@ impl<'a> SenderRow<'a> {
         let Some(session) = session else {
             return Self::None;
         };
+        let principal = session.principal.as_ref();
+        if principal.is_some_and(Principal::is_anonymous) && !session.client_id.is_empty() {
+            let claims = session.claims.as_ref().map(|claims| claims.to_row());
+            let client_id = Cow::Borrowed(&*session.client_id);
+            return Self::Client(SessionRow::new(session), claims, client_id);
+        }
         match &session.claims {
             Some(claims) => Self::Login(SessionRow::new(session), claims.to_row()),
             None => Self::Session(SessionRow::new(session)),
@@ -157,6 +167,10 @@ impl<'a> SenderRow<'a> {
             Self::None => None,
             Self::Session(row) => Some(row.into_session(None)),
             Self::Login(row, claims) => Some(row.into_session(Some(claims))),
+            Self::Client(row, claims, client_id) => Some(SessionRef {
+                client_id: client_id.into(),
+                ..row.into_session(claims)
+            }),
         }
     }
 }
@@ -209,6 +223,12 @@ impl<'a> MessageRow<'a> {
     /// Returns a number that all parts of one split message share, or `None` if this is no part.
     pub(crate) fn part_of(&self) -> Option<u64> {
         self.is_part.then_some(self.id.0)
+    }
+
+    /// Returns whether the topic matches `filter`, which is in the syntax of the message's source.
+    pub(crate) fn matches(&self, filter: &str) -> bool {
+        let topic = Topic::from_stored(self.syntax, &self.topic);
+        topic.is_some_and(|topic| topic.syntax().matches(filter, topic.as_str()))
     }
 
     /// See [`Envelope::deadline`].
@@ -282,9 +302,9 @@ impl<'a> MessageRow<'a> {
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
+    use weida_engine::HeaderType;
     use weida_engine::access::auth::Identity;
     use weida_engine::message::names::syntax::{STORED, STORED_ADAPTERS};
-    use weida_engine::{HeaderType, Principal};
 
     use super::*;
 
@@ -314,6 +334,21 @@ mod tests {
         let session = sender.into_session().unwrap();
         assert_eq!(session.principal, Some(Principal::user("a")));
         assert_eq!(session.claims, None);
+    }
+
+    #[test]
+    fn client_without_a_login_keeps_its_id() {
+        let session = SessionRef {
+            adapter: STORED_ADAPTERS[0],
+            listener: "edge".into(),
+            principal: Some(Principal::anonymous()),
+            claims: None,
+            client_id: "press-7".into(),
+            address: None,
+        };
+        let value = encode_row(b"key", &SenderRow::new(Some(&session)));
+        let sender: SenderRow<'_> = decode_row(b"key", &value).unwrap();
+        assert_eq!(sender.into_session(), Some(session));
     }
 
     #[test]

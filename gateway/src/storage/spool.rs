@@ -1,5 +1,7 @@
 //! The stored rows of a route's spool. The route's engine decides which to write and read.
 
+use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -16,6 +18,12 @@ use super::row::{MessageRow, decode_row, encode_row};
 
 /// Rows per scan. A row can be as large as a message.
 const SCAN_ROWS: usize = 8;
+
+/// Rows whose numbers differ by at most this much are read in one scan, with those between them.
+/// The store reads its files in larger pieces anyway.
+const MAX_GAP: u64 = 32;
+/// The most bytes in one such scan.
+const MAX_SCAN_BYTES: usize = 1 << 20;
 
 /// The most rows that are renumbered in one write, and the size above which fewer are.
 const MOVE_ROWS: u64 = 1024;
@@ -72,34 +80,48 @@ impl Spool {
         self.store.write(batch).await.map_err(|_| StoreUnavailable)
     }
 
-    /// Reads rows. A damaged one is quarantined and returned as `None`.
+    /// Reads rows until they amount to `max_bytes`. A damaged one is quarantined and returned as
+    /// `None`.
     pub(super) async fn read(
         &self,
         rows: Rows,
+        max_bytes: usize,
     ) -> Result<Vec<(u64, Option<MessageRow<'static>>)>, StoreUnavailable> {
-        let ranges = match rows {
-            Rows::Range(range, limit) => vec![(range, limit)],
-            Rows::List(seqs) => (seqs.chunk_by(|a, b| a + 1 == *b))
-                .map(|run| (run[0]..run[0] + run.len() as u64, run.len()))
-                .collect(),
+        let (ranges, limit, wanted) = match &rows {
+            Rows::Range(range, limit) => (vec![range.clone()], *limit, None),
+            Rows::List(seqs) => {
+                let runs = seqs.chunk_by(|a, b| a < b && b - a <= MAX_GAP);
+                let ranges = runs.map(|run| run[0]..run[run.len() - 1] + 1);
+                let wanted = HashSet::<&u64>::from_iter(seqs);
+                (ranges.collect(), usize::MAX, Some(wanted))
+            }
         };
         let mut decoded = Vec::new();
-        for (range, limit) in ranges {
-            let range = Table::Spool.range(self.store.hash, range.start, range.end);
-            for (key, value) in self
-                .store
-                .read(range, limit)
-                .await
-                .ok_or(StoreUnavailable)?
-            {
-                let Some((_, seq)) = Table::Spool.parse(&key) else {
-                    continue;
-                };
-                let row = decode_row(&key, &value).ok();
-                if row.is_none() {
-                    self.store.quarantine(key, value).await;
+        let mut bytes = 0;
+        for Range { mut start, end } in ranges {
+            while start < end && decoded.len() < limit {
+                let range = Table::Spool.range(self.store.hash, start, end);
+                let room = (max_bytes - bytes).min(MAX_SCAN_BYTES);
+                let found = self.store.read(range, limit - decoded.len(), room).await;
+                start = end;
+                for (key, value) in found.ok_or(StoreUnavailable)? {
+                    let Some(seq) = row_number(&key) else {
+                        continue;
+                    };
+                    start = seq + 1;
+                    if wanted.as_ref().is_some_and(|wanted| !wanted.contains(&seq)) {
+                        continue;
+                    }
+                    bytes += value.len();
+                    let row = decode_row(&key, &value).ok();
+                    if row.is_none() {
+                        self.store.quarantine(key, value).await;
+                    }
+                    decoded.push((seq, row));
+                    if bytes >= max_bytes {
+                        return Ok(decoded);
+                    }
                 }
-                decoded.push((seq, row));
             }
         }
         Ok(decoded)

@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_engine::engine::{RouteStore as _, SpoolContents};
+use weida_engine::adapter::DeadLetterOverflow;
+use weida_engine::engine::{DeadLetter, RouteStore as _, Rows, SpoolContents};
 use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
 };
-use weida_engine::{BoxFuture, Envelope, Store, StoreError, Topic, WEIDA};
+use weida_engine::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic, WEIDA};
 
-use super::{DeadLetterQueue, Persistence, StoredDeadLetter};
+use super::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, StoredDeadLetter};
+use crate::config::DeadLetterBounds;
 
 /// A shared store whose disk can be made full.
 #[derive(Debug)]
@@ -111,7 +113,9 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
 /// Returns all dead letters of a queue, oldest first.
 pub(crate) async fn list(queue: &DeadLetterQueue) -> Vec<StoredDeadLetter> {
     let mut all = Vec::new();
-    for number in queue.numbers() {
+    let mut after = None;
+    while let Some(number) = queue.number_after(after).await.unwrap() {
+        after = Some(number);
         all.extend(queue.get(number).await.unwrap());
     }
     all
@@ -137,4 +141,96 @@ async fn large_spool_is_summarized_from_a_sample() {
         bytes: ROWS * 1000,
     };
     assert_eq!(open().await.recovered(), expected);
+}
+
+async fn open(store: Arc<dyn Store>) -> Arc<RouteStorage> {
+    let persistence = Persistence::load(store, CancellationToken::new()).await;
+    persistence.unwrap().route(&"r".into(), true)
+}
+
+fn message(topic: &str, bytes: usize) -> Arc<Envelope> {
+    let topic = Topic::new(&WEIDA, topic);
+    Arc::new(Envelope::new(topic, vec![0; bytes].into(), Instant::now()))
+}
+
+#[tokio::test]
+async fn read_of_the_spool_ends_at_its_bytes() {
+    let storage = open(FaultyStore::new().store()).await;
+    let rows = (0..200).map(|seq| (seq, message("t", 1000)));
+    storage.append(rows.collect()).await.unwrap();
+    let scattered = || Rows::List(vec![3, 13, 14, 150, 500]);
+    for (rows, max_bytes, expected) in [
+        (Rows::Range(7..200, 100), 1, vec![7]),
+        (Rows::Range(7..200, 100), 2500, vec![7, 8, 9]),
+        (Rows::Range(7..200, 2), usize::MAX, vec![7, 8]),
+        (scattered(), 1500, vec![3, 13]),
+        (scattered(), usize::MAX, vec![3, 13, 14, 150]),
+    ] {
+        let found = storage.read(rows, max_bytes).await.unwrap();
+        assert_eq!(Vec::from_iter(found.iter().map(|row| row.seq)), expected);
+    }
+}
+
+/// Stores a dead letter of 100 bytes, and returns whether the queue has taken it.
+async fn reject(storage: &RouteStorage, topic: &str, reason: &'static str) -> bool {
+    let letter = DeadLetter {
+        envelope: message(topic, 100),
+        cause: DropCause::RefusedByDestination,
+        reason: reason.into(),
+        attempts: 1,
+        row: None,
+    };
+    storage.dead_letter(letter).await.is_ok()
+}
+
+#[tokio::test]
+async fn dead_letters_beyond_the_index_are_listed_and_discarded() {
+    for restarts in [false, true] {
+        let disk = FaultyStore::new();
+        let mut storage = open(disk.store()).await;
+        for number in 0..1000 {
+            assert!(reject(&storage, "t", ["even", "odd"][number % 2]).await);
+        }
+        if restarts {
+            storage = open(disk.store()).await;
+        }
+        let queue = storage.dead_letters();
+        assert!(queue.numbers().len() < 300, "the index is bounded");
+        assert_eq!(queue.size(), (1000, 100_000));
+        assert_eq!(list(queue).await.len(), 1000);
+
+        assert_eq!(queue.discard_all(vec![999, 999, 5000]).await, 1);
+        let even = queue.usage(998).await.unwrap().group;
+        let (numbers, rest) = queue.select(Some(even));
+        assert_eq!(queue.discard_selected(numbers, rest).await, 500);
+        assert_eq!(queue.size(), (499, 49_900));
+        assert!(list(queue).await.iter().all(|letter| letter.error == "odd"));
+
+        let (numbers, rest) = queue.select(None);
+        assert_eq!(queue.discard_selected(numbers, rest).await, 499);
+        assert_eq!((queue.size(), disk.rows(b'D').await), ((0, 0), 0));
+    }
+}
+
+#[tokio::test]
+async fn eviction_continues_beyond_the_index() {
+    let disk = FaultyStore::new();
+    let storage = open(disk.store()).await;
+    storage.configure(StorageSettings {
+        bounds: DeadLetterBounds {
+            max_messages: 600,
+            has_default_messages: false,
+            on_full: DeadLetterOverflow::EvictLargestTopic,
+            ..DeadLetterBounds::default()
+        },
+        ..StorageSettings::default()
+    });
+    assert!(reject(&storage, "rare", "").await);
+    for _ in 0..2000 {
+        assert!(reject(&storage, "flood", "").await);
+    }
+    let letters = list(storage.dead_letters()).await;
+    let numbers = Vec::from_iter(letters.iter().map(|letter| letter.number));
+    assert_eq!(numbers, Vec::from_iter([0].into_iter().chain(1402..=2000)));
+    assert_eq!(storage.dead_letters().size().0, 600);
 }

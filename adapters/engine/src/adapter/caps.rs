@@ -478,8 +478,11 @@ pub struct SinkCaps {
     /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
     /// have no default timeout, and requests have a longer one.
     pub unbounded_peer_latency: bool,
-    /// Whether the sink passes [`Envelope::deliver_by`](crate::Envelope::deliver_by) on.
-    pub carries_timeout: bool,
+    /// Set if the destination's applications expect an at-most-once message to be delivered soon or
+    /// forgotten. The exceptions are messages with one of these headers, which it retains.
+    pub forgets_unless: Option<&'static [&'static str]>,
+    /// See [`RouteSettings::refuses_in_order`](crate::engine::RouteSettings::refuses_in_order).
+    pub refuses_in_order: bool,
     /// The ways in which the sink can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -527,7 +530,8 @@ impl SinkCaps {
             address: None,
             initial_status: None,
             unbounded_peer_latency: false,
-            carries_timeout: false,
+            forgets_unless: None,
+            refuses_in_order: false,
             losses: Vec::new(),
         }
     }

@@ -265,7 +265,6 @@ pub struct MemoryRouteStore {
     dead_letters: Arc<Mutex<Vec<DeadLetter>>>,
     is_full: AtomicBool,
     max_rows: Mutex<Option<usize>>,
-    max_dead_letters: Mutex<Option<usize>>,
 }
 
 impl MemoryRouteStore {
@@ -283,12 +282,6 @@ impl MemoryRouteStore {
     /// Limits the rows of the spool.
     pub fn set_max_rows(&self, max: usize) {
         *self.max_rows.lock() = Some(max);
-    }
-
-    /// Sets the number of dead letters at which the store reports that it has no room. It still
-    /// accepts more, like one that evicts.
-    pub fn set_max_dead_letters(&self, max: usize) {
-        *self.max_dead_letters.lock() = Some(max);
     }
 
     fn write(&self, write: impl FnOnce()) -> StoreFuture<'_, ()> {
@@ -316,7 +309,7 @@ impl RouteStore for MemoryRouteStore {
         self.write(|| self.rows.lock().extend(rows))
     }
 
-    fn read(&self, selection: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
+    fn read(&self, selection: Rows, max_bytes: usize) -> StoreFuture<'_, Vec<SpoolRow>> {
         let rows = self.rows.lock();
         let found: Vec<_> = match selection {
             Rows::Range(range, limit) => rows.range(range).take(limit).collect(),
@@ -325,7 +318,13 @@ impl RouteStore for MemoryRouteStore {
                 .filter_map(|seq| rows.get_key_value(seq))
                 .collect(),
         };
-        let found = found.into_iter().map(|(seq, envelope)| SpoolRow {
+        let mut bytes = 0;
+        let found = found.into_iter().take_while(|(_, envelope)| {
+            let has_room = bytes < max_bytes;
+            bytes += envelope.payload.len();
+            has_room
+        });
+        let found = found.map(|(seq, envelope)| SpoolRow {
             seq: *seq,
             envelope: Some(Envelope::clone(envelope)),
         });
@@ -342,11 +341,6 @@ impl RouteStore for MemoryRouteStore {
 
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
         self.write(|| self.dead_letters.lock().push(letter))
-    }
-
-    fn dead_letter_room(&self) -> Option<(usize, u64)> {
-        let max = (*self.max_dead_letters.lock())?;
-        Some((max.saturating_sub(self.dead_letters.lock().len()), u64::MAX))
     }
 }
 

@@ -205,7 +205,8 @@ pub struct RouteSpec {
     pub allows_own_window: bool,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
-    /// The explicit `timeout`, if the sink [carries](SinkCaps::carries_timeout) it.
+    /// The explicit `timeout` of a one-way route, which sets
+    /// [`Envelope::deliver_by`](crate::Envelope::deliver_by).
     pub carried_timeout: Option<Duration>,
     /// The changes to each message's headers.
     pub headers: HeaderChanges,
@@ -309,7 +310,7 @@ impl RouteSpec {
     #[must_use]
     pub fn sink_route(&self) -> Route {
         let mut route = self.route.clone();
-        if self.settings.store_first {
+        if self.settings.spool.when == crate::engine::Spooling::Always {
             route.ack_on = match self.sink.confirms {
                 Level::Sent | Level::Receipt => AckOn::Receipt,
                 Level::Accepted => AckOn::Accepted,

@@ -7,9 +7,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::rate::{Rate, RateLimiter};
+use crate::message::envelope::Envelope;
 
-/// A route that does not spill spools only acknowledged messages, whose source can wait for a write.
-/// Its writes therefore get an eighth of the size of its buffer.
+/// The writes of a route whose source can wait for them get an eighth of the size of its buffer.
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
 
 /// The most bytes in the spool writes of such a route.
@@ -45,18 +45,22 @@ pub struct RouteSettings {
     pub max_read_bytes: usize,
     /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
-    /// The policy for a message that arrives while the buffer is full.
+    /// The policy for a message that can be neither queued nor spooled. [`Overflow::Spill`] waits
+    /// like [`Overflow::Block`].
     pub overflow: Overflow,
-    /// Whether the source is acknowledged only after the message is in the spool. Requires
-    /// [`Overflow::Spill`].
-    pub store_first: bool,
+    /// When messages are written to the spool.
+    pub spool: SpoolPlan,
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
-    /// from blocking others even if `overflow` is not [`Overflow::Spill`].
+    /// from blocking others.
     pub can_spool: bool,
-    /// Whether a message that is not delivered promptly is spooled, also while the route is paused.
-    /// Unlike with [`Overflow::Spill`], at-most-once messages stay in memory, and the spool makes no
-    /// message wait for a subscriber. Requires [`Overflow::Block`] and `can_spool`.
-    pub spools_by_default: bool,
+    /// The most ordering keys that wait on disk while others continue.
+    pub max_waiting_keys: usize,
+    /// Whether the sink never delivers a message after it has refused an earlier one of its key. The
+    /// key then returns to full speed as soon as a retry succeeds.
+    pub refuses_in_order: bool,
+    /// Whether an at-most-once message counts as expired, and not as dropped, at its
+    /// [`deliver_by`](Envelope::deliver_by).
+    pub forgets_at_most_once: bool,
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
@@ -65,7 +69,7 @@ pub struct RouteSettings {
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
-    /// disconnected or accepts no messages.
+    /// disconnected or accepts no messages. [`Envelope::deliver_by`] counts all time.
     pub timeout: Option<Duration>,
     /// How long the sink may be unresponsive before the route's status reports it.
     pub unresponsive_after: Duration,
@@ -73,9 +77,6 @@ pub struct RouteSettings {
     pub backoff: (Duration, Duration),
     /// The policy for a message that has no subscriber.
     pub on_unroutable: Unroutable,
-    /// Whether [`Unroutable::DeadLetter`] treats a message like one with a denied topic, which waits
-    /// in the spool while the dead-letter queue is full.
-    pub keeps_unroutable: bool,
     /// Whether the route's own ordering key contains the sending peer, as the default one does.
     pub has_keys_per_peer: bool,
     /// The destination of rejected messages.
@@ -113,9 +114,11 @@ impl Default for RouteSettings {
             max_read_bytes: Self::MAX_READ_BYTES,
             max_in_flight: 256,
             overflow: Overflow::Block,
-            store_first: false,
+            spool: SpoolPlan::TO_UNBLOCK,
             can_spool: false,
-            spools_by_default: false,
+            max_waiting_keys: Self::MAX_WAITING_KEYS,
+            refuses_in_order: false,
+            forgets_at_most_once: false,
             fixed_destination: false,
             acks_in_order: false,
             ordering: Ordering::None,
@@ -123,7 +126,6 @@ impl Default for RouteSettings {
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
             on_unroutable: Unroutable::Retry,
-            keeps_unroutable: false,
             has_keys_per_peer: false,
             dead_letter: DeadLetterTarget::Discard,
             refuse_when_dead_letters_full: false,
@@ -141,14 +143,16 @@ impl RouteSettings {
     /// The value of [`max_read_bytes`](Self::max_read_bytes) if memory is ample.
     pub const MAX_READ_BYTES: usize = 128 << 20;
 
-    /// Returns the most bytes that wait to be written to the spool of a route with this buffer.
-    #[must_use]
-    pub fn spool_write_bytes(buffer_bytes: usize, overflow: Overflow) -> usize {
-        if overflow == Overflow::Spill {
-            buffer_bytes
-        } else {
-            (buffer_bytes / OCCASIONAL_SPOOL_DIVISOR).min(MAX_OCCASIONAL_SPOOL_BYTES)
-        }
+    /// The value of [`max_waiting_keys`](Self::max_waiting_keys) if memory is ample.
+    pub const MAX_WAITING_KEYS: usize = 100_000;
+
+    pub(crate) fn spool_write_bytes(&self) -> usize {
+        self.spool.write_bytes(self.buffer_bytes)
+    }
+
+    /// Returns whether the route spools late messages, but this one only to keep its key in order.
+    pub(crate) const fn passes_spool(&self, envelope: &Envelope) -> bool {
+        envelope.at_most_once && self.spool.takes_late() && !self.spool.takes_at_most_once
     }
 
     /// Returns how many messages of the largest size fit into the source's window, at least 1.
@@ -161,6 +165,79 @@ impl RouteSettings {
     /// marked as [at-most-once](crate::Envelope::at_most_once).
     pub(crate) const fn has_unacknowledged_input(&self) -> bool {
         self.at_most_once || self.keeps_received
+    }
+}
+
+/// When a route writes a message to its spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Spooling {
+    /// Only if it would otherwise hold up other keys or routes, or be lost in a shutdown.
+    ToUnblock,
+    /// Also if it is not delivered promptly.
+    WhenLate,
+    /// Before its source is acknowledged.
+    Always,
+}
+
+/// The use of a route's spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SpoolPlan {
+    /// When a message is written.
+    pub when: Spooling,
+    /// Whether messages are spooled while the route is paused or halted, because the source cannot
+    /// keep them.
+    pub while_stopped: bool,
+    /// Whether late at-most-once messages are spooled too.
+    pub takes_at_most_once: bool,
+    /// Whether a spooled message waits for a subscriber, even if a live one would not.
+    pub waits_for_subscriber: bool,
+    /// Whether a whole buffer of messages may wait for a write, because the source cannot.
+    pub absorbs_bursts: bool,
+    /// Whether the source should not share its session at a broker with other routes.
+    pub has_own_session: bool,
+}
+
+impl SpoolPlan {
+    /// The plan of a route that leaves late messages at its source.
+    pub const TO_UNBLOCK: Self = Self {
+        when: Spooling::ToUnblock,
+        while_stopped: false,
+        takes_at_most_once: false,
+        waits_for_subscriber: false,
+        absorbs_bursts: false,
+        has_own_session: false,
+    };
+
+    /// The default for a source that needs prompt acknowledgements.
+    pub const DEFAULT: Self = Self {
+        when: Spooling::WhenLate,
+        while_stopped: true,
+        ..Self::TO_UNBLOCK
+    };
+
+    /// The plan for `overflow = "spill"` at such a source.
+    pub const SPILL: Self = Self {
+        takes_at_most_once: true,
+        waits_for_subscriber: true,
+        absorbs_bursts: true,
+        has_own_session: true,
+        ..Self::DEFAULT
+    };
+
+    /// Returns whether messages that are not delivered promptly are spooled.
+    #[must_use]
+    pub const fn takes_late(self) -> bool {
+        !matches!(self.when, Spooling::ToUnblock)
+    }
+
+    /// Returns the most bytes that wait to be written to the spool of a route with this buffer.
+    #[must_use]
+    pub fn write_bytes(self, buffer_bytes: usize) -> usize {
+        if self.absorbs_bursts {
+            buffer_bytes
+        } else {
+            (buffer_bytes / OCCASIONAL_SPOOL_DIVISOR).min(MAX_OCCASIONAL_SPOOL_BYTES)
+        }
     }
 }
 

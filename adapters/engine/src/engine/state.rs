@@ -8,35 +8,35 @@
 //!              '---------------------------'-------------'--> DeadLettering
 //! ```
 //!
-//! Every admitted message gets a sequence number, and messages are sent in that order. They wait in
+//! Every admitted message gets a sequence number, which orders its key and its sender. Messages wait in
 //! one queue until their ordering key needs special treatment, for example after a failure. The key
-//! then gets its own queue (see [`keys`]), so that it does not hold up other keys. The sites
-//! of a hub take turns (see [`lanes`]).
+//! then gets its own queue (see [`keys`]), so that it does not hold up other keys. Senders
+//! take [`turns`], and share the [`room`].
 //!
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 //!
 //! To follow a message, read [`admit`], [`dispatch`] and [`complete`], and for a failure [`retry`]
 //! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spill`] those why it
-//! moves to disk.
+//! moves to disk. [`spool`] keeps the order there, and [`read`] brings it back.
 
 mod admit;
-mod bypass;
 mod complete;
 mod dead_letters;
-mod denied;
 mod dispatch;
 mod evidence;
 mod isolate;
 mod key_state;
 mod keys;
-mod lanes;
 mod memory;
 mod order;
-mod park;
+mod read;
 mod reject;
 mod report;
 mod retry;
+mod room;
+mod rows;
 mod saturation;
+mod sender;
 mod sources;
 mod spill;
 mod spool;
@@ -44,6 +44,7 @@ mod spool_lock;
 mod status;
 mod throttle;
 mod timers;
+mod turns;
 mod window;
 
 use std::sync::Arc;
@@ -54,18 +55,21 @@ use tokio::time::Instant;
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
-use self::keys::Keys;
-use self::lanes::Lanes;
+use self::keys::{Keys, Queue};
 use self::memory::{Entries, OpenRequests};
 use self::order::{Confirmation, SendLists, SendOrder};
-use self::park::Parked;
+use self::read::RetryBudget;
 use self::report::Reports;
+use self::rows::StoreCalls;
+use self::sender::{Sender, key_of};
 use self::sources::Sources;
-use self::spool::Spool;
+use self::spill::Behind;
+use self::spool::{Backlog, Spool, SpoolLimits};
 use self::status::Activity;
 pub use self::status::Status;
 use self::throttle::Throttle;
 use self::timers::{Outage, RouteClock};
+use self::turns::{Rank, Turns};
 use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
@@ -83,6 +87,12 @@ pub(crate) type SourceId = usize;
 
 /// The memory that a message needs besides its payload, topic and headers.
 const ENTRY_OVERHEAD: usize = 512;
+/// The skipped rows that the spool remembers for each key that may wait.
+const SKIPPED_ROWS_PER_KEY: usize = 10;
+/// The spool's table of keys and senders takes a sixteenth of the buffer's size, within these slots.
+const BYTES_PER_MARK: usize = 128;
+const MIN_MARKS: usize = 1 << 10;
+const MAX_MARKS: usize = 1 << 17;
 
 /// The state of one route.
 #[derive(Debug)]
@@ -102,9 +112,10 @@ pub(crate) struct RouteCore {
     sources: Sources,
     entries: Entries,
     open_requests: OpenRequests,
-    next_seq: u64,
     /// Queued messages, except those in the queue of their key.
-    ready: Lanes,
+    ready: Turns,
+    /// The at-most-once messages that a paused route has admitted to reach those behind them.
+    until_resume: Queue,
     keys: Keys,
     window: SendWindow,
     send_lists: SendLists,
@@ -119,7 +130,16 @@ pub(crate) struct RouteCore {
 
     dead_letters: PendingDeadLetters,
     spool: Spool,
-    parked: Parked,
+    backlog: Backlog,
+    calls: StoreCalls,
+    retry_budget: RetryBudget,
+    has_store: bool,
+    /// Whether a message may have been queued without a row since the route last spilled.
+    has_unspooled_entries: bool,
+    /// Set if the route has fallen behind its sources.
+    behind: Option<Behind>,
+    /// The sites that had more than their share of the skipped rows at the last tick.
+    crowding_sites: Vec<Sender>,
     /// The number of [`SpoolLock`](super::SpoolLock)s.
     pub(super) spool_locks: usize,
 
@@ -196,6 +216,7 @@ pub(crate) struct PendingMessage {
     pub(crate) tag: Option<AckTag>,
     pub(crate) envelope: Arc<Envelope>,
     pub(crate) size: usize,
+    sender: Sender,
     /// The outcome, if the filter or the adapter has already decided it.
     pub(crate) verdict: Option<Box<(Outcome, Reason)>>,
     pub(crate) span: Option<Box<dyn Span>>,
@@ -219,6 +240,7 @@ impl PendingMessage {
                 + envelope.content_type.as_deref().map_or(0, str::len)
                 + envelope.name_values.bytes()
                 + envelope.original.parts().map_or(0, |parts| parts.bytes()),
+            sender: Sender::of(&envelope),
             envelope,
             verdict: None,
             span: None,
@@ -233,6 +255,11 @@ struct Entry {
     envelope: Arc<Envelope>,
     seq: u64,
     key: u64,
+    sender: Sender,
+    /// See [`turns`]. 0 until the entry is queued.
+    turn: u64,
+    /// Whether the message has passed the backlog.
+    is_passing: bool,
     size: usize,
     state: State,
     row: Row,
@@ -269,13 +296,19 @@ struct Entry {
     span: Option<Box<dyn Span>>,
 }
 
+impl Entry {
+    const fn rank(&self) -> Rank {
+        (self.turn, self.seq)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// Waiting to be appended to the spool.
     Spilling,
     /// Waiting for the end of its topic's interval. See [`report`].
     Held,
-    /// In `ready`, in the queue of its key, or [parked](park).
+    /// In `ready`, in the queue of its key, or in `until_resume`.
     Queued,
     /// At the sink.
     InFlight {
@@ -300,7 +333,8 @@ impl RouteCore {
     /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
     pub(crate) fn new(name: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
         let mut counters = Counters::default();
-        let found = spool.clone().unwrap_or_default();
+        let has_store = spool.is_some();
+        let found = spool.unwrap_or_default();
         counters.received = found.messages;
         counters.received_bytes = found.bytes;
         Self {
@@ -314,8 +348,8 @@ impl RouteCore {
             sources: Sources::default(),
             entries: Entries::default(),
             open_requests: OpenRequests::default(),
-            next_seq: found.range.end,
-            ready: Lanes::default(),
+            ready: Turns::default(),
+            until_resume: Queue::default(),
             keys: Keys::default(),
             window: SendWindow::default(),
             send_lists: SendLists::default(),
@@ -324,8 +358,14 @@ impl RouteCore {
             after_poison: false,
             denied_at: None,
             dead_letters: PendingDeadLetters::default(),
-            spool: Spool::new(spool, now),
-            parked: Parked::default(),
+            backlog: Backlog::new(&found, now),
+            spool: Spool::new(found.range),
+            calls: StoreCalls::default(),
+            retry_budget: RetryBudget::default(),
+            has_store,
+            has_unspooled_entries: false,
+            behind: None,
+            crowding_sites: Vec::new(),
             spool_locks: 0,
             throttle: Throttle::default(),
             dedup: None,
@@ -354,8 +394,17 @@ impl RouteCore {
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
         if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
-            self.spool.bypass.forget_lanes(self.next_seq);
+            self.spool.forget_keys();
         }
+        self.spool.set_limits(SpoolLimits {
+            keys: new.max_waiting_keys,
+            rows: if cfg!(test) {
+                64
+            } else {
+                new.max_waiting_keys * SKIPPED_ROWS_PER_KEY
+            },
+            marks: (new.buffer_bytes / BYTES_PER_MARK).clamp(MIN_MARKS, MAX_MARKS),
+        });
         if old.rate != new.rate {
             self.throttle = Throttle::new(new.rate);
         }
@@ -397,13 +446,12 @@ impl RouteCore {
     /// See [`Engine::pending_range`](super::Engine::pending_range).
     pub(crate) fn pending_range(&self) -> Option<std::ops::Range<u64>> {
         let in_memory = self.entries.iter().map(|(_, entry)| entry.seq);
-        let skipped = self.keys.table.values();
-        let skipped = skipped.filter_map(|key| key.skipped.first().copied());
-        let unread = (self.spool.messages > 0).then_some(self.spool.cursor);
-        let first = in_memory.chain(skipped).chain(unread).min();
+        let next_seq = self.spool.next_seq();
+        let on_disk = (self.backlog.messages() > 0).then(|| self.spool.first_seq());
+        let first = in_memory.chain(on_disk).min();
         let is_known =
             self.phase == Phase::Running && !self.controls.paused && self.spool_locks == 0;
-        is_known.then_some(first.unwrap_or(self.next_seq)..self.next_seq)
+        is_known.then_some(first.unwrap_or(next_seq)..next_seq)
     }
 
     /// Pauses or resumes admission, and returns whether that changed anything.
@@ -444,7 +492,7 @@ impl RouteCore {
         let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
         let backlogs = self.sources.blocked().map(|source| source.backlog.len());
         let in_memory = entries.count() + backlogs.sum::<usize>();
-        in_memory as u64 + self.spool.messages
+        in_memory as u64 + self.backlog.messages()
     }
 
     /// Stops reading the spool, and writes to it the messages that a shutdown would lose.
@@ -459,13 +507,15 @@ impl RouteCore {
         if self.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
-        if !self.parked.queue.is_empty() {
-            self.unpark(now);
+        if !self.controls.paused && !self.until_resume.is_empty() {
+            for index in std::mem::take(&mut self.until_resume).indices() {
+                self.enqueue_new(index, now);
+            }
         }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);
         }
-        if !self.spool.spilling.is_empty() {
+        if !self.spool.is_drained() {
             self.promote_unwritten(now);
         }
         if self.next_tick.is_none() && self.needs_ticks() {
@@ -511,8 +561,11 @@ impl RouteCore {
         let is_at_rest = |entry: &Entry| match entry.row {
             Row::Written => entry.state == State::Queued,
             Row::Pending => false,
-            // Waiting would not get a parked message delivered.
-            Row::None => self.parked.queue.get(entry.seq).is_some(),
+            // Waiting would not get such a message delivered.
+            Row::None => {
+                let is_stopped = self.controls.paused || !self.is_connected();
+                entry.is_passing && entry.state == State::Queued && is_stopped
+            }
         };
         let entries = self.entries.iter().filter(|(_, entry)| !is_at_rest(entry));
         entries.count().max(self.open_requests.count())
@@ -526,10 +579,10 @@ impl RouteCore {
             self.entries.len().max(self.open_requests.count()) - self.window.in_flight();
         Counters {
             in_flight: self.window.in_flight() as u64,
-            queued: in_memory as u64 + self.spool.messages,
-            queued_bytes: bytes as u64 + self.spool.bytes,
-            spooled: self.spool.messages,
-            spooled_bytes: self.spool.bytes,
+            queued: in_memory as u64 + self.backlog.messages(),
+            queued_bytes: bytes as u64 + self.backlog.bytes(),
+            spooled: self.backlog.messages(),
+            spooled_bytes: self.backlog.bytes(),
             ..self.counters
         }
     }
@@ -574,7 +627,10 @@ impl RouteCore {
         self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
         let size = message.size + ENTRY_OVERHEAD;
         self.entries.insert(Entry {
-            key: self.key_of(&envelope),
+            key: key_of(&envelope, &self.settings),
+            sender: message.sender,
+            turn: 0,
+            is_passing: false,
             envelope,
             seq,
             size,

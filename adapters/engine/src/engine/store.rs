@@ -25,20 +25,15 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Writes rows and syncs them. After an error, all or none of them may exist.
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()>;
 
-    /// Reads those of the requested rows that exist, in order.
-    fn read(&self, rows: Rows) -> StoreFuture<'_, Vec<SpoolRow>>;
+    /// Reads those of the requested rows that exist, in order. It may stop early once it has about
+    /// `max_bytes`, but not before the first row.
+    fn read(&self, rows: Rows, max_bytes: usize) -> StoreFuture<'_, Vec<SpoolRow>>;
 
     /// Removes rows. Some may not exist.
     fn remove(&self, rows: Vec<u64>) -> StoreFuture<'_, ()>;
 
     /// Stores a dead letter durably. Several calls run at once.
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()>;
-
-    /// Returns how many more dead letters and payload bytes fit. Beyond that, the messages of a
-    /// denied topic wait in the spool. With `None`, they never do.
-    fn dead_letter_room(&self) -> Option<(usize, u64)> {
-        None
-    }
 
     /// Returns how many more messages and bytes from full subscriptions the store takes as dead
     /// letters, or `None` if it makes room for any number.
@@ -103,7 +98,7 @@ pub struct DeadLetter {
 #[derive(Debug)]
 pub(crate) enum StoreRequest {
     Append(Vec<(u64, Arc<Envelope>)>),
-    Read(Rows),
+    Read(Rows, usize),
     Remove(Vec<u64>),
     DeadLetter(u64, DeadLetter),
 }
@@ -121,7 +116,7 @@ impl StoreRequest {
     pub(super) async fn run(self, store: &dyn RouteStore) -> StoreEvent {
         match self {
             Self::Append(rows) => StoreEvent::Appended(store.append(rows).await),
-            Self::Read(rows) => StoreEvent::Read(store.read(rows).await),
+            Self::Read(rows, max_bytes) => StoreEvent::Read(store.read(rows, max_bytes).await),
             Self::Remove(rows) => StoreEvent::Removed(store.remove(rows).await),
             Self::DeadLetter(seq, letter) => {
                 StoreEvent::DeadLettered(seq, store.dead_letter(letter).await)

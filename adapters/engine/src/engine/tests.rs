@@ -1,5 +1,6 @@
 //! Tests of the engine through its handles, in virtual time.
 
+mod backlog;
 mod defaults;
 mod failures;
 mod limits;
@@ -66,6 +67,12 @@ impl Route {
             ..RouteSettings::default()
         };
         edit(&mut settings);
+        if settings.overflow == Overflow::Spill && settings.spool == SpoolPlan::TO_UNBLOCK {
+            settings.spool = SpoolPlan {
+                while_stopped: false,
+                ..SpoolPlan::SPILL
+            };
+        }
         let engine = Engine::new("r".into(), Some(Arc::<MemoryRouteStore>::clone(&store)));
         let ends = engine.prepare(settings);
         ends.activate();

@@ -103,6 +103,7 @@ impl Adapter for HttpBroker {
                 None => Deletions::EmptyMessage,
             },
             keeps_order: sink.ordered,
+            refuses_in_order: true,
             names_senders: match sink.batch {
                 Some(_) => Support::No("a batch has no headers of its messages"),
                 None => Support::Yes,

@@ -10,7 +10,6 @@ use weida_engine::adapter::{
     ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
-use weida_engine::engine::Overflow;
 use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, RouteId, report};
 use weida_net::{BrokerUrl, check};
 
@@ -313,7 +312,7 @@ fn broker(instance: &Instance<MqttBroker>) -> Broker {
 fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     let sources = spec.sources.iter().map(|source| BrokerSource {
         route: source.spec.source_route(),
-        spills: source.spec.settings.overflow == Overflow::Spill
+        spills: source.spec.settings.spool.has_own_session
             && spec.settings.store_is_durable
             && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
         needs_sink_session: needs_sink_session(&source.spec, spec),

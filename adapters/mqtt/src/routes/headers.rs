@@ -28,6 +28,8 @@ const CONTENT_TYPE: &str = LONG_CONTENT_TYPE;
 const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
 const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
+/// The headers of the messages that are retained.
+pub(crate) const RETAINED_HEADERS: &[&str] = &[RETAIN, KV_OPERATION];
 const KV_OPERATION: &str = "nats.kv-op";
 /// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties
 /// and in lower case.

@@ -157,6 +157,7 @@ async fn burst_waits_for_the_spool_of_a_route_that_spills() {
     let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
         overflow: Overflow::Spill,
+        spool: weida_engine::engine::SpoolPlan::SPILL,
         keeps_received: true,
         buffer_bytes: 10_000,
         window_bytes: 10_000,

@@ -20,7 +20,7 @@ use crate::admin::problem::Problem;
 use crate::config::Role;
 use crate::monitor::GatewayState;
 use crate::route::RouteHandle;
-use crate::storage::{DeadLetterQueue, StoredDeadLetter};
+use crate::storage::{DeadLetterQueue, StoredDeadLetter, Unindexed};
 
 /// A dead letter.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -168,6 +168,14 @@ pub(super) fn store_error(error: &StoreError) -> Problem {
     Problem::new(status, code, "store unavailable").with_detail(error.to_string())
 }
 
+pub(super) async fn number_after(
+    queue: &DeadLetterQueue,
+    after: Option<u64>,
+) -> Result<Option<u64>, Problem> {
+    let number = queue.number_after(after).await;
+    number.map_err(|error| store_error(&error))
+}
+
 fn dead_letter_queue(route: &RouteHandle) -> Result<&Arc<DeadLetterQueue>, Problem> {
     let queue = route.dead_letters();
     queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.name().as_str()))
@@ -223,7 +231,7 @@ pub(in crate::admin) async fn list(
             _ => None,
         };
         // Load one at a time: payloads can be large, and are dropped unless requested.
-        while let Some(number) = queue.number_after(after) {
+        while let Some(number) = number_after(queue, after).await? {
             has_more = items.len() == limit || bytes >= PAGE_BYTES;
             if has_more {
                 break 'routes;
@@ -342,7 +350,7 @@ async fn apply_to_one(
 ) -> Result<Json<Done>, Problem> {
     let (name, number) = parse_id(id)?;
     let route = find(state, name)?;
-    let result = apply(state, caller, &route, action, vec![number]).await?;
+    let result = apply(state, caller, &route, action, vec![number], None).await?;
     match result.messages {
         0 => Err(Problem::unknown("dead letter", id)),
         _ => Ok(Json(result)),
@@ -384,17 +392,17 @@ async fn apply_to_all(
         return Err(Problem::malformed("missing route: add `?route=NAME`"));
     };
     let route = find(state, name)?;
-    let numbers = match (route.dead_letters(), &query.group) {
-        (None, _) => Vec::new(),
-        (Some(queue), None) => queue.numbers(),
+    let (numbers, rest) = match (route.dead_letters(), &query.group) {
+        (None, _) => (Vec::new(), None),
+        (Some(queue), None) => queue.select(None),
         (Some(queue), Some(group)) => {
             let id = group
                 .parse()
                 .map_err(|_| Problem::unknown("dead letter group", group))?;
-            queue.numbers_in(id)
+            queue.select(Some(id))
         }
     };
-    apply(state, caller, &route, action, numbers)
+    apply(state, caller, &route, action, numbers, rest)
         .await
         .map(Json)
 }
@@ -405,16 +413,17 @@ async fn apply(
     route: &RouteHandle,
     action: &str,
     numbers: Vec<u64>,
+    rest: Option<Unindexed>,
 ) -> Result<Done, Problem> {
     let messages = match action {
         "replay" => {
             let resumed = usize::from(route.engine().is_halted());
             route.engine().resume();
-            resumed + route.replay(numbers, &state.routes()).await
+            resumed + route.replay(numbers, rest, &state.routes()).await
         }
         "discard" => {
             let queue = dead_letter_queue(route)?;
-            queue.discard_all(numbers).await
+            queue.discard_selected(numbers, rest).await
         }
         other => return Err(Problem::unknown("dead letter action", other)),
     };

@@ -1,4 +1,5 @@
 //! Lists, exports, moves and discards the stored messages of routes that are not running.
+//! Those of a paused route can be exported and discarded too.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use serde_json::json;
 use tracing::info;
 use utoipa::ToSchema;
 
-use super::dead_letter::{Done, PAGE_BYTES, store_error};
+use super::dead_letter::{Done, PAGE_BYTES, number_after, store_error};
 use super::routes::find;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
@@ -76,6 +77,20 @@ impl ExportedMessage {
     }
 }
 
+/// The selection of stored messages.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct TopicQuery {
+    /// A filter for the topics, in the syntax of the route's source. Default: all messages.
+    topic: Option<String>,
+}
+
+impl TopicQuery {
+    fn matches(&self, row: &MessageRow<'_>) -> bool {
+        self.topic.as_ref().is_none_or(|filter| row.matches(filter))
+    }
+}
+
 /// The destination of a move.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -100,6 +115,23 @@ fn open(state: &GatewayState, name: &str) -> Result<Orphan, Problem> {
     orphan.map_err(|error| problem(name, &error))
 }
 
+/// Like [`open`], but also opens a paused route.
+fn open_or_paused(state: &GatewayState, name: &str) -> Result<Orphan, Problem> {
+    let routes = state.routes();
+    let mut routes = routes.iter();
+    // An ID takes precedence over a name.
+    let route = routes.clone().find(|route| route.id().as_str() == name);
+    let route = match (route, open(state, name)) {
+        (Some(route), _) => route,
+        (None, Ok(orphan)) => return Ok(orphan),
+        (None, Err(problem)) => {
+            let route = routes.find(|route| route.name().as_str() == name);
+            route.ok_or(problem)?
+        }
+    };
+    route.open_paused().map_err(|error| problem(name, &error))
+}
+
 fn registry(state: &GatewayState, name: &str) -> Result<Arc<RouteRegistry>, Problem> {
     let registry = state.started_registry();
     registry.ok_or_else(|| problem(name, &OrphanError::NotFound))
@@ -120,18 +152,19 @@ pub(in crate::admin) async fn list(
     Json(paging.page(owned, |owned| owned.route.clone()))
 }
 
-/// Returns the spooled messages of such a route, oldest first, and then its dead letters. Requires
-/// the role `operate`.
+/// Returns the spooled messages of such a route or a paused one, oldest first, and then its dead
+/// letters. With `topic`, a page that has a cursor may be empty. Requires the role `operate`.
 #[utoipa::path(get, path = "/api/v1/spools/{name}", tag = "spools", operation_id = "export_spool",
-    params(("name" = String, Path, description = "route ID"), Paging),
+    params(("name" = String, Path, description = "route ID"), Paging, TopicQuery),
     responses((status = 200, body = Page<ExportedMessage>), (status = 404), (status = 503)))]
 pub(in crate::admin) async fn export(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     ApiQuery(paging): ApiQuery<Paging>,
+    ApiQuery(query): ApiQuery<TopicQuery>,
 ) -> Result<Json<Page<ExportedMessage>>, Problem> {
-    let orphan = open(&state, &name)?;
+    let orphan = open_or_paused(&state, &name)?;
     let storage = orphan.storage();
     let invalid = || Problem::malformed("invalid `cursor`: use the one from the previous page");
     let parse = |number: &str| number.parse::<u64>().map_err(|_| invalid());
@@ -145,35 +178,39 @@ pub(in crate::admin) async fn export(
         Some(_) => return Err(invalid()),
     };
     let mut items = Vec::new();
+    let mut cursor = None;
     if let Some(from) = spool_from {
         let page = storage.read_spool_page(from, paging.limit(), PAGE_BYTES);
         for (number, row) in page.await.map_err(|error| store_error(&error))? {
-            items.push(ExportedMessage::new(
-                format!("spool.{number}"),
-                &row,
-                storage,
-            ));
+            let id = cursor.insert(format!("spool.{number}"));
+            if query.matches(&row) {
+                items.push(ExportedMessage::new(id.clone(), &row, storage));
+            }
         }
     }
     // Dead letters start on a page of their own.
-    let limit = if items.is_empty() { paging.limit() } else { 0 };
+    let limit = if cursor.is_none() { paging.limit() } else { 0 };
     let queue = storage.dead_letters();
+    let mut rows = 0;
     let mut bytes = 0;
-    while items.len() < limit
+    while rows < limit
         && bytes < PAGE_BYTES
-        && let Some(number) = queue.number_after(dead_after)
+        && let Some(number) = number_after(queue, dead_after).await?
     {
         dead_after = Some(number);
         let row = queue.read(number).await;
         if let Some(row) = row.map_err(|error| store_error(&error))? {
+            rows += 1;
             bytes += row.message.size();
-            items.push(ExportedMessage {
-                error: Some(row.error),
-                ..ExportedMessage::new(format!("dead.{number}"), &row.message, storage)
-            });
+            let id = cursor.insert(format!("dead.{number}"));
+            if query.matches(&row.message) {
+                items.push(ExportedMessage {
+                    error: Some(row.error),
+                    ..ExportedMessage::new(id.clone(), &row.message, storage)
+                });
+            }
         }
     }
-    let cursor = items.last().map(|message| message.id.clone());
     Ok(Json(Page { items, cursor }))
 }
 
@@ -182,18 +219,27 @@ pub(in crate::admin) async fn apply_action(
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
     ApiQuery(query): ApiQuery<MoveQuery>,
+    ApiQuery(selection): ApiQuery<TopicQuery>,
 ) -> Result<Json<Done>, Problem> {
     let (name, action) = segment.rsplit_once(':').unwrap_or_default();
     let messages = match action {
+        "move" if selection.topic.is_some() => {
+            return Err(Problem::malformed(
+                "a move takes all messages: remove `topic`",
+            ));
+        }
         "move" => move_spool(&state, name, &query).await?,
-        "discard" => discard_spool(&state, name).await?,
+        "discard" => discard_spool(&state, name, &selection).await?,
         _ => return Err(Problem::malformed("append `:move` or `:discard`")),
     };
     info!(
         code = "ADM005", route = name, action, messages, by = %caller,
         "operator moved or discarded stored messages"
     );
-    let details = json!({ "route": name, "to": query.to, "messages": messages });
+    let mut details = json!({ "route": name, "to": query.to, "messages": messages });
+    if let Some(topic) = selection.topic {
+        details["topic"] = topic.into();
+    }
     caller.audit(&state, &format!("spool-{action}"), details);
     Ok(Json(Done { messages }))
 }
@@ -260,17 +306,24 @@ fn find_target(
 }
 
 /// Permanently deletes the messages and positions. Objects at brokers stay, but are no longer listed.
+/// For a paused route, or with `topic`, this deletes only spooled messages.
 #[utoipa::path(post, path = "/api/v1/spools/{name}:discard", tag = "spools",
-    params(("name" = String, Path, description = "route ID")),
+    params(("name" = String, Path, description = "route ID"), TopicQuery),
     responses((status = 200, body = Done), (status = 404), (status = 503)))]
 pub(in crate::admin) async fn discard_spool(
     state: &GatewayState,
     name: &str,
+    query: &TopicQuery,
 ) -> Result<usize, Problem> {
-    if registry(state, name)?.forget_left_behind(name) {
+    if query.topic.is_none() && registry(state, name)?.forget_left_behind(name) {
         return Ok(0);
     }
-    let messages = open(state, name)?.discard().await;
+    let orphan = open_or_paused(state, name)?;
+    if query.topic.is_some() || orphan.is_running() {
+        let discarded = orphan.discard_spooled(|row| query.matches(row)).await;
+        return discarded.map_err(|error| problem(name, &error));
+    }
+    let messages = orphan.discard().await;
     let discarded = registry(state, name)?.discard_source_state(name).await;
     discarded.map_err(|error| store_error(&error))?;
     Ok(messages)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use weida_engine::adapter::{OwnPath, RouteSpec};
-use weida_engine::engine::{Ordering, Overflow};
+use weida_engine::engine::{Ordering, Overflow, Spooling};
 use weida_engine::{AckOn, DeliveryClass};
 
 use crate::config::{Config, RouteConfig, StoreEngine, StoreSettings, paths};
@@ -71,7 +71,7 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
         let size = approximate_size(spool_capacity(store));
         format!("messages wait in the spool {place} (up to {size} for all routes)")
     };
-    let may_spool = settings.overflow == Overflow::Spill || settings.spools_by_default;
+    let may_spool = settings.spool.takes_late();
     if let Some(note) = spec.source.outage_note
         && !may_spool
         && spec.route.delivery == DeliveryClass::AtLeastOnce
@@ -81,8 +81,10 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block if settings.spools_by_default && settings.keeps_received => return spool(),
-        Overflow::Block if settings.spools_by_default => {
+        Overflow::Block if settings.spool.takes_late() && settings.keeps_received => {
+            return spool();
+        }
+        Overflow::Block if settings.spool.takes_late() => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
         Overflow::Block if is_reader && spec.source.acks.is_yes() => {
@@ -156,14 +158,14 @@ fn guarantee(config: &RouteConfig) -> String {
 }
 
 fn is_spooled_when_late(spec: &RouteSpec) -> bool {
-    let settings = &spec.settings;
-    let spills = settings.overflow == Overflow::Spill && !settings.store_first;
-    !spec.sink.has_readers && (settings.spools_by_default || spills)
+    !spec.sink.has_readers && spec.settings.spool.when == Spooling::WhenLate
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {
     match spec.route.ack_on {
-        _ if spec.settings.store_first => "the message is in the gateway's spool",
+        _ if spec.settings.spool.when == Spooling::Always => {
+            "the message is in the gateway's spool"
+        }
         _ if spec.sink.has_readers => "each reader has delivered or spooled the message",
         AckOn::Sent => "the message is sent",
         AckOn::Receipt => "the destination confirms the message",

@@ -29,6 +29,12 @@ const DEAD_LETTER_DIVISOR: u64 = 2;
 const MIN_BUDGET: u64 = 4 * MIB;
 /// The smallest pool, which still holds a batch of small messages.
 const MIN_POOL_BYTES: usize = 64 << 10;
+/// The memory for an ordering key that waits on disk.
+const WAITING_KEY_BYTES: u64 = 1024;
+/// The waiting keys of a route may take half as much as the budget, from the other half of the memory.
+const WAITING_KEYS_DIVISOR: u64 = 2;
+/// The fewest keys that may wait.
+const MIN_WAITING_KEYS: usize = 10_000;
 const UNLIMITED: usize = 1 << (usize::BITS - 1);
 
 /// The limits of a route's pools.
@@ -74,10 +80,7 @@ impl Pools {
     fn route_sizes(self, route: &RouteConfig) -> Vec<usize> {
         let mut sizes = vec![self.buffer];
         if !route.route.is_request {
-            sizes.push(RouteSettings::spool_write_bytes(
-                self.buffer,
-                route.settings.overflow,
-            ));
+            sizes.push(route.settings.spool.write_bytes(self.buffer));
         }
         let report = route.settings.report;
         if report.is_some_and(|report| !report.interval.is_zero()) {
@@ -120,6 +123,9 @@ pub(super) fn apply(
     }
     let unpaced_read = usize::try_from(budget / UNPACED_READ_DIVISOR).unwrap_or(usize::MAX);
     let unpaced_read = unpaced_read.min(MAX_UNPACED_READ_BYTES);
+    let waiting_keys = usize::try_from(budget / WAITING_KEYS_DIVISOR / WAITING_KEY_BYTES);
+    let waiting_keys = waiting_keys.unwrap_or(usize::MAX);
+    let waiting_keys = waiting_keys.clamp(MIN_WAITING_KEYS, RouteSettings::MAX_WAITING_KEYS);
     for (route, options) in routes.iter_mut().zip(options) {
         let mut pools = Pools::new(route, options, limit);
         if route.source.read_ahead == ReadAhead::BytesWithinShare {
@@ -130,6 +136,7 @@ pub(super) fn apply(
         settings.buffer_bytes = pools.buffer;
         settings.window_bytes = pools.window;
         settings.max_read_bytes = pools.largest_read;
+        settings.max_waiting_keys = waiting_keys;
     }
 }
 

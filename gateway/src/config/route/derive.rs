@@ -388,7 +388,7 @@ impl<'a> RouteLoader<'a> {
             checks_message_size: options.max_message_bytes.is_some(),
             checks_subscribers: options.on_unroutable.is_some(),
             carried_timeout: match options.timeout {
-                Some(timeout) if draft.sink.carries_timeout => Some(timeout.get()),
+                Some(timeout) if !draft.is_request => Some(timeout.get()),
                 _ => None,
             },
             allows_own_window: !section.has("max_in_flight"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weida_engine::adapter::{AnyEnd, NativeDeadLetters, OwnPath, Rejections, SinkCaps, SourceCaps};
 use weida_engine::config::{Diagnostics, Section};
-use weida_engine::engine::{Ordering, Overflow, Unroutable};
+use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable};
 use weida_engine::{AckOn, DeliveryClass, Level, LossDescription, report};
 
 use super::{DeadLetterTo, RouteOptions};
@@ -156,8 +156,28 @@ impl RouteDraft {
         }
     }
 
+    /// Returns how the route uses its spool. `overflow = "spill"` only adds to the default.
+    pub(super) fn spool_plan(&self, ack_on: AckOn, store_is_durable: bool) -> SpoolPlan {
+        if self.spills() {
+            let when = if self.is_acked_by_store(ack_on) {
+                Spooling::Always
+            } else {
+                Spooling::WhenLate
+            };
+            SpoolPlan {
+                when,
+                while_stopped: self.source.needs_prompt_acks,
+                ..SpoolPlan::SPILL
+            }
+        } else if store_is_durable && self.spools_by_default() {
+            SpoolPlan::DEFAULT
+        } else {
+            SpoolPlan::TO_UNBLOCK
+        }
+    }
+
     /// Returns whether the route spools late messages although the file has no `overflow`.
-    pub(super) fn spools_by_default(&self) -> bool {
+    fn spools_by_default(&self) -> bool {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
         let suits_sink = self.sink.confirms >= Level::Receipt && self.spool_obstacle().is_none();
         // Whatever its destination, a reader that waits holds up the other readers of its path.
@@ -291,7 +311,7 @@ impl RouteDraft {
         }
     }
 
-    pub(super) fn is_acked_by_store(&self, level: AckOn) -> bool {
+    fn is_acked_by_store(&self, level: AckOn) -> bool {
         let by_store =
             level == AckOn::Stored || level == AckOn::Accepted && !self.sink.peer_reports;
         by_store && self.spills() && self.spool_obstacle().is_none()

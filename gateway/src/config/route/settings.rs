@@ -69,8 +69,11 @@ impl RouteDraft {
                 options.max_in_flight.get()
             },
             overflow: self.overflow(),
-            spools_by_default: store_is_durable && self.spools_by_default(),
-            store_first: self.is_acked_by_store(route.ack_on),
+            spool: self.spool_plan(route.ack_on, store_is_durable),
+            refuses_in_order: self.sink.refuses_in_order,
+            forgets_at_most_once: self.sink.forgets_unless.is_some()
+                && options.timeout.is_none()
+                && !route.is_request,
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
             acks_in_order: self.source.acks_in_order,
             ordering: options.ordering,
@@ -82,8 +85,6 @@ impl RouteDraft {
                 .as_ref()
                 .is_some_and(|key| key.contains("{peer}")),
             on_unroutable: self.on_unroutable(),
-            // A missing binding is usually a mistake in the set-up.
-            keeps_unroutable: self.options.on_unroutable.is_none(),
             dead_letter: match self.dead_letter_to() {
                 DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
                 DeadLetterTo::Stop => DeadLetterTarget::Stop,

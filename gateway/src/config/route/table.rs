@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
 use weida_engine::adapter::HeaderChanges;
 use weida_engine::config::{
-    Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, PerSecond, Size, Time, YEAR,
+    Count, FilePath, GIB, HOUR, KIB, OneOrMany, PerSecond, Size, Time, YEAR,
 };
 use weida_engine::engine::{Ordering, Overflow, Unroutable};
 use weida_engine::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
@@ -77,8 +77,8 @@ pub struct RouteOptions {
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
     /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may
-    /// state other defaults. On a route to weida, an explicit value also counts the time of an
-    /// outage, in a queue and at the next gateway.
+    /// state other defaults. An explicit value counts all time from the message's arrival: outages,
+    /// pauses, restarts, queues and the next gateway.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
@@ -207,12 +207,13 @@ pub struct DeadLetterOptions {
     /// `NAME.dead`. The default is `store`, or `discard` if the source does not wait for
     /// acknowledgements.
     pub to: Option<DeadLetterDestination>,
-    /// Maximum number of stored dead letters.
-    #[default(Count::new(10_000))]
-    pub max_messages: Count<1, 1_000_000>,
-    /// Maximum total size of the stored dead letters.
-    #[default(Size::new(64 * MIB))]
-    pub max_bytes: Size<KIB, { 64 * GIB }>,
+    /// Maximum number of stored dead letters. By default only `max_bytes` limits them. For a store in
+    /// memory and for the overflow of queues and subscriptions, the default is 10000.
+    pub max_messages: Option<Count<1, 1_000_000>>,
+    /// Maximum total size of the stored dead letters. By default, those of all routes may take half
+    /// of the store. For a store in memory and for the overflow of queues and subscriptions, the
+    /// default is 64 MiB.
+    pub max_bytes: Option<Size<KIB, { 64 * GIB }>>,
     /// The policy when `max_messages` or `max_bytes` is reached. The default depends on the source.
     /// With a queue, the route waits. With a client, its message is rejected. With a broker
     /// subscription or a spooled message at QoS 1 or 2, a dead letter of the topic that uses the most

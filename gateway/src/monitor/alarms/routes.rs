@@ -48,8 +48,12 @@ pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
         && has_elapsed(ALARM_DELAY, oldest, now)
     {
         let age = humantime::format_duration(Duration::from_secs((now - oldest).as_secs()));
+        let sender = route.engine().main_sender();
+        let sender = sender.map(|sender| format!("; most of the backlog is from {sender}"));
+        let sender = sender.unwrap_or_default();
         let cause = reason.unwrap_or(BEHIND);
-        let cause = cause.map_text(|text| format!("a message has waited for {age}: {text}"));
+        let cause =
+            cause.map_text(|text| format!("a message has waited for {age}: {text}{sender}"));
         alarms.push(alarm(AlarmCode::MessagesWaiting, name, cause));
     }
     alarms

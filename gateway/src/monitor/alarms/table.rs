@@ -298,12 +298,6 @@ alarms! {
          wait longer, raise the route's `timeout`.",
     )
     .lasting(10 * 60),
-    TopicDenied = warning(
-        "topic_denied",
-        "The destination denies a topic, whose messages [wait in the \
-         spool](../guides/delivery.md#6-isolation).",
-        "Allow the topic at the destination, then run `weida-gateway routes dead replay {route}`.",
-    ),
     RouteFailing = warning(
         "route_failing",
         "A route is `failing` or `broken`.",

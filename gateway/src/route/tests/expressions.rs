@@ -60,7 +60,7 @@ impl TestRoute {
 
     pub(super) async fn replay_all(&mut self) -> Vec<String> {
         let numbers = self.handle.dead_letters().unwrap().numbers();
-        assert!(self.handle.replay(numbers, &[]).await > 0);
+        assert!(self.handle.replay(numbers, None, &[]).await > 0);
         self.receive(Outcome::Receipt).await
     }
 }
@@ -159,7 +159,9 @@ async fn spooled_message_is_dead_lettered_as_it_arrived() {
         both_payloads
     );
     assert_eq!(route.receive(REJECTED).await, ["t 1"]);
-    let stored = route.handle.storage().unwrap().read_dead_letter(0).await;
+    let storage = route.handle.storage().unwrap();
+    let row = storage.dead_letters().read(0).await.unwrap().unwrap();
+    let stored = storage.envelope(row.message);
     let stored = stored.unwrap();
     assert_eq!(
         (stored.payload, stored.headers),
@@ -171,7 +173,7 @@ async fn spooled_message_is_dead_lettered_as_it_arrived() {
     let fixed = "transform = 'json.n + json.id'\nto.topic = '{meta.site}.{json.id}'";
     let mut route = TestRoute::restart(&disk, fixed).await;
     let dead_letters = route.handle.dead_letters().unwrap().numbers();
-    assert_eq!(route.handle.replay(dead_letters, &[]).await, 1);
+    assert_eq!(route.handle.replay(dead_letters, None, &[]).await, 1);
     route.sink.set_state(ConnectionState::Connected);
     let mut batch = Vec::new();
     route.sink.recv_many(&mut batch, 1).await;

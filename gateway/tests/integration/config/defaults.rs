@@ -59,14 +59,19 @@ fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
         (TO_CLIENTS, AckOn::Receipt),
     ] {
         let route = route(MQTT, to, spooled);
-        assert!(route.settings.store_first);
+        assert_eq!(
+            route.settings.spool.when,
+            weida_engine::engine::Spooling::Always
+        );
         assert_eq!(route.sink_route().ack_on, level, "{to}");
     }
 }
 
 #[test]
 fn only_routes_from_mqtt_spool_by_default() {
-    let spools = |from, to, keys| route(from, to, keys).settings.spools_by_default;
+    let spools = |from, to, keys| {
+        route(from, to, keys).settings.spool == weida_engine::engine::SpoolPlan::DEFAULT
+    };
     for from in [MQTT, CLIENTS] {
         for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
             assert!(spools(from, to, ""), "{from} to {to}");

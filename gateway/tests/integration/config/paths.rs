@@ -59,7 +59,7 @@ fn reader_has_the_plan_of_a_direct_route_but_spools() {
         assert_eq!(reader.on_unroutable, direct.on_unroutable, "{source}");
         assert_eq!(reader.overflow, direct.overflow, "{source}");
         assert_eq!(reader.dead_letter, direct.dead_letter, "{source}");
-        assert_eq!(reader.spools_by_default, source != SUBJECT, "{source}");
+        assert_eq!(reader.spool.takes_late(), source != SUBJECT, "{source}");
     }
 }
 

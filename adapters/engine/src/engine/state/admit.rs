@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use super::lanes::SHARED_LANE;
-use super::spool::{SPOOL_AFTER, SpoolReason};
+use super::sender::key_of;
+use super::spill::{SPOOL_AFTER, SpoolReason};
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
     SourceOptions, State,
@@ -20,14 +20,14 @@ use crate::metrics::RetryCause;
 pub(super) enum Admission {
     /// Leave it in the backlog.
     Wait,
-    /// Leave it in the backlog, and try the other sources. See [`lanes`](super::lanes).
+    /// Leave it in the backlog, and try the other sources. See [`room`](super::room).
     PassTurn,
     /// Queue it in memory.
     Queue,
     /// Write it to the spool.
     Spill(SpoolReason),
-    /// Keep it in memory, behind the spool. See [`park`](super::park).
-    Park,
+    /// Queue it ahead of the backlog, without a row.
+    Pass,
     /// Finish it at once.
     Finish(Outcome),
 }
@@ -270,31 +270,40 @@ impl RouteCore {
         }
 
         // A message that is queued in memory would overtake the unread rows.
-        let is_spool_drained = self.spool.cursor == self.next_seq;
-        let lane = self.lane_of_message(&message.envelope);
-        let exceeds_share = self.exceeds_share(lane);
+        let is_spool_drained = self.spool.is_drained();
+        let exceeds_share = self.exceeds_share(message.sender);
         let can_queue = is_spool_drained && !is_held && !exceeds_share && self.has_capacity(size);
+        let reason = self.reason_on_arrival(message, options, can_queue, now);
+        let passes_spool = self.settings.passes_spool(&message.envelope);
+        let follows_key = passes_spool
+            && !is_spool_drained
+            && self
+                .spool
+                .may_have_key(key_of(&message.envelope, &self.settings));
         // The other sites would wait for each row of a site's waiting key. So that message is queued,
         // and written at the next tick.
-        if let Some(reason) = self.reason_on_arrival(message, options, can_queue, now)
-            && (lane == SHARED_LANE || reason != SpoolReason::BlocksOthers)
+        if let Some(reason) = reason.or_else(|| follows_key.then_some(SpoolReason::Late))
+            && (!message.sender.is_site() || reason != SpoolReason::BlocksOthers || follows_key)
         {
-            if !self.spool.has_capacity(size, self.max_write_bytes()) {
+            if !self
+                .spool
+                .has_capacity(size, self.settings.spool_write_bytes())
+            {
                 return Admission::Wait;
             }
-            if self.is_crowding(lane) {
+            if self.crowding_sites.contains(&message.sender) {
                 return Admission::PassTurn;
             }
             return Admission::Spill(reason);
+        }
+        if passes_spool && !can_queue {
+            return self.admit_at_most_once(message, exceeds_share, now);
         }
         if exceeds_share && (options.replay || self.settings.overflow == Overflow::Block) {
             return Admission::PassTurn;
         }
         if can_queue {
             return Admission::Queue;
-        }
-        if self.has_default_spool() && message.envelope.at_most_once {
-            return self.make_way(message, now);
         }
         if is_held || options.replay {
             return Admission::Wait;
@@ -308,23 +317,32 @@ impl RouteCore {
     }
 
     /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
-    /// It waits as on a route that blocks, unless that would keep those from the spool.
-    fn make_way(&self, message: &PendingMessage, now: Instant) -> Admission {
-        let has_rows = self.spool.messages > 0 || !self.spool.spilling.is_empty();
+    /// It passes a backlog. Otherwise it waits, unless that would keep the others from the spool.
+    fn admit_at_most_once(
+        &self,
+        message: &PendingMessage,
+        exceeds_share: bool,
+        now: Instant,
+    ) -> Admission {
+        let has_rows = self.backlog.messages() > 0 || !self.spool.is_drained();
         let is_running = self.is_connected() && !self.is_stopped();
         // The messages behind a part are still in the splitter, and may need the spool.
         let is_in_the_way = self.sources.has_reliable_backlog()
             || (message.envelope.is_part && (has_rows || !is_running));
-        if (is_in_the_way || has_rows) && self.can_park(message) {
-            return Admission::Park;
+        let size = message.size + ENTRY_OVERHEAD;
+        if (is_in_the_way || has_rows) && self.can_pass(message.sender.at_most_once(), size) {
+            return Admission::Pass;
         }
-        let may_get_room = is_running
-            && !self.spool.is_behind(now)
-            && now < message.envelope.received_at + SPOOL_AFTER;
+        let may_get_room =
+            is_running && !self.is_behind(now) && now < message.envelope.received_at + SPOOL_AFTER;
         if is_in_the_way && !may_get_room {
             return Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
         }
-        Admission::Wait
+        if exceeds_share {
+            Admission::PassTurn
+        } else {
+            Admission::Wait
+        }
     }
 
     /// Returns whether the route is stopped for a source with these options.
@@ -380,65 +398,32 @@ impl RouteCore {
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
-        let spills = matches!(admission, Admission::Spill(_) | Admission::Park);
-        let seq = self.take_seq(spills);
-        let index = self.insert(message, Some(id), seq, now);
+        let passes = matches!(admission, Admission::Pass);
+        // Such a message does not wait for the reliable ones of its sender that are in memory either.
+        if self.settings.passes_spool(&message.envelope) && (passes || self.is_behind(now)) {
+            message.sender = message.sender.at_most_once();
+        }
+        let index = self.insert(message, Some(id), self.spool.next_seq(), now);
+        if !matches!(admission, Admission::Spill(_)) {
+            self.spool.bypass();
+        }
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
             (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
             (Admission::Spill(reason), None) => self.spill(index, reason),
-            (Admission::Park, None) => self.park(index),
+            (Admission::Pass, None) => {
+                self.entries.set_passing(index);
+                if self.controls.paused {
+                    self.until_resume.insert(self.entries[index].seq, index);
+                } else {
+                    self.enqueue_new(index, now);
+                }
+            }
             (Admission::Queue | Admission::Wait | Admission::PassTurn, None) => {
-                self.spool.has_unspooled_entries = true;
+                self.has_unspooled_entries = true;
                 self.enqueue_new(index, now);
             }
         }
-    }
-
-    pub(super) fn take_seq(&mut self, spills: bool) -> u64 {
-        let seq = self.next_seq;
-        self.next_seq += 1;
-        if !spills && self.spool.cursor == seq {
-            self.spool.cursor = self.next_seq;
-        }
-        seq
-    }
-
-    /// Returns how many more messages fit into memory.
-    pub(super) fn free_slots(&self) -> usize {
-        let settings = &self.settings;
-        // Each denied key keeps its first message in memory, and a whole fleet can be denied.
-        let limit = settings
-            .buffer_messages
-            .saturating_add(settings.max_in_flight)
-            .saturating_add(self.keys.denied);
-        let limit = self
-            .controls
-            .memory_limit
-            .map_or(limit, |lower| lower.min(limit));
-        limit.saturating_sub(self.used_slots())
-    }
-
-    /// Returns the number of messages that count toward the buffer.
-    pub(super) fn used_slots(&self) -> usize {
-        let used = self.entries.len() - self.spool.spilling.len() - self.window.exempt_count();
-        let used = used - self.reports.held.len() - self.parked.queue.len();
-        used.max(self.open_requests.count())
-    }
-
-    /// Returns the size of the entries that count toward the buffer.
-    pub(super) const fn buffered_bytes(&self) -> usize {
-        self.entries.bytes()
-            - self.spool.spilling_bytes
-            - self.window.exempt_bytes()
-            - self.reports.held_bytes
-    }
-
-    pub(super) fn has_capacity(&self, size: usize) -> bool {
-        let bytes = self.buffered_bytes().max(self.open_requests.bytes());
-        // An empty route admits a message of any size, which would otherwise wait forever.
-        let is_empty = bytes == self.parked.bytes;
-        self.free_slots() > 0 && (is_empty || bytes + size <= self.settings.buffer_bytes)
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
@@ -452,7 +437,7 @@ impl RouteCore {
                 let index = key.queue.indices().find(may_drop)?;
                 Some((self.entries[index].seq, index))
             });
-            let Some((_, index)) = waiting.chain(self.ready.fronts()).min() else {
+            let Some((_, index)) = waiting.chain(self.ready.oldest()).min() else {
                 break;
             };
             self.dequeue(index, now);
@@ -468,8 +453,8 @@ impl RouteCore {
         now: Instant,
     ) -> (SourceId, usize) {
         let id = self.add_source(SourceOptions::default());
-        let seq = self.take_seq(false);
-        let index = self.insert(message, Some(id), seq, now);
+        let index = self.insert(message, Some(id), self.spool.next_seq(), now);
+        self.spool.bypass();
         if self.is_closed() {
             self.finish(index, Outcome::Unavailable, now);
         } else {

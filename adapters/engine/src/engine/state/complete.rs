@@ -2,11 +2,9 @@
 
 use tokio::time::Instant;
 
-use super::bypass::Bypass;
-use super::keys::Keys;
-use super::lanes::Lanes;
-use super::park::Parked;
+use super::keys::{Keys, Queue};
 use super::report::Reports;
+use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
@@ -217,17 +215,16 @@ impl RouteCore {
                 self.after_poison = false;
                 self.note_progress();
                 self.newest_delivered = self.newest_delivered.max(seq);
-                self.spool.at_last_delivery = (self.spool.messages, self.spool.bytes);
+                self.backlog.record_delivery();
                 self.record_success(key, serial, now);
                 self.end_backoff(key);
                 self.finish_in_order(index, outcome, now);
             }
             OutcomeClass::Removed => self.finish(index, outcome, now),
-            OutcomeClass::Rejected(cause @ DropCause::NotAuthorized) => {
-                let reason = reason();
-                self.handle_denial(index, outcome, cause, reason, now);
-            }
             OutcomeClass::Rejected(cause) => {
+                if cause == DropCause::NotAuthorized {
+                    self.denied_at = Some(now);
+                }
                 let reason = reason();
                 self.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
@@ -372,18 +369,18 @@ impl RouteCore {
         let entry = self.entries.remove(index);
         // A pending write may have created the row, even if it reported a failure.
         if entry.row != Row::None {
-            self.spool.remove_row(entry.seq);
+            self.calls.remove_row(entry.seq);
         }
     }
 
     /// Removes all messages from memory. Spooled messages stay on disk, and others return to their
     /// sources. With `reopen`, the route then starts again, as after a panic.
     pub(crate) fn close(&mut self, reopen: bool, now: Instant) {
-        let keys = std::mem::take::<Keys>(&mut self.keys);
-        let skipped = keys.table.values().filter_map(|key| key.skipped.first());
-        let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
-        self.ready = Lanes::default();
-        self.parked = Parked::default();
+        let mut first_row = u64::MAX;
+        self.keys = Keys::default();
+        self.ready = Turns::default();
+        self.until_resume = Queue::default();
+        self.crowding_sites.clear();
         self.reports = Reports::default();
         self.send_lists.clear();
         self.dead_letters.clear();
@@ -404,8 +401,8 @@ impl RouteCore {
                 self.finish(index, Outcome::Unavailable, now);
             }
         }
-        self.spool.rewind(first_row);
-        self.spool.bypass = Bypass::new(self.next_seq);
+        self.spool.restart(first_row..0);
+        self.calls.rewind();
         if !reopen {
             self.phase = Phase::Closed;
         }

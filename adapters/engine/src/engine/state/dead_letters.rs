@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::store::DeadLetter;
-use crate::message::envelope::Envelope;
 
 /// The delay before retrying a full dead-letter store.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -22,10 +21,6 @@ pub(super) struct PendingDeadLetters {
     by_seq: BTreeMap<u64, PendingDeadLetter>,
     /// When to retry the dead letters that the store rejected.
     retry_at: Option<Instant>,
-    /// The messages and bytes that the store last had room for, if it has a limit.
-    pub(super) room: Option<(usize, u64)>,
-    /// The payload bytes of `by_seq`.
-    bytes: u64,
 }
 
 #[derive(Debug)]
@@ -50,7 +45,6 @@ impl PendingDeadLetters {
     /// Adds a dead letter. One that `halts` the route is not written, and waits for `take_halted`.
     pub(super) fn insert(&mut self, seq: u64, index: usize, letter: DeadLetter, halts: bool) {
         let step = if halts { Step::Halted } else { Step::New };
-        self.bytes += letter.envelope.spooled_bytes();
         let pending = PendingDeadLetter {
             index,
             letter,
@@ -64,14 +58,11 @@ impl PendingDeadLetters {
     }
 
     pub(super) fn remove(&mut self, seq: u64) {
-        if let Some(pending) = self.by_seq.remove(&seq) {
-            self.bytes -= pending.letter.envelope.spooled_bytes();
-        }
+        self.by_seq.remove(&seq);
     }
 
     pub(super) fn clear(&mut self) {
         self.by_seq.clear();
-        self.bytes = 0;
     }
 
     pub(super) fn len(&self) -> usize {
@@ -80,13 +71,6 @@ impl PendingDeadLetters {
 
     pub(super) fn is_empty(&self) -> bool {
         self.by_seq.is_empty()
-    }
-
-    /// Returns whether the store has room for this message after the pending ones.
-    pub(super) fn has_room(&self, envelope: &Envelope) -> bool {
-        self.room.is_none_or(|(messages, bytes)| {
-            self.len() < messages && self.bytes + envelope.spooled_bytes() <= bytes
-        })
     }
 
     /// Records that the message of a pending dead letter has been written to the spool.
@@ -151,7 +135,6 @@ impl PendingDeadLetters {
         self.by_seq
             .extract_if(.., |_, pending| pending.step == Step::Halted)
             .map(|(_, pending)| pending)
-            .inspect(|pending| self.bytes -= pending.letter.envelope.spooled_bytes())
             .collect()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::lanes::{Lane, SHARED_LANE, lane_of};
+use super::turns::Rank;
 use super::{Phase, RouteCore, State};
 use crate::engine::dedup::DedupId;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -97,52 +97,30 @@ impl RouteCore {
     /// Returns the next message of the failing key that has waited longest and can send.
     fn next_retry(&self) -> Option<Candidate> {
         let mut due = self.keys.due_retries.iter();
-        due.find_map(|((_, seq), key)| self.next_of_key(*key, *seq))
+        due.find_map(|((_, rank), key)| self.next_of_key(*key, *rank))
     }
 
-    /// Returns the first lane from `start` on that has a sendable message.
-    fn first_lane_from(&self, start: Lane) -> Option<Lane> {
-        let runnable = self.keys.runnable.range(((start, 0), 0)..).next();
-        let of_keys = runnable.map(|((lane, _), _)| *lane);
-        of_keys
-            .into_iter()
-            .chain(self.ready.first_from(start))
-            .min()
-    }
-
-    /// Returns the oldest sendable message of the lane whose turn it is, apart from the queues of
-    /// failing keys.
+    /// Returns the sendable message whose turn it is, apart from the queues of failing keys.
     fn next_in_order(&self) -> Option<Candidate> {
-        if !self.entries.has_sites() && self.keys.runnable.is_empty() {
-            return self.first_ready(SHARED_LANE);
-        }
-        let later = self.first_lane_from(self.ready.last_sent + 1);
-        let lane = later.or_else(|| self.first_lane_from(SHARED_LANE))?;
-        if let Some(((_, seq), key)) = self.keys.runnable.range(((lane, 0), 0)..).next()
-            && lane_of(*key) == lane
-            && let Some(candidate) = self.next_of_key(*key, *seq)
-        {
-            return Some(candidate);
-        }
-        self.first_ready(lane)
-    }
-
-    fn first_ready(&self, lane: Lane) -> Option<Candidate> {
-        self.ready.front(lane).map(|(_, index)| Candidate {
-            index,
-            is_in_key_queue: false,
+        let runnable = self.keys.runnable.first();
+        let of_key = runnable.and_then(|(rank, key)| self.next_of_key(*key, *rank));
+        of_key.or_else(|| {
+            self.ready.front().map(|(_, index)| Candidate {
+                index,
+                is_in_key_queue: false,
+            })
         })
     }
 
-    /// Returns the next message of a key whose queue starts at `first_seq`, unless the main queue
-    /// has an older message. The older message could have the same key, and must then be sent
-    /// first.
-    fn next_of_key(&self, key: u64, first_seq: u64) -> Option<Candidate> {
-        if self
-            .ready
-            .front(lane_of(key))
-            .is_some_and(|(seq, _)| seq <= first_seq)
-        {
+    /// Returns whether no message is in flight or can be sent.
+    pub(super) fn is_sink_idle(&self) -> bool {
+        self.window.is_empty() && self.next_queued().is_none()
+    }
+
+    /// Returns the next message of a key whose queue starts at `first`, unless the main queue has
+    /// an earlier message. That one could have the same key, and must then be sent first.
+    fn next_of_key(&self, key: u64, first: Rank) -> Option<Candidate> {
+        if self.ready.front().is_some_and(|(rank, _)| rank <= first) {
             return None;
         }
         Some(Candidate {
@@ -160,7 +138,7 @@ impl RouteCore {
         if candidate.is_in_key_queue || !self.keys.table.contains_key(&key) {
             return false;
         }
-        self.ready.remove(key, self.entries[candidate.index].seq);
+        self.ready.remove(self.entries[candidate.index].rank());
         self.enqueue(candidate.index, now);
         true
     }
@@ -271,14 +249,11 @@ impl RouteCore {
         let entry = &self.entries[candidate.index];
         let key_id = entry.key;
         if !candidate.is_in_key_queue {
-            self.ready.remove(key_id, entry.seq);
+            self.ready.remove(entry.rank());
         }
+        self.ready.record_sent(entry.turn);
         self.keys.last_sent_was_retry = false;
         let has_state = !self.keys.table.is_empty() && self.keys.table.contains_key(&key_id);
-        // A retry has its own turn. If it set the lane's, the same lane would follow each one.
-        if !(has_state && self.keys.table[&key_id].is_failing()) {
-            self.ready.last_sent = lane_of(key_id);
-        }
         if !has_state && !self.is_one_in_flight_per_key() {
             return;
         }

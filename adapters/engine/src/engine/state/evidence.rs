@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::RouteCore;
 use super::key_state::Wait;
 use super::keys::Key;
-use super::lanes::lane_of;
+use super::sender::Sender;
 use crate::engine::settings::DeadLetterTarget;
 
 /// How long the first message of a key fails before later ones are sent as probes.
@@ -135,8 +135,10 @@ impl RouteCore {
         let failed_before = std::mem::replace(&mut entry.has_failed_uncertainly, true);
         let key_id = entry.key;
         let seq = entry.seq;
+        let sender = entry.sender;
         let sent_at = entry.sent_at.unwrap_or(now);
-        if self.evidence.faulty_keys.contains(&key_id) || self.is_key_at_fault(key_id, now) {
+        if self.evidence.faulty_keys.contains(&key_id) || self.is_key_at_fault(key_id, sender, now)
+        {
             return Some(Fault::Key);
         }
         let key = self.key_mut(key_id);
@@ -152,7 +154,7 @@ impl RouteCore {
     }
 
     /// Counts the time for which a key has failed while other keys succeeded.
-    fn is_key_at_fault(&mut self, key_id: u64, now: Instant) -> bool {
+    fn is_key_at_fault(&mut self, key_id: u64, sender: Sender, now: Instant) -> bool {
         let deliveries = self.evidence.deliveries;
         let is_spreading = self.evidence.is_spreading;
         let key = self.keys.table.get(&key_id);
@@ -160,7 +162,7 @@ impl RouteCore {
             // After an outage, the spool's reader can get this far within a few retries.
             1
         } else if self.is_full()
-            || self.exceeds_share(lane_of(key_id))
+            || self.exceeds_share(sender)
             || key.is_some_and(|key| !self.may_spool_key(key))
         {
             ISOLATED_AFTER
@@ -215,12 +217,13 @@ impl RouteCore {
             return;
         };
         if key.first_seq() == Some(seq) {
+            let skipped = self.spool.skipped(key_id);
             evidence.probes = evidence.probes.wrapping_add(1);
             let probe = if evidence.probes % NEWEST_EVERY == 0 {
-                key.last_seq().filter(|last| *last > seq)
+                key.last_seq(skipped).filter(|last| *last > seq)
             } else {
-                let next = key.seq_after(evidence.probed.max(seq));
-                let next = next.or_else(|| key.seq_after(seq));
+                let next = key.seq_after(evidence.probed.max(seq), skipped);
+                let next = next.or_else(|| key.seq_after(seq, skipped));
                 evidence.probed = next.unwrap_or(seq);
                 next
             };

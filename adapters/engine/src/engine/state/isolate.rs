@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::PROBE_AFTER;
-use super::key_state::{Wait, WaitCause};
+use super::key_state::{Attempts, Wait, WaitCause};
 use super::keys::Key;
-use super::lanes::lane_of;
+use super::read::READ_ROWS;
+use super::room::SHARE_OF_FREE;
 use super::saturation::MIN_WINDOW;
-use super::spool::{MAX_SKIPPED, READ_ROWS, SPOOL_AFTER};
+use super::spill::SPOOL_AFTER;
 use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
 use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::{DropCause, Outcome};
@@ -28,6 +29,8 @@ const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
 const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
 /// A key with fewer messages than this is assumed to leave room in its source's window.
 const FEW_MESSAGES: usize = 32;
+/// The first messages of waiting keys may take a quarter of the buffer.
+const WAITING_DIVISOR: usize = 4;
 
 impl RouteCore {
     /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a
@@ -35,8 +38,8 @@ impl RouteCore {
     /// spool.
     pub(super) fn may_look_ahead(&self) -> bool {
         let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.table.is_empty();
-        let is_spool_small = self.spool.messages < LOOK_AHEAD
-            && self.spool.bytes < self.settings.buffer_bytes as u64;
+        let is_spool_small = self.backlog.messages() < LOOK_AHEAD
+            && self.backlog.bytes() < self.settings.buffer_bytes as u64;
         self.sink.has_consumers == Some(true)
             || (!self.settings.fixed_destination && (other_keys_delivering || is_spool_small))
     }
@@ -44,12 +47,10 @@ impl RouteCore {
     /// Returns whether the spool may take more messages of a key.
     pub(super) fn may_spool_key(&self, key: &Key) -> bool {
         match key.wait().map(|wait| (wait.cause, self.sink.has_consumers)) {
-            Some((WaitCause::Denied, _)) => true,
             // Such an answer may depend on the message, even if all have the same destination.
             Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
-                let (messages, bytes) = self.spool.at_last_delivery;
-                self.spool.messages < messages + LOOK_AHEAD
-                    && self.spool.bytes < bytes.saturating_add(self.settings.buffer_bytes as u64)
+                let (messages, bytes) = self.backlog.growth();
+                messages < LOOK_AHEAD && bytes < self.settings.buffer_bytes as u64
             }
             Some(
                 (WaitCause::Unavailable, Some(_))
@@ -74,7 +75,7 @@ impl RouteCore {
     /// Returns how long a key waits before it counts as blocking others. The more likely it is that
     /// they could be delivered, the shorter is the time. `None` means that they could not.
     fn blocks_after(&self, key: &Key, wait: &Wait) -> Option<Duration> {
-        use WaitCause::{ConnectionLost, Denied, NoSubscriber, QueueFull, Unavailable, Uncertain};
+        use WaitCause::{ConnectionLost, NoSubscriber, QueueFull, Unavailable, Uncertain};
 
         let is_singled_out = self.evidence.singles_out(wait);
         let is_overtaken = key
@@ -82,7 +83,6 @@ impl RouteCore {
             .is_some_and(|seq| seq < self.newest_delivered);
         match (wait.cause, self.sink.has_consumers) {
             (ConnectionLost, _) => None,
-            (Denied, _) => Some(Duration::ZERO),
             // A spooled message cannot be rejected to its source, so let the probes decide first.
             (Uncertain, _) if self.settings.dead_letter == DeadLetterTarget::Source => {
                 if is_singled_out && key.queue.len() >= FEW_MESSAGES {
@@ -139,36 +139,69 @@ impl RouteCore {
         unanswered.map(|entry| entry.key).collect()
     }
 
-    /// Drops the spooled messages of waiting keys from memory, except each key's first message,
-    /// which is retried.
+    /// Drops the spooled messages of waiting keys from memory. Each key keeps its first message,
+    /// which is retried, unless those would take the room of the other keys.
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
+        let mut firsts = Vec::new();
+        let mut waiting_keys = 0;
+        let mut waiting_bytes = 0;
         for key in self.keys.table.values() {
-            if key.wait().is_some_and(|wait| {
-                wait.cause == WaitCause::Denied || wait.has_lasted(SPOOL_AFTER, now)
-            }) {
-                let can_unload = |index: &usize| {
-                    let entry = &self.entries[*index];
-                    entry.row == Row::Written
-                        && !entry.has_overtaken
-                        && key.probe() != Some(entry.seq)
-                };
-                unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
+            let Some(wait) = key.wait() else {
+                continue;
+            };
+            waiting_keys += 1;
+            let Some((_, first)) = key.queue.front() else {
+                continue;
+            };
+            waiting_bytes += self.entries[first].size;
+            if !wait.has_lasted(SPOOL_AFTER, now) {
+                continue;
+            }
+            let can_unload = |index: &usize| {
+                let entry = &self.entries[*index];
+                entry.row == Row::Written && !entry.has_overtaken && wait.probe != Some(entry.seq)
+            };
+            unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
+            // The evidence against a message needs it in memory.
+            let is_at_rest = now < wait.until
+                && key.in_flight == 0
+                && wait.probe.is_none()
+                && key.overtaken.is_none();
+            let is_in_the_way = wait.unloaded.is_some() || self.may_block_others(key, now);
+            if is_at_rest && is_in_the_way && can_unload(&first) {
+                firsts.push(first);
             }
         }
-        unloaded.truncate(MAX_SKIPPED.saturating_sub(self.keys.skipped));
-        for index in unloaded.into_iter().rev() {
-            let key_id = self.entries[index].key;
-            let seq = self.entries[index].seq;
-            self.key_mut(key_id).queue.remove(seq);
-            self.unload(index);
-            self.skip(key_id, seq, now);
+        let is_crowded = waiting_keys > (self.slots() / WAITING_DIVISOR).max(1)
+            || waiting_bytes > self.settings.buffer_bytes / WAITING_DIVISOR;
+        if !is_crowded {
+            firsts.clear();
         }
+        for index in unloaded.into_iter().rev().chain(firsts) {
+            let entry = &self.entries[index];
+            let Some(key) = self.keys.table.get_mut(&entry.key) else {
+                continue;
+            };
+            let is_first = key.first_seq() == Some(entry.seq);
+            // A key that has skipped rows is already counted, and its first one makes room for it.
+            if !(self.spool.can_skip(entry.key) || (is_first && key.first_skipped().is_some())) {
+                continue;
+            }
+            if is_first && let Some(wait) = key.state.wait_mut() {
+                wait.unloaded = Some(Attempts::of(entry));
+            }
+            key.queue.remove(entry.seq);
+            self.unload_and_skip(index, now);
+        }
+        // A site keeps its messages while it waits. A device would lose them.
+        self.crowding_sites = self.spool.crowding_senders(SHARE_OF_FREE);
+        self.crowding_sites.retain(|sender| sender.is_site());
     }
 
     /// Returns whether the rows of waiting keys have stopped the spool's reader.
-    pub(super) const fn cannot_skip(&self) -> bool {
-        self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq
+    pub(super) fn cannot_skip(&self) -> bool {
+        !self.spool.has_room_for_rows() && !self.spool.is_drained()
     }
 
     /// Returns whether more messages are needed to tell the cause of an uncertain failure.
@@ -182,7 +215,7 @@ impl RouteCore {
     /// Returns whether the next message of a source or of the spool does not fit into memory.
     pub(super) fn is_full(&self) -> bool {
         let next_in_backlog = self.sources.peek();
-        let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
+        let unread = (!self.spool.is_drained()).then(|| self.backlog.mean_bytes());
         let next = next_in_backlog
             .map(|(message, _)| message.size)
             .into_iter()
@@ -201,8 +234,8 @@ impl RouteCore {
         let mut shed = Vec::new();
         for key in self.keys.table.values() {
             if let Some(wait) = key.wait()
-                && (wait.cause == WaitCause::Denied
-                    || (wait.cause == WaitCause::Uncertain && self.evidence.singles_out(wait)))
+                && wait.cause == WaitCause::Uncertain
+                && self.evidence.singles_out(wait)
             {
                 let may_drop = |index: &usize| {
                     let envelope = &self.entries[*index].envelope;
@@ -221,20 +254,28 @@ impl RouteCore {
     /// Dead-letters the oldest messages that have no subscriber, if they block others and cannot be
     /// moved to the spool.
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
-        let is_stuck = self.cannot_skip() || self.is_full() || self.spool.is_failing();
         let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
-        if !(is_stuck || self.entries.has_sites()) || stops || !self.dead_letters.is_empty() {
+        if stops || !self.dead_letters.is_empty() {
             return;
         }
+        let is_spool_full = self.cannot_skip() || self.calls.is_failing();
+        let is_full = self.is_full();
+        // A message with a row leaves memory by itself.
+        let is_in_the_way = |index: usize| {
+            let entry = &self.entries[index];
+            is_spool_full
+                || self.crowding_sites.contains(&entry.sender)
+                || (entry.row == Row::None && (is_full || self.exceeds_share(entry.sender)))
+        };
         let mut oldest = Vec::new();
-        for (key_id, key) in &self.keys.table {
+        for key in self.keys.table.values() {
             if let Some(wait) = key.wait()
                 && wait.cause == WaitCause::NoSubscriber
                 && wait.others_had_consumers
-                && (is_stuck || self.exceeds_share(lane_of(*key_id)))
+                && key.queue.indices().any(is_in_the_way)
                 && self.may_block_others(key, now)
             {
-                let first_skipped = key.skipped.first().copied().unwrap_or(u64::MAX);
+                let first_skipped = key.first_skipped().unwrap_or(u64::MAX);
                 let entries = key
                     .queue
                     .indices()

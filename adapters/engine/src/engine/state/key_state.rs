@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::Entry;
 use crate::message::outcome::Reason;
 use crate::metrics::{RetryCause, RouteState};
 
@@ -61,6 +62,38 @@ pub(super) struct Wait {
     pub(super) probe: Option<u64>,
     /// Whether the key's messages may be blocking other keys. See [`isolate`](super::isolate).
     pub(super) blocks_others: bool,
+    /// Set if the first message is only on disk between its retries, because many keys wait.
+    pub(super) unloaded: Option<Attempts>,
+}
+
+/// What the route knows of a message's attempts, and its row does not.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Attempts {
+    pub(super) seq: u64,
+    count: u32,
+    has_failed_uncertainly: bool,
+    was_unconfirmed: bool,
+    clock: Duration,
+}
+
+impl Attempts {
+    pub(super) const fn of(entry: &Entry) -> Self {
+        Self {
+            seq: entry.seq,
+            count: entry.attempts,
+            has_failed_uncertainly: entry.has_failed_uncertainly,
+            was_unconfirmed: entry.was_unconfirmed,
+            clock: entry.clock,
+        }
+    }
+
+    pub(super) const fn restore(self, entry: &mut Entry) {
+        entry.retried = true;
+        entry.attempts = self.count;
+        entry.has_failed_uncertainly = self.has_failed_uncertainly;
+        entry.was_unconfirmed = self.was_unconfirmed;
+        entry.clock = self.clock;
+    }
 }
 
 impl Wait {
@@ -78,8 +111,6 @@ pub(super) enum WaitCause {
     ConnectionLost,
     /// See [`evidence`](super::evidence).
     Uncertain,
-    /// See [`denied`](super::denied).
-    Denied,
 }
 
 impl WaitCause {
@@ -145,6 +176,7 @@ impl KeyState {
                 wait.since = previous.since;
                 wait.first_serial = previous.first_serial;
                 wait.blocks_others = previous.blocks_others;
+                wait.unloaded = previous.unloaded;
                 wait.recovery_end = wait.recovery_end.or(previous.recovery_end);
             }
             Self::Recovering { until } => wait.recovery_end = wait.recovery_end.or(Some(*until)),

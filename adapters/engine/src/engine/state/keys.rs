@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::KeyEvidence;
-use super::key_state::{KeyState, Wait, WaitCause};
-use super::lanes::{Lane, lane_of};
+use super::key_state::{KeyState, Wait};
 use super::order::Overtaking;
+use super::turns::Rank;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
 
@@ -72,24 +72,25 @@ impl Queue {
     }
 }
 
+/// The end of a key's backoff, or `None` for a probe, and the row that the key needs.
+type RetryRow = (Option<Instant>, u64);
+
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
-    /// Keys that can send now and are not [failing](Key::is_failing), by their lane and the
-    /// sequence number of their first message.
-    pub(super) runnable: BTreeSet<((Lane, u64), u64)>,
+    /// Keys that can send now and are not [failing](Key::is_failing), by the rank of their
+    /// first message.
+    pub(super) runnable: BTreeSet<(Rank, u64)>,
     /// Failing keys that can send now, by the end of their backoff and their first message.
-    pub(super) due_retries: BTreeSet<((Instant, u64), u64)>,
+    pub(super) due_retries: BTreeSet<((Instant, Rank), u64)>,
     /// Whether the route's last delivery was for a failing key.
     pub(super) last_sent_was_retry: bool,
     /// Keys by the time at which their backoff or recovery ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
-    /// Keys that need their skipped rows read from the spool, ordered by the first such row.
+    /// Keys that do not wait and need their skipped rows, by the first such row.
     pub(super) needs_refill: BTreeSet<(u64, u64)>,
-    /// The number of [denied](super::denied) keys at the last tick.
-    pub(super) denied: usize,
-    /// The number of skipped rows of all keys.
-    pub(super) skipped: usize,
+    /// Waiting keys that need one skipped row.
+    pub(super) needs_retry_row: BTreeSet<(RetryRow, u64)>,
     /// Whether a message of a key without a backoff has been delivered since `table` was last
     /// empty.
     pub(super) other_keys_delivering: bool,
@@ -100,8 +101,8 @@ pub(super) struct Keys {
 pub(super) struct Key {
     pub(super) state: KeyState,
     pub(super) queue: Queue,
-    /// Rows that the spool reader left on disk while this key was waiting.
-    pub(super) skipped: BTreeSet<u64>,
+    /// The first of its [skipped](super::spool::Spool::skipped) rows, as of the last refresh.
+    first_skipped: Option<u64>,
     pub(super) in_flight: usize,
     /// The uncertain failures since the last success, which can span several waits.
     pub(super) evidence: Option<KeyEvidence>,
@@ -110,15 +111,20 @@ pub(super) struct Key {
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
-    runnable: Option<(Lane, u64)>,
-    due_retry: Option<(Instant, u64)>,
+    runnable: Option<Rank>,
+    due_retry: Option<(Instant, Rank)>,
     timer: Option<Instant>,
     needs_refill: Option<u64>,
+    needs_retry_row: Option<RetryRow>,
 }
 
 impl Key {
     pub(super) const fn wait(&self) -> Option<&Wait> {
         self.state.wait()
+    }
+
+    pub(super) const fn first_skipped(&self) -> Option<u64> {
+        self.first_skipped
     }
 
     pub(super) fn probe(&self) -> Option<u64> {
@@ -137,7 +143,7 @@ impl Key {
 
     /// Returns whether a delivery of this key has recently failed.
     pub(super) fn is_delayed(&self) -> bool {
-        self.state.deadline().is_some() || !self.skipped.is_empty()
+        self.state.deadline().is_some() || self.first_skipped.is_some()
     }
 
     /// Returns whether this key has failed at least twice in a row. After a single failure, as in a
@@ -149,29 +155,27 @@ impl Key {
     /// Returns the sequence number of the oldest message that waits in memory or in the spool.
     pub(super) fn first_seq(&self) -> Option<u64> {
         let queued = self.queue.front().map(|(seq, _)| seq);
-        queued
-            .into_iter()
-            .chain(self.skipped.first().copied())
-            .min()
+        queued.into_iter().chain(self.first_skipped).min()
     }
 
-    pub(super) fn last_seq(&self) -> Option<u64> {
+    pub(super) fn last_seq(&self, skipped: &VecDeque<u64>) -> Option<u64> {
         let queued = self.queue.0.back().map(|(seq, _)| *seq);
-        queued.max(self.skipped.last().copied())
+        queued.max(skipped.back().copied())
     }
 
-    pub(super) fn seq_after(&self, seq: u64) -> Option<u64> {
+    pub(super) fn seq_after(&self, seq: u64, skipped: &VecDeque<u64>) -> Option<u64> {
         let at = self.queue.0.partition_point(|(other, _)| *other <= seq);
         let queued = self.queue.0.get(at).map(|(seq, _)| *seq);
-        let skipped = self.skipped.range(seq + 1..).next().copied();
-        queued.into_iter().chain(skipped).min()
+        let skipped = skipped.get(skipped.partition_point(|other| *other <= seq));
+        queued.into_iter().chain(skipped.copied()).min()
     }
 
     /// Drops what refers to messages that are gone, and advances the state.
-    fn advance(&mut self, now: Instant) {
+    fn advance(&mut self, skipped: &VecDeque<u64>, now: Instant) {
+        self.first_skipped = skipped.front().copied();
         if let Some(seq) = self.probe()
             && self.queue.get(seq).is_none()
-            && !self.skipped.contains(&seq)
+            && skipped.binary_search(&seq).is_err()
         {
             self.set_probe(None);
         }
@@ -201,22 +205,38 @@ impl Key {
         self.wait().is_some_and(|wait| now < wait.until) && !has_probe
     }
 
-    /// Returns the sequence number of the oldest waiting message, unless it is only in the spool.
-    fn first_in_memory(&self) -> Option<u64> {
-        let (seq, _) = self.queue.front()?;
-        let is_oldest = self.skipped.first().is_none_or(|skipped| seq < *skipped);
-        is_oldest.then_some(seq)
+    /// Returns the entry of the oldest waiting message, unless that is only in the spool.
+    fn first_in_memory(&self) -> Option<usize> {
+        let (seq, index) = self.queue.front()?;
+        let is_oldest = self.first_skipped.is_none_or(|skipped| seq < skipped);
+        is_oldest.then_some(index)
     }
 
-    /// Returns the skipped row that the spool reader should fetch next.
-    fn needed_row(&self) -> Option<u64> {
-        let first_skipped = *self.skipped.first()?;
-        // A key in backoff needs only its first message and its probe in memory.
-        let can_refill = self.wait().is_none() && self.queue.len() < REFILL_BELOW;
-        if can_refill || self.first_in_memory().is_none() {
-            return Some(first_skipped);
+    /// Returns whether nothing happens to this key until one of its skipped rows is read.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.in_flight == 0 && self.first_in_memory().is_none()
+    }
+
+    /// Returns the first skipped row, if the key does not wait and has room for more.
+    fn row_to_refill(&self) -> Option<u64> {
+        let has_room = self.queue.len() < REFILL_BELOW || self.first_in_memory().is_none();
+        if self.wait().is_none() && has_room {
+            self.first_skipped
+        } else {
+            None
         }
-        self.probe().filter(|seq| self.skipped.contains(seq))
+    }
+
+    /// Returns the skipped row that a waiting key needs. It retries only its first message and a probe.
+    fn row_to_retry(&self, now: Instant) -> Option<RetryRow> {
+        let wait = self.wait()?;
+        let first_skipped = self.first_skipped?;
+        if self.is_stuck() {
+            let is_due = wait.unloaded.is_none() || wait.until <= now;
+            return is_due.then_some((Some(wait.until), first_skipped));
+        }
+        let probe = wait.probe?;
+        self.queue.get(probe).is_none().then_some((None, probe))
     }
 
     /// Returns the entry that the key sends next.
@@ -261,24 +281,28 @@ impl RouteCore {
         let Some(key) = keys.table.get_mut(&id) else {
             return;
         };
-        key.advance(now);
+        key.advance(self.spool.skipped(id), now);
         let is_busy = key.is_busy(is_one_per_key);
         let sendable = if is_busy || key.is_backing_off(now) {
             None
         } else {
-            key.first_in_memory()
+            let first = key.first_in_memory();
+            first.map(|index| self.entries[index].rank())
         };
         let deadline = key.state.deadline();
         let (in_order, due_retry) = if key.is_failing() {
             (None, deadline.zip(sendable))
         } else {
-            (sendable.map(|seq| (lane_of(id), seq)), None)
+            (sendable, None)
         };
-        let needed = key.needed_row();
+        let needed = key.row_to_refill();
+        let retry_row = key.row_to_retry(now);
         let timer = deadline.filter(|at| *at > now);
         reindex(&mut keys.runnable, id, &mut key.runnable, in_order);
         reindex(&mut keys.due_retries, id, &mut key.due_retry, due_retry);
         reindex(&mut keys.needs_refill, id, &mut key.needs_refill, needed);
+        let retry_rows = &mut keys.needs_retry_row;
+        reindex(retry_rows, id, &mut key.needs_retry_row, retry_row);
         reindex(&mut keys.timers, id, &mut key.timer, timer);
         if !is_busy && timer.is_none() && key.first_seq().is_none() {
             keys.table.remove(&id);
@@ -287,12 +311,15 @@ impl RouteCore {
 
     /// Puts an entry into the queue that it belongs in.
     pub(super) fn enqueue(&mut self, index: usize, now: Instant) {
+        if self.entries[index].turn == 0 {
+            self.entries[index].turn = self.ready.assign(&self.entries[index], &self.entries);
+        }
         let entry = &mut self.entries[index];
         entry.state = State::Queued;
         let seq = entry.seq;
         let key_id = entry.key;
         match self.keys.table.get_mut(&key_id) {
-            None => self.ready.insert(key_id, seq, index),
+            None => self.ready.insert(entry.rank(), index),
             Some(key) => {
                 key.queue.insert(seq, index);
                 if entry.row == Row::None {
@@ -307,8 +334,8 @@ impl RouteCore {
     pub(super) fn dequeue(&mut self, index: usize, now: Instant) {
         let seq = self.entries[index].seq;
         let key_id = self.entries[index].key;
-        if !self.ready.remove(key_id, seq)
-            && !self.remove_parked(index)
+        if !self.ready.remove(self.entries[index].rank())
+            && !self.until_resume.remove(seq)
             && let Some(key) = self.keys.table.get_mut(&key_id)
         {
             key.queue.remove(seq);
@@ -316,7 +343,7 @@ impl RouteCore {
         }
     }
 
-    /// Ends the backoff of every key that is not denied.
+    /// Ends the backoff of every key.
     pub(crate) fn retry_now(&mut self, now: Instant) {
         self.shorten_waits(Duration::ZERO, now);
     }
@@ -334,7 +361,7 @@ impl RouteCore {
     /// See [`Completer::waiting`](crate::Completer::waiting).
     pub(crate) fn waiting(&self, key_id: u64) -> u64 {
         let key = self.keys.table.get(&key_id);
-        key.map_or(0, |key| (key.queue.len() + key.skipped.len()) as u64)
+        (key.map_or(0, |key| key.queue.len()) + self.spool.skipped(key_id).len()) as u64
     }
 
     /// Ends the backoff of every key at most `delay` after its last failure.
@@ -342,10 +369,7 @@ impl RouteCore {
         let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
             if let Some(wait) = self.key_mut(key).state.wait_mut() {
-                // A denial can end the connection, so a new connection must not repeat it at once.
-                if !(wait.cause == WaitCause::Denied && delay.is_zero()) {
-                    wait.until = wait.until.min(wait.failed_at + delay);
-                }
+                wait.until = wait.until.min(wait.failed_at + delay);
             }
             self.refresh_key(key, now);
         }

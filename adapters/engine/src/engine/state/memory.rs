@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 use rustc_hash::FxHashMap;
 use slab::Slab;
 
-use super::lanes::{Lane, SHARED_LANE, lane_of};
+use super::sender::Sender;
 use super::{Entry, SourceId};
 
 /// The messages in memory. The index of a removed entry is reused.
@@ -14,15 +14,21 @@ pub(super) struct Entries {
     slab: Slab<Entry>,
     /// The sum of all `Entry::size`.
     bytes: usize,
-    /// The number and size of the entries of each site that has any.
-    sites: FxHashMap<Lane, (usize, usize)>,
+    /// The number and size of the entries of each [counted](Sender::is_counted) sender that has any.
+    senders: FxHashMap<Sender, (usize, usize)>,
+    /// The number and size of the entries that have passed the backlog.
+    passing: (usize, usize),
 }
 
 impl Entries {
     #[inline]
     pub(super) fn insert(&mut self, entry: Entry) -> usize {
         self.bytes += entry.size;
-        self.count(entry.key, entry.size);
+        if entry.sender.is_counted() {
+            let (messages, bytes) = self.senders.entry(entry.sender).or_default();
+            *messages += 1;
+            *bytes += entry.size;
+        }
         self.slab.insert(entry)
     }
 
@@ -30,46 +36,43 @@ impl Entries {
     pub(super) fn remove(&mut self, index: usize) -> Entry {
         let entry = self.slab.remove(index);
         self.bytes -= entry.size;
-        self.uncount(entry.key, entry.size);
+        if entry.is_passing {
+            self.passing.0 -= 1;
+            self.passing.1 -= entry.size;
+        }
+        if entry.sender.is_counted()
+            && let Some((messages, bytes)) = self.senders.get_mut(&entry.sender)
+        {
+            *messages -= 1;
+            *bytes -= entry.size;
+            if *messages == 0 {
+                self.senders.remove(&entry.sender);
+            }
+        }
         entry
     }
 
-    /// Changes the ordering key of an entry that is in no queue.
-    pub(super) fn set_key(&mut self, index: usize, key: u64) {
+    /// Records that an entry passes the backlog.
+    pub(super) fn set_passing(&mut self, index: usize) {
         let entry = &mut self.slab[index];
-        let size = entry.size;
-        let old = std::mem::replace(&mut entry.key, key);
-        self.count(key, size);
-        self.uncount(old, size);
+        entry.is_passing = true;
+        self.passing.0 += 1;
+        self.passing.1 += entry.size;
     }
 
-    fn count(&mut self, key: u64, size: usize) {
-        let lane = lane_of(key);
-        if lane != SHARED_LANE {
-            let (messages, bytes) = self.sites.entry(lane).or_default();
-            *messages += 1;
-            *bytes += size;
-        }
+    /// Returns the number and size of the entries that have passed the backlog.
+    pub(super) const fn passing(&self) -> (usize, usize) {
+        self.passing
     }
 
-    fn uncount(&mut self, key: u64, size: usize) {
-        let lane = lane_of(key);
-        if let Some((messages, bytes)) = self.sites.get_mut(&lane) {
-            *messages -= 1;
-            *bytes -= size;
-            if *messages == 0 {
-                self.sites.remove(&lane);
-            }
-        }
+    /// Returns the number and size of a sender's entries.
+    pub(super) fn of_sender(&self, sender: Sender) -> (usize, usize) {
+        self.senders.get(&sender).copied().unwrap_or_default()
     }
 
-    pub(super) fn has_sites(&self) -> bool {
-        !self.sites.is_empty()
-    }
-
-    /// Returns the number and size of a site's entries.
-    pub(super) fn of_site(&self, lane: Lane) -> (usize, usize) {
-        self.sites.get(&lane).copied().unwrap_or_default()
+    /// Returns a bound for the number of entries, and for the steps of [`iter`](Self::iter).
+    pub(super) fn capacity(&self) -> usize {
+        self.slab.capacity()
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&Entry> {

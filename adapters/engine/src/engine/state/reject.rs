@@ -67,7 +67,7 @@ impl RouteCore {
             DeadLetterTarget::Source if entry.recalled => {
                 self.finish(index, Outcome::Unavailable, now);
             }
-            DeadLetterTarget::Source | DeadLetterTarget::Store if self.spool.exists => {
+            DeadLetterTarget::Source | DeadLetterTarget::Store if self.has_store => {
                 self.add_dead_letter(index, cause, reason);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store | DeadLetterTarget::Discard => {
@@ -150,7 +150,7 @@ impl RouteCore {
             }
         };
         if entry.row == Row::Written {
-            self.spool.room_was_made();
+            self.calls.room_was_made();
         }
         self.dead_letters.remove(seq);
         self.note_progress();

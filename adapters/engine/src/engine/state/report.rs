@@ -93,12 +93,10 @@ impl RouteCore {
         let arrival = entry.envelope.arrival.map_or(0, |nanos| nanos.get());
         let arrival = Duration::from_millis(arrival / 1_000_000);
         // Earlier messages of the topic may be on disk, with values that are unknown here.
-        let skipped = self
-            .keys
-            .table
-            .get(&entry.key)
-            .and_then(|key| key.skipped.first());
-        let is_early = seq >= self.spool.cursor || skipped.is_some_and(|first| *first < seq);
+        let skipped = self.spool.skipped(entry.key).front();
+        let is_only_topic = entry.is_passing && entry.envelope.ordering_key.is_none();
+        let is_early = (self.spool.is_ahead(seq) && !is_only_topic)
+            || skipped.is_some_and(|first| *first < seq);
 
         let state = self.topic_state(topic, settings.max_topics, now);
         if seq < state.next_seq {
@@ -176,7 +174,7 @@ impl RouteCore {
             if entry.source.is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }
-        } else if self.settings.can_spool && self.spool.exists {
+        } else if self.settings.can_spool && self.has_store {
             // After a crash, the spool is sent before what the source redelivers. The earlier messages
             // need rows too, or one of them would arrive last.
             for (seq, index) in needs_rows {

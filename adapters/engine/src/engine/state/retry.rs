@@ -34,6 +34,9 @@ impl RouteCore {
     /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
     pub(super) fn end_backoff(&mut self, key: u64) {
         if let Some(key) = self.keys.table.get_mut(&key) {
+            if key.wait().is_some() {
+                self.retry_budget.on_recovery();
+            }
             key.state.end_wait();
         }
     }
@@ -125,9 +128,6 @@ impl RouteCore {
                 self.end_backoff(key);
                 self.finish(index, outcome, now);
             }
-            Unroutable::DeadLetter if self.settings.keeps_unroutable => {
-                self.handle_denial(index, outcome, DropCause::Unroutable, reason, now);
-            }
             Unroutable::DeadLetter => {
                 self.end_backoff(key);
                 self.reject(index, outcome, DropCause::Unroutable, reason, now);
@@ -185,7 +185,9 @@ impl RouteCore {
             Some(Fault::Key) => {
                 let evidence = "the topic has failed for ten minutes while others were accepted";
                 let reason = reason.map_text(|text| format!("{text} ({evidence})"));
-                self.handle_denial(index, outcome, cause, reason, now);
+                self.denied_at = Some(now);
+                self.end_backoff(key);
+                self.reject(index, outcome, cause, reason, now);
             }
             None => {
                 self.retry(index, Some((WaitCause::Uncertain, reason)), now);
@@ -236,11 +238,12 @@ impl RouteCore {
     ) {
         let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
         let mut until = now + backoff_delay(self.settings.backoff, failures, key);
-        if matches!(cause, WaitCause::Uncertain | WaitCause::Denied) {
+        if cause == WaitCause::Uncertain {
             until = until.max(self.evidence.schedule_retry(now));
         }
-        let may_be_full =
-            matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && self.is_connected();
+        let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)
+            && self.is_connected()
+            && !self.settings.refuses_in_order;
         let wait = Wait {
             cause,
             reason,
@@ -253,6 +256,7 @@ impl RouteCore {
             others_had_consumers,
             probe: None,
             blocks_others: false,
+            unloaded: None,
         };
         self.key_mut(key).state.start_wait(wait);
     }
@@ -262,7 +266,6 @@ impl RouteCore {
 fn backoff_delay((first, longest): (Duration, Duration), failures: u32, key: u64) -> Duration {
     let delay = first.saturating_mul(1 << failures.min(20)).min(longest);
     // Spread the keys over the upper half of the delay, so that they do not all retry at once.
-    // The upper bytes of a key are the same for a whole site.
     let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[4]));
     (delay - jitter).max(Duration::from_millis(1))
 }

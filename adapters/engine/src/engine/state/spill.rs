@@ -7,8 +7,7 @@
 //! | [`BlocksOthers`](SpoolReason::BlocksOthers) | its ordering key holds up other keys |
 //!
 //! Some events write messages without asking: a [spool lock](super::spool_lock), a
-//! [report's interval](super::report), a [stall](super::timers) of fifteen minutes, and a shutdown
-//! with [parked](super::park) messages.
+//! [report's interval](super::report), and a [stall](super::timers) of fifteen minutes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,17 +15,36 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::keys::Key;
-use super::spool::{Behind, SPOOL_AFTER, SpoolReason};
+use super::sender::key_of;
 use super::{Entry, PendingMessage, Phase, RouteCore, SourceOptions, State};
-use crate::engine::settings::Overflow;
+use crate::engine::settings::{Overflow, Spooling};
 
+/// How long a message may be undelivered before it is late.
+pub(super) const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// The usual time of a synced write. The spool cannot relieve a source of a faster destination.
 const WRITE_TIME: Duration = Duration::from_millis(20);
+
+/// The reason why a message is written to the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SpoolReason {
+    /// The route cannot deliver it promptly. All earlier messages are written too.
+    Late,
+    /// Its ordering key holds up others. The earlier messages of that key are written too.
+    BlocksOthers,
+}
+
+/// The period in which a route spools messages as they arrive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Behind {
+    until: Instant,
+    /// The most undelivered messages with which the route counts as having caught up.
+    window: usize,
+}
 
 /// The facts that decide whether a message moves to disk.
 #[derive(Debug, Clone, Copy)]
 struct Situation {
-    /// Waiting would harm the message's source, or lose the message.
+    /// The plan spools late messages, or waiting would harm the source or lose the message.
     must_not_wait: bool,
     /// The message cannot be delivered promptly.
     is_late: bool,
@@ -37,10 +55,9 @@ struct Situation {
 impl RouteCore {
     /// Returns why a message has to be written to the spool now, or `None` if it need not be.
     fn spool_reason(&self, message: Situation) -> Option<SpoolReason> {
-        let spills = self.settings.overflow == Overflow::Spill;
-        if !self.spool.exists {
+        if !self.has_store {
             None
-        } else if message.is_late && (spills || message.must_not_wait) {
+        } else if message.is_late && message.must_not_wait {
             Some(SpoolReason::Late)
         } else if message.blocks_others {
             Some(SpoolReason::BlocksOthers)
@@ -62,12 +79,15 @@ impl RouteCore {
         // Any other policy is applied instead of waiting.
         let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
         let has_no_way_out = !can_queue || !self.is_connected();
-        let follows_spooled = self.spool.is_behind(now) || spooled_key.is_some();
+        let follows_spooled = self.is_behind(now) || spooled_key.is_some();
+        let plan = self.settings.spool;
+        let is_planned = plan.takes_late() && !self.settings.passes_spool(&message.envelope);
         self.spool_reason(Situation {
-            must_not_wait: would_wait
-                && self.must_not_wait(message, options)
-                && !self.is_expendable(&message.envelope),
-            is_late: has_no_way_out || follows_spooled || self.settings.store_first,
+            must_not_wait: is_planned
+                || (would_wait
+                    && self.must_not_wait(message, options)
+                    && !self.is_expendable(&message.envelope)),
+            is_late: has_no_way_out || follows_spooled || plan.when == Spooling::Always,
             blocks_others: spooled_key.is_some_and(|key| self.may_spool_key(key)),
         })
     }
@@ -88,21 +108,16 @@ impl RouteCore {
             || unanswered.contains(&entry.key)
             || entry.is_exempt_from_limits;
         self.spool_reason(Situation {
-            must_not_wait: settings.can_spool
-                && (settings.spools_by_default || source_asks || is_lost_at_exit),
+            must_not_wait: settings.spool.takes_late()
+                || (settings.can_spool && (source_asks || is_lost_at_exit)),
             is_late: !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now,
             blocks_others: settings.can_spool && blocks_others,
         })
     }
 
-    /// Returns whether the setting `spools_by_default` is in effect.
-    pub(super) const fn has_default_spool(&self) -> bool {
-        self.settings.spools_by_default && self.settings.can_spool && self.spool.exists
-    }
-
-    /// Returns whether the spool takes the late messages of every source.
-    pub(super) fn relieves_sources(&self) -> bool {
-        self.settings.overflow == Overflow::Spill || self.has_default_spool()
+    /// Returns whether messages count as late when they arrive.
+    pub(super) fn is_behind(&self, now: Instant) -> bool {
+        self.behind.is_some_and(|behind| now < behind.until)
     }
 
     /// Returns whether the message may enter the spool whatever `overflow` is, and even while the
@@ -112,8 +127,9 @@ impl RouteCore {
         let would_be_lost = self.phase == Phase::Draining
             && (self.controls.paused || self.halted || !self.is_connected())
             && self.is_only_copy(message);
-        let is_asked = self.settings.spools_by_default || options.spool_when_slow || would_be_lost;
-        is_asked && self.settings.can_spool && self.spool.exists
+        let is_asked =
+            self.settings.spool.while_stopped || options.spool_when_slow || would_be_lost;
+        is_asked && self.settings.can_spool && self.has_store
     }
 
     /// Returns a message's key, if earlier messages of the key went to the spool.
@@ -121,13 +137,16 @@ impl RouteCore {
         if self.keys.table.is_empty() {
             return None;
         }
-        let key = self.keys.table.get(&self.key_of(&message.envelope))?;
-        (key.blocks_others() || !key.skipped.is_empty()).then_some(key)
+        let key = self
+            .keys
+            .table
+            .get(&key_of(&message.envelope, &self.settings))?;
+        (key.blocks_others() || key.first_skipped().is_some()).then_some(key)
     }
 
     /// Writes the messages in memory that have a reason to be on disk.
     pub(super) fn spool_waiting(&mut self, now: Instant) {
-        if !self.spool.exists {
+        if !self.has_store {
             return;
         }
         if self.settings.can_spool {
@@ -157,21 +176,21 @@ impl RouteCore {
                 longest_wait = longest_wait.max(now - entry.admitted_at);
             }
         }
-        let full_windows = if self.relieves_sources() {
+        let full_windows = if self.settings.spool.takes_late() {
             self.sources.sample_windows()
         } else {
             0
         };
         let is_slow = longest_wait >= WRITE_TIME;
         let is_late = longest_wait >= SPOOL_AFTER;
-        self.spool.behind.take_if(|behind| behind.until <= now);
-        let window = match self.spool.behind {
+        self.behind.take_if(|behind| behind.until <= now);
+        let window = match self.behind {
             Some(Behind { window, .. }) if is_late || (is_slow && undelivered > window) => window,
             None if is_slow && full_windows > 0 => full_windows,
             None if is_late => usize::MAX,
             Some(_) | None => return,
         };
         let until = now + SPOOL_AFTER;
-        self.spool.behind = Some(Behind { until, window });
+        self.behind = Some(Behind { until, window });
     }
 }

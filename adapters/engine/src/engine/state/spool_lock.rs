@@ -3,7 +3,6 @@
 use tokio::time::Instant;
 
 use super::{Entry, RouteCore, Row, State};
-use crate::engine::settings::Overflow;
 use crate::engine::store::SpoolContents;
 
 impl RouteCore {
@@ -11,7 +10,7 @@ impl RouteCore {
     /// that is complete.
     pub(crate) fn unload_all(&mut self, now: Instant) -> bool {
         self.release_reports(None, now);
-        let may_spool = self.settings.can_spool || self.settings.overflow == Overflow::Spill;
+        let may_spool = self.settings.can_spool || self.settings.spool.takes_late();
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
@@ -33,15 +32,9 @@ impl RouteCore {
     }
 
     pub(crate) fn add_rows(&mut self, added: &SpoolContents, oldest: Option<Instant>) {
-        self.spool.cursor = self.spool.cursor.min(added.range.start);
-        self.next_seq = self.next_seq.max(added.range.end);
-        self.spool.bypass.forget_lanes(self.next_seq);
-        self.spool.oldest = oldest.unwrap_or(self.spool.oldest);
-        self.spool.messages += added.messages;
-        self.spool.bytes += added.bytes;
-        self.spool.largest = None;
         // The route continues as after a restart with these rows.
-        self.spool.at_last_delivery = (self.spool.messages, self.spool.bytes);
+        self.spool.restart(added.range.clone());
+        self.backlog.add_unknown(added, oldest);
         self.newest_delivered = 0;
         self.counters.receive_many(added.messages, added.bytes);
     }

@@ -32,6 +32,8 @@ const PAUSED: Reason = Reason::advised(
 );
 const DEAD_LETTERS_FULL: Reason =
     Reason::advised("the dead-letter queue is full", EMPTY_DEAD_LETTERS);
+const TOO_MANY_WAITS: Reason =
+    Reason::new("too many topics or messages wait for a retry, so the others wait too");
 const STORE_FAILING: Reason = Reason::advised(
     "the store rejects writes (see the alarms); messages wait at the source",
     "Make room in the store, or repair its disk.",
@@ -201,8 +203,11 @@ impl RouteCore {
         if self.dead_letters.is_store_full() {
             blocked(DEAD_LETTERS_FULL);
         }
-        if self.spool.is_failing() {
+        if self.calls.is_failing() {
             blocked(STORE_FAILING);
+        }
+        if self.cannot_skip() || (!self.spool.has_room_for_keys() && self.is_full()) {
+            blocked(TOO_MANY_WAITS);
         }
         problems
     }
@@ -298,9 +303,12 @@ impl RouteCore {
             .iter()
             .filter(|(_, entry)| entry.state != State::Held)
             .map(|(_, entry)| entry.envelope.received_at);
-        in_memory
-            .chain((self.spool.messages > 0).then_some(self.spool.oldest))
-            .min()
+        in_memory.chain(self.backlog.oldest()).min()
+    }
+
+    /// See [`Engine::main_sender`](crate::Engine::main_sender).
+    pub(crate) fn main_sender(&self) -> Option<&str> {
+        self.backlog.main_sender()
     }
 
     pub(crate) fn blocked_sources(&self) -> usize {

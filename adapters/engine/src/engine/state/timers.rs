@@ -92,7 +92,7 @@ impl RouteCore {
             self.keys.timers.first().map(|(at, _)| *at),
             self.throttle.wait_until(now),
             self.reports.held.first_key_value().map(|((at, _), _)| *at),
-            self.spool.retry_at,
+            self.calls.poll_timeout(),
             self.dead_letters.poll_timeout(),
         ];
         timers.into_iter().flatten().min()
@@ -106,7 +106,7 @@ impl RouteCore {
             self.refresh_key(key, now);
         }
         self.release_reports(Some(now), now);
-        self.spool.retry_at.take_if(|at| *at <= now);
+        self.calls.handle_timeout(now);
         self.dead_letters.handle_timeout(now);
         if self.next_tick.take_if(|at| *at <= now).is_some() {
             self.tick(now);
@@ -117,7 +117,10 @@ impl RouteCore {
         let may_suspend = self.outage.disconnected_at.is_some() && !self.outage.was_suspended;
         let may_suspend =
             may_suspend && !self.consumes_during_outage() && self.phase == Phase::Running;
-        !self.entries.is_empty() || may_suspend || self.outage.waits_for_progress()
+        !self.entries.is_empty()
+            || self.spool.has_skipped()
+            || may_suspend
+            || self.outage.waits_for_progress()
     }
 
     fn tick(&mut self, now: Instant) {
@@ -139,10 +142,9 @@ impl RouteCore {
             self.spool_waiting(now);
             self.keep_unacknowledged(now);
             self.unload_waiting(now);
-            self.find_crowding_sites();
             self.shed_waiting(now);
             self.evict_unroutable(now);
-            self.review_denied(now);
+            self.retry_budget.on_tick();
         }
         self.update_suspension(now);
     }
@@ -151,7 +153,7 @@ impl RouteCore {
         if now <= self.clock.updated_at {
             return;
         }
-        if self.window.is_empty() && self.next_queued().is_none() {
+        if self.is_sink_idle() {
             self.clock.active_at = now;
         }
         let from = std::mem::replace(&mut self.clock.updated_at, now);
@@ -174,7 +176,11 @@ impl RouteCore {
             return false;
         }
         self.dequeue(index, now);
-        if self.entries[index].envelope.is_expired(now) {
+        let envelope = &self.entries[index].envelope;
+        let is_forgotten = self.settings.forgets_at_most_once
+            && envelope.at_most_once
+            && envelope.deliver_by.is_some_and(|at| at <= now);
+        if envelope.is_expired(now) || is_forgotten {
             self.finish(index, Outcome::Expired, now);
         } else {
             let reason = if self.entries[index].was_unconfirmed {
@@ -214,8 +220,8 @@ impl RouteCore {
 
     /// Returns whether the route keeps consuming while its destination is disconnected.
     fn consumes_during_outage(&self) -> bool {
-        if self.relieves_sources() {
-            return !self.spool.is_failing();
+        if self.settings.spool.takes_late() && self.has_store {
+            return !self.calls.is_failing();
         }
         matches!(
             self.settings.overflow,
@@ -224,7 +230,7 @@ impl RouteCore {
     }
 
     fn update_suspension(&mut self, now: Instant) {
-        let can_spool = self.settings.can_spool && self.spool.exists && !self.spool.is_failing();
+        let can_spool = self.settings.can_spool && self.has_store && !self.calls.is_failing();
         let can_continue = self.entries.is_empty() || (can_spool && self.dead_letters.is_empty());
         let may_resume = match self.outage.suspension {
             Some(Suspension::Spooled) => self.can_admit_more(),
@@ -266,8 +272,8 @@ impl RouteCore {
     /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.
     fn can_admit_more(&self) -> bool {
         let can_admit =
-            self.spool.cursor == self.next_seq && self.has_capacity(self.settings.buffer_bytes / 2);
-        (self.entries.is_empty() && self.spool.messages == 0)
+            self.spool.is_drained() && self.has_capacity(self.settings.buffer_bytes / 2);
+        (self.entries.is_empty() && self.backlog.messages() == 0)
             || self.consumes_during_outage()
             || (can_admit && (self.may_look_ahead() || self.needs_evidence()))
     }

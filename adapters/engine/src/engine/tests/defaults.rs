@@ -2,16 +2,15 @@
 
 use super::*;
 
-fn default_route(store: Arc<MemoryRouteStore>) -> Route {
+pub(super) fn default_route(store: Arc<MemoryRouteStore>) -> Route {
     route_with(store, Unroutable::Filter)
 }
 
 fn route_with(store: Arc<MemoryRouteStore>, on_unroutable: Unroutable) -> Route {
     Route::with_store(store, |settings| {
-        settings.spools_by_default = true;
+        settings.spool = SpoolPlan::DEFAULT;
         settings.acks_in_order = true;
         settings.on_unroutable = on_unroutable;
-        settings.keeps_unroutable = true;
         settings.buffer_messages = 8;
         settings.buffer_bytes = 32 << 10;
         settings.max_in_flight = 4;
@@ -19,7 +18,7 @@ fn route_with(store: Arc<MemoryRouteStore>, on_unroutable: Unroutable) -> Route 
 }
 
 impl Route {
-    fn send_at_most_once(&mut self, topic: &str, number: u8) {
+    pub(super) fn send_at_most_once(&mut self, topic: &str, number: u8) {
         let mut envelope = message(topic, number);
         envelope.at_most_once = true;
         envelope.redeliverable = false;
@@ -38,36 +37,50 @@ impl Route {
         }
     }
 
-    fn rows(&self) -> u64 {
+    pub(super) fn rows(&self) -> u64 {
         self.store.recovered().messages
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_most_once_messages_stay_in_memory_and_in_line() {
-    // The first number of messages fits into memory, and the others do not.
-    for (count, by_pause) in [(40, false), (40, true), (250, false), (250, true)] {
+async fn at_most_once_messages_follow_the_backlog_of_their_topic() {
+    for by_pause in [false, true] {
         let mut route = default_route(Arc::default());
         route.set_stopped(true, by_pause);
-        for number in (0..count).step_by(2) {
-            route.send_at_most_once("a", number);
-            route.send("a", [number + 1]);
-            let stored = (
-                u64::from(number) + 1,
-                AckAction::Acknowledge,
-                Outcome::Stored,
-            );
+        for number in (0..250).step_by(2) {
+            route.send("a", [number]);
+            route.send_at_most_once("a", number + 1);
+            let stored = (number.into(), AckAction::Acknowledge, Outcome::Stored);
             assert_eq!(route.acks().await, [stored]);
         }
-        assert_eq!(route.rows(), u64::from(count / 2));
-
         route.set_stopped(false, by_pause);
-        let arrived = route.accept_all().await;
-        assert!(arrived.is_sorted(), "{arrived:?}");
-        assert!(arrived.starts_with(&Vec::from_iter(0..40)), "{arrived:?}");
-        let reliable = arrived.iter().filter(|number| *number % 2 == 1);
-        assert_eq!(reliable.count(), usize::from(count / 2));
-        assert!(arrived.len() < 200, "memory is not bounded");
+        assert_eq!(route.accept_all().await, Vec::from_iter(0..250));
+        assert_eq!(route.rows(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_once_messages_of_other_topics_stay_in_memory() {
+    for by_pause in [false, true] {
+        let mut route = default_route(Arc::default());
+        route.set_stopped(true, by_pause);
+        for number in 0..100 {
+            route.send_at_most_once("live", 100 + number);
+            route.send("a", [number]);
+            assert_eq!(route.acks().await.len(), 1);
+        }
+        assert_eq!(route.rows(), 100);
+        if by_pause {
+            assert!(route.take().await.is_empty());
+        }
+        route.set_stopped(false, by_pause);
+        let arrived = route.accept_all().await.into_iter();
+        let (reliable, live): (Vec<u8>, Vec<u8>) = arrived.partition(|number| *number < 100);
+        assert_eq!(reliable, Vec::from_iter(0..100));
+        assert!(
+            live.is_sorted() && (20..50).contains(&live.len()),
+            "{live:?}"
+        );
     }
 }
 
@@ -157,17 +170,8 @@ async fn spooled_message_that_a_subscriber_left_waits_after_a_restart() {
 }
 
 impl Route {
-    /// Creates a route with room for three dead letters.
-    async fn with_few_dead_letters() -> Self {
-        let store = Arc::<MemoryRouteStore>::default();
-        store.set_max_dead_letters(3);
-        let mut route = route_with(store, Unroutable::DeadLetter);
-        route.acks().await;
-        route
-    }
-
     /// Fails the topic `bad` for some seconds, and returns the other messages, which are accepted.
-    async fn refuse_for(&mut self, seconds: u32, refusal: Outcome) -> Vec<u8> {
+    pub(super) async fn refuse_for(&mut self, seconds: u32, refusal: Outcome) -> Vec<u8> {
         let end = Instant::now() + SECOND * seconds;
         let mut arrived = Vec::new();
         while Instant::now() < end {
@@ -194,97 +198,36 @@ impl Route {
 const DENIED: Outcome = Outcome::Dropped(DropCause::NotAuthorized);
 
 #[tokio::test(start_paused = true)]
-async fn denied_topic_waits_in_the_spool_while_others_continue() {
-    for refusal in [
-        DENIED,
-        Outcome::Uncertain,
-        Outcome::Dropped(DropCause::Unroutable),
-    ] {
-        let mut route = Route::with_few_dead_letters().await;
-        for number in 0..40 {
-            route.send("bad", [number]);
+async fn denied_topics_are_dead_lettered_while_others_continue() {
+    for refusal in [DENIED, Outcome::Dropped(DropCause::Unroutable)] {
+        let mut route = route_with(Arc::default(), Unroutable::DeadLetter);
+        for number in 0..100 {
+            route.send(&format!("bad{}", number % 40), [number]);
             route.send("good", [100 + number]);
-            assert_eq!(route.refuse_for(30, refusal.clone()).await, [100 + number]);
-            assert_eq!(route.acks().await.len(), 2);
         }
-        assert!(route.engine.denial().unwrap().contains("no access"));
-        let dead = route.dead_numbers();
-        assert_eq!(dead.len(), 3);
-        let rest = Vec::from_iter((0..40).filter(|number| !dead.contains(number)));
-        assert_eq!(route.accept_all().await, rest);
-        assert_eq!(route.engine.denial(), None);
+        let arrived = route.refuse_for(1, refusal).await;
+        assert_eq!(arrived, Vec::from_iter(100..200));
+        let mut dead = route.dead_numbers();
+        dead.sort_unstable();
+        assert_eq!((dead, route.rows()), (Vec::from_iter(0..100), 0));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn denied_backlog_is_kept_until_the_spool_is_full() {
-    let mut route = Route::with_few_dead_letters().await;
-    route.store.set_max_rows(200);
-    route.send("bad", 0..200);
-    route.refuse_for(600, DENIED).await;
-    assert_eq!(route.dead_numbers(), [0, 1, 2]);
-
-    route.send("bad", 200..210);
-    route.refuse_for(60, DENIED).await;
-    assert_eq!(route.acks().await.len(), 210);
-    let mut all = route.dead_numbers();
-    assert!((10..50).contains(&all.len()), "{all:?}");
-    all.extend(route.accept_all().await);
-    assert_eq!(all, Vec::from_iter(0..210));
-}
-
-#[tokio::test(start_paused = true)]
-async fn many_denied_messages_or_topics_do_not_stop_the_others() {
-    for topics in [1, 200] {
-        let mut route = Route::with_few_dead_letters().await;
-        let mut arrived = Vec::new();
-        for number in 0..200 {
-            route.send(&format!("bad{}", number % topics), [number]);
-            route.send("good", [number]);
-            arrived.extend(route.refuse_for(1, DENIED).await);
-        }
-        arrived.extend(route.refuse_for(10, DENIED).await);
-        assert_eq!(arrived, Vec::from_iter(0..200), "{topics} topics");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn more_denied_topics_than_the_buffer_has_slots_are_all_kept() {
-    let mut route = Route::with_few_dead_letters().await;
-    for number in 0..40 {
-        route.send(&format!("bad{number}"), [number]);
-    }
-    route.send("good", 100..140);
-    assert_eq!(route.refuse_for(60, DENIED).await, Vec::from_iter(100..140));
-    assert_eq!(route.dead_numbers(), [0, 1, 2]);
-    assert_eq!(route.accept_all().await.len(), 37);
 }
 
 #[tokio::test(start_paused = true)]
 async fn connection_that_ends_after_each_denial_makes_no_poison_message() {
-    let mut route = Route::with_few_dead_letters().await;
-    route.send("bad", 0..10);
-    route.refuse_for(60, DENIED).await;
-    for number in 100..110 {
-        assert_eq!(route.complete_next(DENIED).await, [3]);
-        route.send("good", [number]);
+    let mut route = default_route(Arc::default());
+    for number in 0..10 {
+        route.send("bad", [number]);
+        assert_eq!(route.complete_next(DENIED).await, [number]);
+        route.send("good", [100]);
         for _ in 0..10 {
-            assert_eq!(route.complete_next(Outcome::Indeterminate).await, [number]);
+            assert_eq!(route.complete_next(Outcome::Indeterminate).await, [100]);
             route.sink.set_state(disconnected());
             route.sink.set_state(ConnectionState::Connected);
         }
-        assert_eq!(route.complete_next(Outcome::Accepted).await, [number]);
+        assert_eq!(route.complete_next(Outcome::Accepted).await, [100]);
     }
-    assert_eq!(route.dead_numbers(), [0, 1, 2]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn message_that_is_at_fault_does_not_wait_for_room() {
-    let mut route = Route::with_few_dead_letters().await;
-    route.send("bad", 0..10);
-    route
-        .refuse_for(1, Outcome::Refused(Refusal::TooLarge))
-        .await;
+    route.acks().await;
     assert_eq!(route.dead_numbers(), Vec::from_iter(0..10));
 }
 

@@ -14,7 +14,7 @@ const WINDOW: usize = 20;
 async fn offer(per_step: usize, latency: Duration) -> (usize, usize) {
     let spills = Route::new(|settings| settings.overflow = Overflow::Spill);
     let result = offer_to(spills, per_step, latency).await;
-    let by_default = Route::new(|settings| settings.spools_by_default = true);
+    let by_default = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
     assert_eq!(offer_to(by_default, per_step, latency).await, result);
     result
 }
@@ -289,7 +289,7 @@ async fn rejected_messages_wait_for_room_in_the_buffer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn spool_is_read_by_the_size_of_its_largest_message() {
+async fn read_of_the_spool_is_limited_by_its_bytes() {
     const BUFFER: usize = 100_000;
     const LARGE: usize = 40_000;
     for large_messages in [0, 10] {

@@ -11,12 +11,12 @@ mod history;
 mod world;
 
 use self::checker::{Checker, Promise, Violation};
-use self::world::{ABSENT_KEY, Fault, World};
+use self::world::{Fault, World, is_absent_key};
 
 const RANDOM_STEPS: u32 = 400;
 /// The steps within which a route must recover after a repair: ten minutes.
 const RECOVERY_STEPS: u32 = 6000;
-const DEFAULT_SEEDS: u64 = 40;
+const DEFAULT_SEEDS: u64 = 60;
 /// The number of seeds within which each injected fault must be detected.
 const DETECTION_SEEDS: u64 = 150;
 
@@ -53,10 +53,10 @@ fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
         world.random_step();
         check_history(&mut world, &mut checker)?;
     }
-    // One consumer stays disconnected for longer than every timer, and must not block the others.
+    // Some consumers stay disconnected for longer than every timer, and must not block the others.
     world.repair(true);
     eventually(&mut world, &mut checker, |_, checker| {
-        checker.keys_do_not_wait_for(ABSENT_KEY)
+        checker.keys_do_not_wait_for(is_absent_key)
     })?;
     world.repair(false);
     eventually(&mut world, &mut checker, |world, checker| {
@@ -123,6 +123,9 @@ fn simulation_detects_injected_faults() {
             1,
         ),
         (Fault::TimeoutIsIgnored, Promise::NothingIsSentLate, 30),
+        (Fault::DeadlineIsIgnored, Promise::NothingIsSentLate, 0),
+        (Fault::SenderIsTheTopic, Promise::SendersKeepTheirOrder, 0),
+        (Fault::LiveIsSpooled, Promise::LiveMessagesPassTheSpool, 0),
     ];
     for (fault, promise, first_seed) in faults {
         let seeds = first_seed..first_seed + DETECTION_SEEDS;

@@ -40,6 +40,12 @@ impl Message {
         Self::with_expiry(publish, now, expires_at)
     }
 
+    /// Makes a new message expire at `deadline` at the latest.
+    pub(crate) fn expiring_by(mut self, deadline: Option<Instant>) -> Self {
+        self.expires_at = self.expires_at.into_iter().chain(deadline).min();
+        self
+    }
+
     /// Creates a message with the given receive and expiry times.
     pub(crate) fn with_expiry(
         mut publish: Publish,

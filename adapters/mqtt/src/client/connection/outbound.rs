@@ -89,6 +89,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.fail_next(qos, Outcome::Expired, "the message expired".into());
             return Ok(());
         }
+        // The broker may hold the identifier of a QoS 2 message, so that exchange has to finish.
+        let pending = next.and_then(|sent| sent.pending.as_ref());
+        if pending.is_some_and(|pending| pending.is_overdue(now))
+            && !(dup && qos == QoS::ExactlyOnce)
+        {
+            let outcome = if dup {
+                Outcome::Indeterminate
+            } else {
+                Outcome::Unavailable
+            };
+            self.fail_next(qos, outcome, "the route's timeout has ended".into());
+            return Ok(());
+        }
         if qos > self.granted.max_qos {
             let reason = "the broker does not support the message's QoS";
             self.fail_next(qos, Outcome::Refused(Refusal::Unsupported), reason.into());

@@ -504,7 +504,8 @@ impl BrokerSources {
         let has_several_subscribers = subscribers > 1;
         for source in &mut sources {
             let at_least_once = source.config.route.delivery == DeliveryClass::AtLeastOnce;
-            let keeps_messages = at_least_once || source.handle.settings().spools_by_default;
+            let plan = source.handle.settings().spool;
+            let keeps_messages = at_least_once || (plan.takes_late() && !plan.takes_at_most_once);
             source.defers_acks =
                 source.config.qos > 0 && (keeps_messages || !has_several_subscribers);
         }

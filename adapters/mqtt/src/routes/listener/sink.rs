@@ -473,7 +473,13 @@ impl Egress {
         }
         let route = &self.config.route;
         let router = &self.shared.router;
-        let message = Arc::new(Message::new(publish, now));
+        // The route's `timeout` also holds in the queue of a session. A retained value is state.
+        let deliver_by = if retained || delivery.envelope.at_most_once {
+            None
+        } else {
+            delivery.envelope.deliver_by
+        };
+        let message = Arc::new(Message::new(publish, now).expiring_by(deliver_by));
         let mut commit = JournalToken::COMMITTED;
         if retained {
             let envelope = &delivery.envelope;

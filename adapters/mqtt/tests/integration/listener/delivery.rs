@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::config::{Count, Size};
-use weida_engine::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
+use weida_engine::engine::{
+    DeadLetterTarget, Overflow, RouteSettings, SpoolPlan, Spooling, Unroutable,
+};
 use weida_engine::metrics::RetryCause;
 use weida_engine::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
@@ -513,7 +515,10 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
 async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
     let store_first = RouteSettings {
         overflow: Overflow::Spill,
-        store_first: true,
+        spool: SpoolPlan {
+            when: Spooling::Always,
+            ..SpoolPlan::SPILL
+        },
         can_spool: true,
         // The default for a publish/subscribe source.
         on_unroutable: Unroutable::Filter,

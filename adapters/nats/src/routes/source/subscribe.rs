@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::RouteEndSpec;
-use weida_engine::engine::Overflow;
 use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, Untrusted,
 };
@@ -167,7 +166,7 @@ impl SubjectSource {
         if self.source.backlog() == 0 {
             self.filled_at = None;
         }
-        if !self.is_backlog_full() || self.source.settings().overflow != Overflow::Spill {
+        if !self.is_backlog_full() || !self.source.settings().spool.absorbs_bursts {
             return None;
         }
         let until = *self.filled_at.get_or_insert(now) + MAX_SPOOL_WAIT;

@@ -127,8 +127,8 @@ impl QueueStore<Envelope> for GatewayStore {
 
     fn read(&self, seqs: Vec<u64>) -> StoreFuture<'_, Vec<(u64, Arc<Envelope>)>> {
         Box::pin(async {
-            let rows = self.storage.spool().read(Rows::List(seqs)).await?;
-            let rows = rows.into_iter();
+            let rows = self.storage.spool().read(Rows::List(seqs), usize::MAX);
+            let rows = rows.await?.into_iter();
             Ok(rows
                 .filter_map(|row| Some((row.seq, Arc::new(row.envelope?))))
                 .collect())

@@ -61,7 +61,7 @@ impl TestRoute {
     /// letters.
     async fn read(&self) -> (Vec<u64>, BTreeSet<u64>) {
         let all = Rows::Range(self.spool.recovered().range, usize::MAX);
-        let rows = self.spool.read(all).await.unwrap().into_iter();
+        let rows = self.spool.read(all, usize::MAX).await.unwrap().into_iter();
         let numbers = rows.map(|row| number(&row.envelope.expect("the row is intact").payload));
         let mut spooled: Vec<_> = numbers.collect();
         let dead_letters = list(&self.dead_letters).await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub(super) use self::promises::{Promise, Violation};
 use super::history::{
-    Answer, CopyNo, Deployment, DestinationEvent, Event, KEYS, MessageNo, OperatorEvent,
+    Answer, CopyNo, Deployment, DestinationEvent, Event, KEYS, MessageNo, OperatorEvent, SENDERS,
     Settlement, SourceEvent, StorageEvent,
 };
 
@@ -25,7 +25,10 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct MessageFacts {
     key: usize,
+    sender: usize,
     is_convertible: bool,
+    is_filtered: bool,
+    is_at_most_once: bool,
     has_arrived: bool,
     /// Whether a copy was dead-lettered, expired or dropped.
     is_removed: bool,
@@ -46,6 +49,9 @@ struct CopyFacts {
     message: MessageNo,
     key: usize,
     expires_at: Option<Duration>,
+    deliver_by: Option<Duration>,
+    /// Whether an earlier copy of its key may have been in the route when it was offered.
+    follows_key: bool,
     /// The value of [`Checker::connected_time`] when it was offered.
     offered_at: Duration,
     /// The value of [`Checker::active_time`] when this configuration first sent it.
@@ -79,12 +85,18 @@ struct KeyFacts {
     failing_since: Option<Duration>,
     confirmed_at: Option<Duration>,
     lacked_subscriber: bool,
+    /// Whether the destination has failed a copy that the route may have to send again.
+    has_waited: bool,
 }
 
 /// The facts that end with the gateway's process.
 #[derive(Debug, Default)]
 struct ProcessFacts {
     keys: [KeyFacts; KEYS],
+    /// The newest reliable copy of each sender that has been sent.
+    newest_sent: [Option<CopyNo>; SENDERS],
+    /// Whether a restart or a reload has left rows whose keys the route may not know.
+    has_unknown_rows: bool,
     /// The first copy that was offered in the current pause.
     paused_from: Option<CopyNo>,
     is_shutting_down: bool,
@@ -110,6 +122,7 @@ pub(super) struct Checker {
     unsettled: BTreeSet<CopyNo>,
     in_flight: BTreeSet<CopyNo>,
     is_cancelled: bool,
+    at_most_once_copies: u64,
     disconnected_at: Option<Duration>,
     store_failed_at: Option<Duration>,
     /// When a message was last confirmed, or an outage last stopped the source.
@@ -149,6 +162,26 @@ impl Checker {
             .is_some_and(|at| at <= self.now)
     }
 
+    fn is_overdue(&self, copy: CopyNo) -> bool {
+        let deliver_by = self.copies[copy].deliver_by;
+        deliver_by.is_some_and(|at| at <= self.now)
+    }
+
+    fn message(&self, copy: CopyNo) -> &MessageFacts {
+        &self.messages[self.copies[copy].message]
+    }
+
+    /// Returns whether the route may have a copy with this key.
+    fn may_hold_key(&self, key: usize) -> bool {
+        self.copies.iter().enumerate().any(|(copy, facts)| {
+            facts.key == key
+                && (facts.is_spooled
+                    || self.unsettled.contains(&copy)
+                    || self.process.detached.contains(&copy)
+                    || (self.message(copy).is_at_most_once && !facts.was_confirmed))
+        })
+    }
+
     /// Returns whether the route has acknowledged a copy and has yet to deliver it.
     fn depends_on_spool(&self, copy: CopyNo) -> bool {
         let facts = &self.copies[copy];
@@ -167,23 +200,38 @@ impl Checker {
         match event {
             SourceEvent::Published {
                 key,
+                sender,
                 is_convertible,
+                is_filtered,
+                is_at_most_once,
             } => self.messages.push(MessageFacts {
                 key,
+                sender,
                 is_convertible,
+                is_filtered,
+                is_at_most_once,
+                is_removed: is_filtered || is_at_most_once,
                 ..MessageFacts::default()
             }),
             SourceEvent::Offered {
                 copy,
                 message,
                 expires_at,
+                deliver_by,
             } => {
-                self.unsettled.insert(copy);
-                self.messages[message].may_be_given_up |= expires_at.is_some();
+                let follows_key = self.may_hold_key(self.messages[message].key);
+                if self.messages[message].is_at_most_once {
+                    self.at_most_once_copies += 1;
+                } else {
+                    self.unsettled.insert(copy);
+                }
+                self.messages[message].may_be_given_up |= expires_at.or(deliver_by).is_some();
                 self.copies.push(CopyFacts {
                     message,
                     key: self.messages[message].key,
                     expires_at,
+                    deliver_by,
+                    follows_key,
                     offered_at: self.connected_time,
                     ..CopyFacts::default()
                 });
@@ -239,6 +287,13 @@ impl Checker {
             DestinationEvent::Connected(false) => self.disconnected_at = Some(self.now),
             DestinationEvent::Sent(copy) => {
                 self.in_flight.insert(copy);
+                // A key that waits is out of line, and may send a later message as a probe.
+                let has_waited = self.process.keys[self.copies[copy].key].has_waited;
+                if !self.message(copy).is_at_most_once && !has_waited {
+                    let newest = &mut self.process.newest_sent
+                        [self.messages[self.copies[copy].message].sender];
+                    *newest = Some(copy).max(*newest);
+                }
                 self.active_until = self.now + ACTIVE_FOR;
                 let follows_refusal = self.follows_uncertain_failure(copy);
                 let facts = &mut self.copies[copy];
@@ -269,9 +324,15 @@ impl Checker {
         if message.has_arrived || message.may_be_given_up || message.was_set_aside {
             return Vec::new();
         }
+        // An at-most-once message cannot return to its source with the earlier ones.
+        let is_redelivered = self.copies[..copy]
+            .iter()
+            .any(|other| other.message == number);
         let has_overtaken = |later: &MessageNo| {
             let later = &self.messages[*later];
-            later.key == message.key && later.has_arrived
+            later.key == message.key
+                && later.has_arrived
+                && !(later.is_at_most_once && is_redelivered)
         };
         (number + 1..self.messages.len())
             .filter(has_overtaken)
@@ -283,9 +344,13 @@ impl Checker {
         let facts = &mut self.copies[copy];
         facts.answer = Some(answer);
         let key = &mut self.process.keys[facts.key];
+        key.has_waited |= !matches!(
+            answer,
+            Answer::Confirmed | Answer::Rejected | Answer::Denied
+        );
         match answer {
             Answer::Confirmed => return self.record_confirmation(copy),
-            Answer::Rejected => return,
+            Answer::Rejected | Answer::Denied => return,
             Answer::ConnectionLost => return facts.connection_losses += 1,
             Answer::Full => {}
             Answer::NoSubscriber => key.lacked_subscriber = true,
@@ -360,6 +425,7 @@ impl Checker {
                 self.process.paused_from.get_or_insert(self.copies.len());
             }
             OperatorEvent::Paused(false) => self.process.paused_from = None,
+            OperatorEvent::Reloaded => self.process.has_unknown_rows = true,
             OperatorEvent::ShuttingDown => self.process.is_shutting_down = true,
             OperatorEvent::Restarted => {
                 self.process = ProcessFacts::default();
@@ -368,13 +434,14 @@ impl Checker {
                     facts.is_dead_letter_requested = false;
                     if facts.is_spooled {
                         self.process.detached.insert(copy);
+                        self.process.has_unknown_rows = true;
                     }
                 }
             }
             OperatorEvent::Counted { dropped, .. } => {
                 let unreported = dropped - self.process.drops_at_source;
                 // The metrics do not show which copy was dropped.
-                if unreported > self.process.unreported_drops {
+                if unreported > self.process.unreported_drops && self.at_most_once_copies == 0 {
                     for copy in &self.process.detached {
                         self.messages[self.copies[*copy].message].may_be_given_up = true;
                     }

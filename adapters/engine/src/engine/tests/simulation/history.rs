@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::DropCause;
 
-pub(super) const KEYS: usize = 3;
+/// The most ordering keys, and the most senders.
+pub(super) const KEYS: usize = 32;
+pub(super) const SENDERS: usize = 16;
 
 /// The position of a message in the source's queue.
 pub(super) type MessageNo = usize;
@@ -23,12 +25,17 @@ pub(super) enum Event {
 pub(super) enum SourceEvent {
     Published {
         key: usize,
+        sender: usize,
         is_convertible: bool,
+        is_filtered: bool,
+        is_at_most_once: bool,
     },
     Offered {
         copy: CopyNo,
         message: MessageNo,
         expires_at: Option<Duration>,
+        /// The end of an explicit `timeout`.
+        deliver_by: Option<Duration>,
     },
     /// The route has settled a copy. The broker may not receive the settlement.
     Settled(CopyNo, Settlement),
@@ -64,6 +71,7 @@ pub(super) enum DestinationEvent {
 pub(super) enum Answer {
     Confirmed,
     Rejected,
+    Denied,
     Full,
     NoSubscriber,
     Uncertain,
@@ -85,6 +93,7 @@ pub(super) enum StorageEvent {
 pub(super) enum OperatorEvent {
     Configured(Deployment),
     Paused(bool),
+    Reloaded,
     ShuttingDown,
     Restarted,
     /// The metrics have changed. They start at zero in each process.

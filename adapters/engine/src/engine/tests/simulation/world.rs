@@ -14,18 +14,24 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-use super::history::{CopyNo, Deployment, Event, KEYS, MessageNo, OperatorEvent};
+use super::history::{CopyNo, Deployment, Event, KEYS, MessageNo, OperatorEvent, SENDERS};
 use crate::engine::state::{RouteCore, SourceId, SourceOptions};
 use crate::engine::store::StoreRequest;
 use crate::engine::{
-    DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings, SpoolContents, Unroutable,
+    DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings, SpoolContents, SpoolPlan, Spooling,
+    Unroutable,
 };
 use crate::{Ack, Delivery, Envelope};
 
-/// The key whose consumer reconnects last.
-pub(super) const ABSENT_KEY: usize = 0;
+/// The number of keys in most seeds.
+const FEW_KEYS: usize = 3;
 /// An upper bound for the memory that one message of the simulation needs.
 const MESSAGE_BYTES: usize = 1 << 10;
+
+/// Returns whether the consumer of a key reconnects last. That is one of few keys, or most of many.
+pub(super) const fn is_absent_key(key: usize) -> bool {
+    key == 0 || key >= 8
+}
 
 /// A bug that is injected between the state machine and the models, to test the checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,12 +47,17 @@ pub(super) enum Fault {
     PauseIsIgnored,
     NewestIsDropped,
     TimeoutIsIgnored,
+    DeadlineIsIgnored,
+    SenderIsTheTopic,
+    LiveIsSpooled,
 }
 
 #[derive(Debug, Default)]
 struct Message {
     key: usize,
+    sender: usize,
     kind: Kind,
+    is_at_most_once: bool,
     broker_state: BrokerState,
     /// Whether the message has an expiry time.
     may_expire: bool,
@@ -60,6 +71,8 @@ struct Message {
 enum Kind {
     #[default]
     Normal,
+    /// The route's condition excludes it.
+    Filtered,
     /// The source cannot convert it.
     Unconvertible,
     /// The destination rejects it.
@@ -87,6 +100,8 @@ enum Consumer {
     Full,
     /// The destination refuses the key's messages without saying why.
     Failing,
+    /// The destination denies the topic.
+    Denied,
 }
 
 /// The properties of the route's ends, which a reload does not change.
@@ -106,6 +121,13 @@ pub(super) struct World {
     history: Vec<(Duration, Event)>,
     core: RouteCore,
     ends: Ends,
+    /// Whether the route is one from MQTT with the default spool. Only such a route has logins, and
+    /// messages that are at-most-once, filtered or denied.
+    is_default: bool,
+    keys: usize,
+    senders: usize,
+    /// The explicit `timeout`, which the route's filter writes into each message.
+    deadline: Option<Duration>,
     can_spool: bool,
     epoch: u64,
     /// The dropped and the unaccounted messages, as last recorded.
@@ -119,7 +141,7 @@ pub(super) struct World {
     is_asked_to_stop: bool,
     prefetch: usize,
     /// The site that sends each key.
-    sites: [Option<&'static str>; KEYS],
+    sites: [Option<&'static str>; FEW_KEYS],
     options: SourceOptions,
     source: SourceId,
     /// When the source recalled its messages, if it is suspended.
@@ -170,6 +192,10 @@ impl World {
             started_at: now,
             history: Vec::new(),
             ends,
+            is_default: seed.is_multiple_of(3),
+            keys: FEW_KEYS,
+            senders: 1,
+            deadline: None,
             can_spool: false,
             epoch: 0,
             counted: (0, 0),
@@ -186,7 +212,7 @@ impl World {
             sites: match seed % 6 {
                 4 => [Some("x"), Some("x"), Some("y")],
                 5 => [Some("x"), Some("y"), None],
-                _ => [None; KEYS],
+                _ => [None; FEW_KEYS],
             },
             recalled_at: None,
             connected: true,
@@ -201,6 +227,14 @@ impl World {
             dead_letters_full: false,
             random,
         };
+        if world.is_default {
+            let random = &mut world.random;
+            world.ends.acks_in_order = true;
+            world.keys = [FEW_KEYS, KEYS][random.random_range(0..2)];
+            world.senders = [1, 3, SENDERS][random.random_range(0..3)];
+            let deadline = Duration::from_secs([2, 60][random.random_range(0..2)]);
+            world.deadline = random.random_bool(0.25).then_some(deadline);
+        }
         world.start();
         world
     }
@@ -209,16 +243,18 @@ impl World {
     fn configure(&mut self) -> RouteSettings {
         let random = &mut self.random;
         let overflow = match random.random_range(0..5) {
+            _ if self.is_default => Overflow::Block,
             0 | 1 => Overflow::Spill,
             2 | 3 => Overflow::Block,
             _ => Overflow::DropOldest,
         };
         let spills = overflow == Overflow::Spill;
-        let buffer_messages: usize = random.random_range(4..40);
+        let buffer_messages: usize =
+            random.random_range(4..if self.keys == KEYS { 12 } else { 40 });
         let buffer_bytes = [4 << 10, 1 << 20, 1 << 20][random.random_range(0..3)];
         let timeout = Duration::from_millis([500, 5_000, 60_000][random.random_range(0..3)]);
-        let timeout = random.random_bool(0.2).then_some(timeout);
-        self.can_spool = spills || random.random_bool(0.8);
+        let timeout = (random.random_bool(0.2) && !self.is_default).then_some(timeout);
+        self.can_spool = spills || self.is_default || random.random_bool(0.8);
         let settings = RouteSettings {
             buffer_messages,
             buffer_bytes,
@@ -233,11 +269,25 @@ impl World {
             } else {
                 timeout
             },
-            store_first: spills && random.random_bool(0.3),
+            spool: if spills {
+                SpoolPlan {
+                    when: if random.random_bool(0.3) {
+                        Spooling::Always
+                    } else {
+                        Spooling::WhenLate
+                    },
+                    while_stopped: self.options.spool_when_slow,
+                    ..SpoolPlan::SPILL
+                }
+            } else if self.is_default {
+                SpoolPlan {
+                    takes_at_most_once: self.fault == Some(Fault::LiveIsSpooled),
+                    ..SpoolPlan::DEFAULT
+                }
+            } else {
+                SpoolPlan::TO_UNBLOCK
+            },
             can_spool: self.can_spool,
-            spools_by_default: overflow == Overflow::Block
-                && self.options.spool_when_slow
-                && self.ends.acks_in_order,
             ordering: [Ordering::None, Ordering::PerKey][random.random_range(0..2)],
             dead_letter: [DeadLetterTarget::Store, DeadLetterTarget::Source]
                 [random.random_range(0..2)],
@@ -248,7 +298,7 @@ impl World {
             ..RouteSettings::default()
         };
         let deployment = Deployment {
-            source_is_queue: !self.options.spool_when_slow,
+            source_is_queue: self.is_source_a_queue(),
             destination_is_broker: self.is_broker,
             drops_oldest: overflow == Overflow::DropOldest,
             capacity: buffer_messages.min(buffer_bytes / MESSAGE_BYTES),
@@ -257,6 +307,11 @@ impl World {
         self.log(format_args!("{settings:?}"));
         self.record(Event::Operator(OperatorEvent::Configured(deployment)));
         settings
+    }
+
+    /// Returns whether the source can stop consuming, which a session at an MQTT broker cannot.
+    const fn is_source_a_queue(&self) -> bool {
+        !self.options.spool_when_slow && !self.is_default
     }
 
     fn log(&self, event: std::fmt::Arguments<'_>) {
@@ -309,13 +364,24 @@ impl World {
                     Consumer::Failing,
                     Consumer::Failing,
                 ];
-                let key = self.random.random_range(0..KEYS);
+                let key = self.random.random_range(0..FEW_KEYS);
                 let choices = if self.is_broker { 6 } else { 4 };
-                self.consumers[key] = states[self.random.random_range(0..choices)];
+                let mut state = states[self.random.random_range(0..choices)];
+                if self.is_default && self.is_broker && self.random.random_bool(0.15) {
+                    state = Consumer::Denied;
+                }
+                for other in 0..self.keys {
+                    if other == key || (is_absent_key(key) && is_absent_key(other)) {
+                        self.consumers[other] = state;
+                    }
+                }
                 if self.ends.fixed_destination {
                     self.consumers = [self.consumers[key]; KEYS];
                 }
-                self.log(format_args!("consumers: {:?}", self.consumers));
+                self.log(format_args!(
+                    "consumers: {:?}",
+                    &self.consumers[..self.keys]
+                ));
                 self.report_sink();
             }
             186..189 => self.set_connected(!self.connected),
@@ -335,11 +401,9 @@ impl World {
         self.settle();
     }
 
-    /// Ends all faults. With `keep_one_absent`, one consumer stays disconnected.
-    pub(super) fn repair(&mut self, keep_one_absent: bool) {
-        self.log(format_args!(
-            "repair, keep one consumer absent: {keep_one_absent}"
-        ));
+    /// Ends all faults. With `keep_absent`, the consumers of the absent keys stay disconnected.
+    pub(super) fn repair(&mut self, keep_absent: bool) {
+        self.log(format_args!("repair, keep consumers absent: {keep_absent}"));
         self.store_fails = false;
         self.dead_letters_full = false;
         self.is_silent = false;
@@ -352,12 +416,13 @@ impl World {
             while !self.can_spool {
                 self.reload();
             }
-            let is_left = |message: &&Message| message.key == ABSENT_KEY && !message.is_done;
-            if keep_one_absent && self.messages.iter().filter(is_left).count() < 20 {
-                self.consumers[ABSENT_KEY] = Consumer::Failing;
+            let is_left = |message: &&Message| is_absent_key(message.key) && !message.is_done;
+            let most = if self.is_default { 50 } else { 20 };
+            if keep_absent && self.messages.iter().filter(is_left).count() < most {
+                self.set_absent_keys(Consumer::Failing);
             }
-        } else if keep_one_absent && can_pass && !self.ends.fixed_destination {
-            self.consumers[ABSENT_KEY] = Consumer::Absent;
+        } else if keep_absent && can_pass && !self.ends.fixed_destination {
+            self.set_absent_keys(Consumer::Absent);
         }
         if !self.can_spool {
             // The route evicts a waiting message only if another message is in the source's
@@ -367,6 +432,12 @@ impl World {
         self.set_paused(false);
         self.set_connected(true);
         self.publish();
+    }
+
+    fn set_absent_keys(&mut self, state: Consumer) {
+        for key in (0..self.keys).filter(|key| is_absent_key(*key)) {
+            self.consumers[key] = state;
+        }
     }
 
     /// Runs everything for 100 ms without a new fault. `step` counts from the last repair.
@@ -454,6 +525,7 @@ impl World {
     }
 
     fn reload(&mut self) {
+        self.record(Event::Operator(OperatorEvent::Reloaded));
         let old = self.epoch;
         self.activate();
         self.drop_connection();

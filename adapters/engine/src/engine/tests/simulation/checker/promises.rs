@@ -25,6 +25,8 @@ pub(crate) enum Promise {
     WaitingCostsTheSourceNothing,
     PauseStopsTheRoute,
     KeysKeepTheirOrder,
+    SendersKeepTheirOrder,
+    LiveMessagesPassTheSpool,
     NewestArrivesLast,
     KeysDoNotWaitForEachOther,
     EverythingFinishes,
@@ -41,7 +43,7 @@ pub(crate) struct Violation {
 
 type Check = fn(&Checker, Event) -> bool;
 
-const CHECKS: [(Promise, Check); 9] = [
+const CHECKS: [(Promise, Check); 11] = [
     (
         Promise::ReleasedOnlyWhenSafe,
         Checker::released_only_when_safe,
@@ -62,6 +64,14 @@ const CHECKS: [(Promise, Check); 9] = [
     ),
     (Promise::PauseStopsTheRoute, Checker::pause_stops_the_route),
     (Promise::KeysKeepTheirOrder, Checker::keys_keep_their_order),
+    (
+        Promise::SendersKeepTheirOrder,
+        Checker::senders_keep_their_order,
+    ),
+    (
+        Promise::LiveMessagesPassTheSpool,
+        Checker::live_messages_pass_the_spool,
+    ),
     (Promise::CountersAreTrue, Checker::counters_are_true),
 ];
 
@@ -84,7 +94,10 @@ impl Checker {
                 let facts = &self.copies[copy];
                 let is_safe = match settlement {
                     Settlement::Acknowledged => {
-                        facts.was_confirmed || facts.is_spooled || facts.is_dead_letter_stored
+                        facts.was_confirmed
+                            || facts.is_spooled
+                            || facts.is_dead_letter_stored
+                            || self.message(copy).is_filtered
                     }
                     Settlement::Dropped => self.deployment.drops_oldest,
                     Settlement::Expired => self.is_expired(copy),
@@ -93,11 +106,14 @@ impl Checker {
                 is_safe && self.unsettled.contains(&copy)
             }
             Event::Store(StorageEvent::Removed(copy)) => {
-                let is_dropped = self.process.drops_in_spool < self.process.unreported_drops;
+                let is_dropped = self.at_most_once_copies == 0
+                    && self.process.drops_in_spool < self.process.unreported_drops;
                 !self.depends_on_spool(copy) || self.is_expired(copy) || is_dropped
             }
             Event::Operator(OperatorEvent::Counted { dropped, .. }) => {
-                dropped == self.process.counted_drops || self.deployment.drops_oldest
+                dropped == self.process.counted_drops
+                    || dropped <= self.at_most_once_copies
+                    || self.deployment.drops_oldest
             }
             _ => true,
         }
@@ -142,12 +158,13 @@ impl Checker {
             (DropCause::RefusedByDestination, Some(Answer::Uncertain)) => {
                 facts.is_at_fault || self.is_key_at_fault(facts.key)
             }
+            (DropCause::NotAuthorized, Some(Answer::Denied)) => true,
             (DropCause::AttemptsExhausted, Some(Answer::ConnectionLost)) => {
                 facts.connection_losses >= POISON_LOSSES
             }
             (DropCause::Expired, _) => {
                 let has_passed = |timeout| facts.offered_at + timeout <= self.connected_time;
-                self.deployment.timeout.is_some_and(has_passed)
+                self.deployment.timeout.is_some_and(has_passed) || self.is_overdue(copy)
             }
             // By configuration, or because it was blocking other keys.
             (DropCause::Unroutable, _) => self.process.keys[facts.key].lacked_subscriber,
@@ -173,16 +190,22 @@ impl Checker {
             return true;
         };
         let facts = &self.copies[copy];
+        if self.message(copy).is_at_most_once
+            && (facts.was_confirmed || facts.connection_losses > 0)
+        {
+            return false;
+        }
         match facts.answer {
             Some(Answer::Confirmed) => {
                 facts.precedes_earlier || self.follows_uncertain_failure(copy)
             }
-            Some(Answer::Rejected) => false,
+            Some(Answer::Rejected | Answer::Denied) => false,
             _ => !self.in_flight.contains(&copy),
         }
     }
 
-    /// A copy is not sent after its expiry time, nor after waiting in memory for the `timeout`.
+    /// A copy is not sent after its expiry time or an explicit `timeout`, nor after waiting in memory
+    /// for the default one.
     fn nothing_is_sent_late(&self, event: Event) -> bool {
         let Event::Destination(DestinationEvent::Sent(copy)) = event else {
             return true;
@@ -190,7 +213,9 @@ impl Checker {
         let facts = &self.copies[copy];
         let wait = facts.first_sent_at.zip(self.deployment.timeout);
         let is_timed_out = wait.is_some_and(|(since, timeout)| since + timeout <= self.active_time);
-        !self.is_expired(copy) && (!is_timed_out || facts.is_spooled || facts.was_confirmed)
+        !self.is_expired(copy)
+            && !self.is_overdue(copy)
+            && (!is_timed_out || facts.is_spooled || facts.was_confirmed)
     }
 
     /// §3: messages return to the source only when its consumer ends, and the route ends it only
@@ -231,6 +256,27 @@ impl Checker {
         overtakers.all(|later| self.messages[later].has_passed_refusal)
     }
 
+    /// §5: a sender's messages keep their order across keys, except those of a key that waits.
+    fn senders_keep_their_order(&self, event: Event) -> bool {
+        let Event::Destination(DestinationEvent::Sent(copy)) = event else {
+            return true;
+        };
+        let message = self.message(copy);
+        message.is_at_most_once
+            || self.process.keys[message.key].has_waited
+            || self.process.newest_sent[message.sender] < Some(copy)
+    }
+
+    /// §5: an at-most-once message is spooled only behind an earlier one of its key.
+    fn live_messages_pass_the_spool(&self, event: Event) -> bool {
+        let Event::Store(StorageEvent::Spooled(copy)) = event else {
+            return true;
+        };
+        !self.message(copy).is_at_most_once
+            || self.copies[copy].follows_key
+            || self.process.has_unknown_rows
+    }
+
     /// Every received message is in exactly one counter, and every drop is counted.
     fn counters_are_true(&self, event: Event) -> bool {
         let Event::Operator(OperatorEvent::Counted {
@@ -250,10 +296,13 @@ impl Checker {
         })
     }
 
-    /// §6: eventually, only the messages of the unavailable key are left.
-    pub(crate) fn keys_do_not_wait_for(&self, unavailable: usize) -> Result<(), Violation> {
+    /// §6: eventually, only the messages of the unavailable keys are left.
+    pub(crate) fn keys_do_not_wait_for(
+        &self,
+        is_unavailable: fn(usize) -> bool,
+    ) -> Result<(), Violation> {
         self.check_messages(Promise::KeysDoNotWaitForEachOther, |message| {
-            message.key == unavailable || message.has_arrived || message.is_removed
+            is_unavailable(message.key) || message.has_arrived || message.is_removed
         })
     }
 

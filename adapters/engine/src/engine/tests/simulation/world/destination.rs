@@ -12,7 +12,8 @@ use crate::{Delivery, DropCause, Outcome, Refusal};
 
 impl World {
     pub(super) fn sink_state(&self) -> SinkState {
-        let any = self.consumers.contains(&Consumer::Present) && !self.ends.fixed_destination;
+        let any = self.consumers[..self.keys].contains(&Consumer::Present)
+            && !self.ends.fixed_destination;
         SinkState {
             connection: if self.connected {
                 ConnectionState::Connected
@@ -148,7 +149,8 @@ impl World {
         match (message.kind, self.consumers[message.key]) {
             (Kind::Poison, _) => Answer::ConnectionLost,
             (Kind::Unexplained, _) | (Kind::Normal, Consumer::Failing) => Answer::Uncertain,
-            (Kind::Malformed | Kind::Unconvertible, _) => Answer::Rejected,
+            (Kind::Malformed | Kind::Unconvertible | Kind::Filtered, _) => Answer::Rejected,
+            (Kind::Normal, Consumer::Denied) => Answer::Denied,
             (Kind::Normal, Consumer::Present) => Answer::Confirmed,
             (Kind::Normal, Consumer::Absent) => Answer::NoSubscriber,
             (Kind::Normal, Consumer::Full) => Answer::Full,
@@ -166,6 +168,7 @@ impl World {
             | (Answer::Full, Some(Fault::FullQueueCountsAsRejection)) => {
                 Outcome::Refused(Refusal::Rejected)
             }
+            (Answer::Denied, _) => Outcome::Dropped(DropCause::NotAuthorized),
             (Answer::Full, _) => Outcome::Refused(Refusal::QueueFull),
             (Answer::NoSubscriber, _) => Outcome::Dropped(DropCause::NoSubscriber),
             (Answer::Uncertain, _) => Outcome::Uncertain,

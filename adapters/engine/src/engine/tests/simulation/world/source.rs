@@ -1,15 +1,16 @@
 //! The queue, and the source that consumes it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
 
-use super::{BrokerState, Consumer, Kind, Message, World};
+use super::{BrokerState, Consumer, Fault, Kind, Message, World};
 use crate::engine::state::PendingMessage;
-use crate::engine::tests::simulation::history::{Event, KEYS, MessageNo, Settlement, SourceEvent};
+use crate::engine::tests::simulation::history::{Event, MessageNo, Settlement, SourceEvent};
 use crate::message::reserved::PEER_NAME_HEADER;
-use crate::{AckAction, DropCause, Envelope, Outcome, Topic, WEIDA};
+use crate::{AckAction, DropCause, Envelope, Outcome, Principal, SessionRef, Topic, WEIDA};
 
 impl World {
     pub(super) fn publish(&mut self) {
@@ -20,27 +21,40 @@ impl World {
                 5 => (Kind::Poison, false),
                 6..9 => (Kind::Normal, true),
                 9..13 if self.is_broker => (Kind::Unexplained, false),
+                13..19 if self.is_default => (Kind::Filtered, false),
                 _ => (Kind::Normal, false),
             };
-            let key = self.random.random_range(0..KEYS + 2).saturating_sub(2);
-            self.enqueue(key, kind, may_expire);
+            let key = self.random.random_range(0..self.keys + 2).saturating_sub(2);
+            // One key has only such messages, and the others have some.
+            let is_at_most_once = self.is_default
+                && kind == Kind::Normal
+                && (key == 2 || self.random.random_bool(0.15));
+            self.enqueue(key, kind, may_expire, is_at_most_once);
         }
     }
 
     /// Publishes a good message for each key with a waiting one that needs it as evidence.
     pub(super) fn publish_behind_waiting(&mut self) {
-        for key in 0..KEYS {
+        for key in 0..self.keys {
             let needs_evidence = |message: &Message| message.key == key && message.needs_evidence;
             if self.consumers[key] == Consumer::Present && self.messages.iter().any(needs_evidence)
             {
-                self.enqueue(key, Kind::Normal, false);
+                self.enqueue(key, Kind::Normal, false, false);
             }
         }
     }
 
-    fn enqueue(&mut self, key: usize, kind: Kind, may_expire: bool) {
+    fn enqueue(&mut self, key: usize, kind: Kind, may_expire: bool, is_at_most_once: bool) {
+        // Most topics belong to one sender.
+        let sender = if self.senders > 1 && self.random.random_bool(0.2) {
+            self.random.random_range(0..self.senders)
+        } else {
+            key % self.senders
+        };
         self.messages.push(Message {
             key,
+            sender,
+            is_at_most_once,
             kind,
             may_expire,
             ..Message::default()
@@ -48,8 +62,17 @@ impl World {
         let is_convertible = kind != Kind::Unconvertible;
         self.record(Event::Source(SourceEvent::Published {
             key,
+            sender: self
+                .site_of(key)
+                .map_or(sender, |site| 1 + usize::from(site == "x")),
             is_convertible,
+            is_filtered: kind == Kind::Filtered,
+            is_at_most_once,
         }));
+    }
+
+    fn site_of(&self, key: usize) -> Option<&'static str> {
+        self.sites.get(key).copied().flatten()
     }
 
     fn unacked(&self) -> usize {
@@ -61,9 +84,7 @@ impl World {
 
     pub(super) fn run_source(&mut self) {
         self.receive_acks();
-        // A source with `spool_when_slow` models a session at an MQTT broker, which cannot stop
-        // consuming.
-        if self.core.is_suspended() && !self.options.spool_when_slow && self.recalled_at.is_none() {
+        if self.core.is_suspended() && self.is_source_a_queue() && self.recalled_at.is_none() {
             self.recalled_at = Some(self.now);
             self.recall();
             self.receive_acks();
@@ -99,14 +120,36 @@ impl World {
         self.messages[message].broker_state = BrokerState::Unacked;
         let Message {
             key,
+            sender,
             kind,
             may_expire,
+            is_at_most_once,
             ..
         } = self.messages[message];
-        let topic = Topic::new(&WEIDA, ["a", "b", "c"][key]);
+        let topic = Topic::new(&WEIDA, key.to_string());
         let mut envelope = Envelope::new(topic, copy.to_be_bytes().to_vec().into(), self.now);
-        envelope.redeliverable = true;
-        if let Some(site) = self.sites[key] {
+        envelope.redeliverable = !is_at_most_once;
+        envelope.at_most_once = is_at_most_once;
+        if is_at_most_once {
+            self.messages[message].broker_state = BrokerState::Settled;
+        }
+        if self.senders > 1 {
+            let is_wrong = self.fault == Some(Fault::SenderIsTheTopic);
+            let login = if is_wrong { key } else { sender };
+            envelope.session = Some(Arc::new(SessionRef {
+                adapter: "mqtt",
+                listener: "devices".into(),
+                principal: Some(Principal::user(&login.to_string())),
+                claims: None,
+                client_id: "".into(),
+                address: None,
+            }));
+        }
+        let deliver_by = self.deadline.map(|timeout| self.now + timeout);
+        if self.fault != Some(Fault::DeadlineIsIgnored) {
+            envelope.deliver_by = deliver_by;
+        }
+        if let Some(site) = self.site_of(key) {
             envelope.stored_peer_id = Some(site.into());
             envelope.headers.push(PEER_NAME_HEADER, site).unwrap();
         }
@@ -116,10 +159,16 @@ impl World {
             copy,
             message,
             expires_at,
+            deliver_by: deliver_by.map(|at| at - self.started_at),
         }));
-        let mut pending = PendingMessage::new(Some(copy as u64), envelope);
-        let verdict = (Outcome::Dropped(DropCause::BadPayload), "".into());
-        pending.verdict = (kind == Kind::Unconvertible).then(|| Box::new(verdict));
+        let tag = (!is_at_most_once).then_some(copy as u64);
+        let mut pending = PendingMessage::new(tag, envelope);
+        let verdict = match kind {
+            Kind::Unconvertible => Some(Outcome::Dropped(DropCause::BadPayload)),
+            Kind::Filtered => Some(Outcome::Filtered),
+            Kind::Normal | Kind::Malformed | Kind::Poison | Kind::Unexplained => None,
+        };
+        pending.verdict = verdict.map(|outcome| Box::new((outcome, "".into())));
         pending
     }
 

@@ -24,7 +24,7 @@ impl World {
                         letter.cause,
                     )));
                 }
-                StoreRequest::Read(_) | StoreRequest::Remove(_) => {}
+                StoreRequest::Read(..) | StoreRequest::Remove(_) => {}
             }
             self.calls.push(call);
         }
@@ -46,7 +46,7 @@ impl World {
                     }
                 }
             }
-            StoreRequest::Read(_) | StoreRequest::DeadLetter(..) => {}
+            StoreRequest::Read(..) | StoreRequest::DeadLetter(..) => {}
         }
     }
 
@@ -77,9 +77,9 @@ impl World {
                 StoreEvent::Appended(result)
             }
             StoreRequest::Remove(_) => StoreEvent::Removed(result),
-            StoreRequest::Read(rows) => {
+            StoreRequest::Read(rows, max_bytes) => {
                 self.log(format_args!("read {rows:?}: {result:?}"));
-                StoreEvent::Read(result.map(|()| self.read(rows)))
+                StoreEvent::Read(result.map(|()| self.read(rows, max_bytes)))
             }
             StoreRequest::DeadLetter(seq, dead_letter) => {
                 if !fails {
@@ -95,14 +95,16 @@ impl World {
         self.core.handle_store(event, self.now);
     }
 
-    fn read(&self, selection: Rows) -> Vec<SpoolRow> {
-        let found: Vec<_> = match selection {
+    fn read(&self, selection: Rows, max_bytes: usize) -> Vec<SpoolRow> {
+        let mut found: Vec<_> = match selection {
             Rows::Range(range, limit) => self.rows.range(range).take(limit).collect(),
             Rows::List(seqs) => seqs
                 .iter()
                 .filter_map(|seq| self.rows.get_key_value(seq))
                 .collect(),
         };
+        // A row has about this size, so a full buffer ends some reads early.
+        found.truncate(max_bytes.div_ceil(100));
         let mut envelopes: Vec<_> = found.iter().map(|(_, row)| Envelope::clone(row)).collect();
         if self.fault == Some(Fault::SpoolIsReadBackwards) {
             envelopes.reverse();

@@ -1,0 +1,268 @@
+//! Decides which rows of the spool are read next, and loads them.
+//!
+//! | Order | Rows | Limited by |
+//! | --- | --- | --- |
+//! | 1 | those that waiting keys need for a retry | [`RetryBudget`] |
+//! | 2 | the skipped rows of keys whose wait has ended, oldest first | the buffer |
+//! | 3 | those at the cursor | the buffer, and the room for skipped rows |
+
+use std::ops::Range;
+
+use tokio::time::Instant;
+
+use super::key_state::WaitCause;
+use super::keys::Key;
+use super::sender::key_of;
+use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore, Row};
+use crate::engine::store::{Rows, SpoolRow};
+use crate::message::envelope::Envelope;
+use crate::message::outcome::{DropCause, Outcome};
+
+/// The most rows in one read.
+pub(super) const READ_ROWS: usize = 128;
+/// How many keys are searched for one that may read into a full buffer.
+const MAX_SEARCHED_KEYS: usize = 16;
+
+/// The rate at which waiting keys may read rows for their retries, so that any number of them leaves
+/// the store and the destination to the others. It doubles while retries succeed.
+#[derive(Debug, Default)]
+pub(super) struct RetryBudget(usize);
+
+impl RetryBudget {
+    const PER_TICK: usize = READ_ROWS;
+    /// An uncertain failure is expensive for the destination, which may have to split a batch.
+    const UNCERTAIN_COST: usize = 16;
+
+    pub(super) fn on_tick(&mut self) {
+        self.0 = self.0.max(Self::PER_TICK);
+    }
+
+    pub(super) fn on_recovery(&mut self) {
+        self.0 = (self.0 + 2 * Self::UNCERTAIN_COST).min(READ_ROWS * Self::UNCERTAIN_COST);
+    }
+
+    fn spend(&mut self, key: &Key) {
+        let is_uncertain = key
+            .wait()
+            .is_some_and(|wait| wait.cause == WaitCause::Uncertain);
+        let is_costly = is_uncertain && key.probe().is_none();
+        let cost = if is_costly { Self::UNCERTAIN_COST } else { 1 };
+        self.0 = self.0.saturating_sub(cost);
+    }
+}
+
+/// The kind of the next read, with its most rows.
+#[derive(Debug)]
+pub(super) enum NextRead {
+    Retries(usize),
+    Released(usize),
+    /// The first skipped row of a key that nothing else can unblock.
+    Stuck(u64),
+    Unread(Range<u64>, usize),
+}
+
+/// The rows of a read.
+#[derive(Debug)]
+pub(super) enum Selection {
+    Unread(Range<u64>),
+    /// Sorted sequence numbers, each with its key.
+    Skipped(Vec<(u64, u64)>),
+}
+
+/// The result of a read.
+#[derive(Debug)]
+pub(super) struct Page {
+    /// The numbers that the read has covered.
+    selection: Selection,
+    rows: Vec<SpoolRow>,
+    /// The rows of at-most-once messages that are removed before they are loaded, sorted.
+    pub(super) expendable: Vec<u64>,
+}
+
+impl RouteCore {
+    pub(super) fn next_read(&self) -> Option<NextRead> {
+        let keys = &self.keys;
+        let unread = self.spool.unread();
+        if unread.is_none() && keys.needs_refill.is_empty() && keys.needs_retry_row.is_empty() {
+            return None;
+        }
+        if !self.is_delivering() || self.spool_locks > 0 {
+            return None;
+        }
+        let free_slots = self.slots().saturating_sub(self.used_slots());
+        let row_size = self.backlog.mean_bytes().saturating_add(ENTRY_OVERHEAD);
+        let fitting = self.room_for_backlog() / row_size;
+        let mut limit = free_slots.min(fitting).min(READ_ROWS);
+        // An empty route reads a row even if it is larger than the buffer.
+        if self.buffered_bytes() <= self.entries.passing().1 {
+            limit = limit.max(1);
+        }
+        // Sources refill a full buffer at once, and it may be full of messages that wait for this row.
+        let may_overdraw = self.is_sink_idle()
+            || (self.buffered_bytes() <= self.settings.buffer_bytes
+                && self.used_slots() < self.slots().saturating_add(READ_ROWS));
+        let has_retries = !keys.needs_retry_row.is_empty() && self.retry_budget.0 > 0;
+        if has_retries && (limit > 0 || may_overdraw) {
+            return Some(NextRead::Retries(limit.max(1)));
+        }
+        if limit == 0 {
+            let is_stuck = |id: &u64| keys.table.get(id).is_some_and(Key::is_stuck);
+            let released = keys.needs_refill.iter().take(MAX_SEARCHED_KEYS);
+            let stuck = released.map(|(_, id)| *id).find(is_stuck)?;
+            return may_overdraw.then_some(NextRead::Stuck(stuck));
+        }
+        if !keys.needs_refill.is_empty() {
+            return Some(NextRead::Released(limit));
+        }
+        unread.map(|range| NextRead::Unread(range, limit))
+    }
+
+    /// Returns whether messages may move from the spool to the sink.
+    pub(super) fn is_delivering(&self) -> bool {
+        self.phase == Phase::Running && !self.controls.paused && self.is_connected()
+    }
+
+    /// Chooses the rows of a read. Returns them, the request for the store, and its most bytes.
+    pub(super) fn select_rows(&mut self, next: NextRead) -> (Selection, Rows, usize) {
+        let room = self.room_for_backlog();
+        let max_bytes = |rows: usize| room.saturating_sub(rows * ENTRY_OVERHEAD).max(1);
+        let skipped = match next {
+            NextRead::Unread(range, limit) => {
+                let rows = Rows::Range(range.clone(), limit);
+                return (Selection::Unread(range), rows, max_bytes(limit));
+            }
+            NextRead::Stuck(key) => self.spool.oldest_skipped([key].into_iter(), 1),
+            NextRead::Released(limit) => {
+                let keys = self.keys.needs_refill.iter().take(limit);
+                self.spool.oldest_skipped(keys.map(|(_, id)| *id), limit)
+            }
+            NextRead::Retries(limit) => {
+                let mut rows = Vec::new();
+                for ((_, seq), id) in self.keys.needs_retry_row.iter().take(limit) {
+                    if self.retry_budget.0 == 0 {
+                        break;
+                    }
+                    self.retry_budget.spend(&self.keys.table[id]);
+                    rows.push((*seq, *id));
+                }
+                rows.sort_unstable();
+                rows
+            }
+        };
+        let rows = Rows::List(skipped.iter().map(|(seq, _)| *seq).collect());
+        let max_bytes = max_bytes(skipped.len());
+        (Selection::Skipped(skipped), rows, max_bytes)
+    }
+
+    /// Finds out what a read has covered, and which of its rows have to be removed.
+    pub(super) fn review_rows(&self, mut selection: Selection, mut rows: Vec<SpoolRow>) -> Page {
+        // The store may have stopped at a limit, but only after at least one row.
+        let last = rows.last().map(|row| row.seq);
+        match &mut selection {
+            Selection::Unread(range) => {
+                range.end = last.map_or(range.end, |last| last + 1);
+                rows.retain(|row| !self.spool.has_passed(row.seq));
+            }
+            Selection::Skipped(seqs) => {
+                seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last))
+            }
+        }
+        let is_unread = matches!(selection, Selection::Unread(_));
+        let is_removed = |envelope: &Envelope| {
+            self.is_expendable(envelope)
+                && !(is_unread
+                    && self.settings.spool.takes_late()
+                    && self.is_skipped(key_of(envelope, &self.settings)))
+        };
+        let removed = rows
+            .iter()
+            .filter(|row| row.envelope.as_ref().is_some_and(is_removed));
+        Page {
+            expendable: removed.map(|row| row.seq).collect(),
+            selection,
+            rows,
+        }
+    }
+
+    /// Returns whether further rows of this key stay on disk.
+    pub(super) fn is_skipped(&self, key: u64) -> bool {
+        self.keys.table.get(&key).is_some_and(|key| {
+            key.first_skipped().is_some() || (key.wait().is_some() && !key.queue.is_empty())
+        })
+    }
+
+    /// Queues or skips the rows of a read, and counts those that are missing as dropped.
+    pub(super) fn load(&mut self, page: Page, now: Instant) {
+        let mut lost = 0;
+        match page.selection {
+            Selection::Unread(range) => {
+                self.spool.advance(range.end);
+                for SpoolRow { seq, envelope } in page.rows {
+                    let Some(envelope) = envelope else {
+                        lost += 1;
+                        continue;
+                    };
+                    let key = key_of(&envelope, &self.settings);
+                    let is_removed = page.expendable.binary_search(&seq).is_ok();
+                    let stays_on_disk =
+                        !is_removed && (self.is_expendable(&envelope) || self.is_skipped(key));
+                    let message = PendingMessage::new(None, envelope);
+                    if stays_on_disk {
+                        self.skip(key, message.sender, seq, now);
+                    } else {
+                        self.load_row(message, seq, key, is_removed, now);
+                    }
+                }
+            }
+            Selection::Skipped(seqs) => {
+                let mut rows = page.rows.into_iter().peekable();
+                for (seq, key) in seqs {
+                    self.spool.unskip(key, seq);
+                    match rows
+                        .next_if(|row| row.seq == seq)
+                        .and_then(|row| row.envelope)
+                    {
+                        Some(envelope) => {
+                            let message = PendingMessage::new(None, envelope);
+                            let is_removed = page.expendable.binary_search(&seq).is_ok();
+                            self.load_row(message, seq, key, is_removed, now);
+                        }
+                        None => lost += 1,
+                    }
+                    self.refresh_key(key, now);
+                }
+            }
+        }
+        // With nothing left to read, every message that still counts as spooled is missing.
+        if self.spool.is_drained() && !self.spool.has_skipped() {
+            lost = u64::MAX;
+        }
+        for _ in 0..self.backlog.remove_unknown(lost, 0) {
+            self.counters
+                .finish(0, &Outcome::Dropped(DropCause::Internal));
+        }
+    }
+
+    fn load_row(
+        &mut self,
+        message: PendingMessage,
+        seq: u64,
+        key: u64,
+        is_removed: bool,
+        now: Instant,
+    ) {
+        self.backlog.remove(&message.envelope, message.sender);
+        let index = self.insert(message, None, seq, now);
+        let entry = &mut self.entries[index];
+        // A skipped row keeps its key across a reload that changes the ordering.
+        entry.key = key;
+        entry.row = if is_removed { Row::None } else { Row::Written };
+        let wait = self.keys.table.get(&key).and_then(Key::wait);
+        if let Some(unloaded) = wait.and_then(|wait| wait.unloaded)
+            && unloaded.seq == seq
+        {
+            unloaded.restore(entry);
+        }
+        self.enqueue_new(index, now);
+    }
+}

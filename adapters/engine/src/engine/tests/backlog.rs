@@ -1,0 +1,173 @@
+//! Tests of what passes a backlog, and of keys that step out of it.
+
+use super::defaults::default_route;
+use super::*;
+use crate::{Principal, SessionRef};
+
+impl Route {
+    fn send_as(&mut self, login: &str, topic: &str, numbers: impl IntoIterator<Item = u8>) {
+        let session = Arc::new(SessionRef {
+            adapter: "mqtt",
+            listener: "devices".into(),
+            principal: Some(Principal::user(login)),
+            claims: None,
+            client_id: "".into(),
+            address: None,
+        });
+        for number in numbers {
+            self.push(Envelope {
+                session: Some(Arc::clone(&session)),
+                ..message(topic, number)
+            });
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_message_passes_the_backlog_unless_its_key_or_sender_is_in_it() {
+    for (login, topic, restarts, passes) in [
+        ("quiet", "own", false, true),
+        ("quiet", "flood", false, false),
+        ("busy", "own", false, false),
+        ("quiet", "own", true, false),
+    ] {
+        let mut route = default_route(Arc::default());
+        route.send_as("busy", "flood", 0..200);
+        route.acks().await;
+        let main_sender = route.engine.main_sender();
+        assert_eq!(main_sender.as_deref(), Some(r#"the login "user:busy""#));
+        if restarts {
+            let store = Arc::clone(&route.store);
+            drop(route);
+            route = default_route(store);
+        }
+        route.send_as(login, topic, [255]);
+        route.acks().await;
+        let mut arrived = route.accept_all().await;
+        let position = arrived.iter().position(|number| *number == 255).unwrap();
+        // Once it is read, it takes turns with the end of the backlog.
+        let expected = if passes { 0..=1 } else { 188..=200 };
+        assert!(expected.contains(&position), "{login} {topic}: {position}");
+        arrived.remove(position);
+        assert_eq!(arrived, Vec::from_iter(0..200));
+        assert_eq!(route.engine.main_sender(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn turns_keep_the_order_of_each_sender_and_each_key() {
+    let mut route = Route::new(|_| {});
+    route.send_as("busy", "shared", 0..5);
+    route.send_as("late", "shared", [10]);
+    route.send_as("late", "own", [11]);
+    route.send_as("quiet", "other", 20..22);
+    assert_eq!(route.accept_all().await, [0, 20, 1, 21, 2, 3, 4, 10, 11]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn live_messages_and_the_backlog_share_the_destination() {
+    let mut route = default_route(Arc::default());
+    route.send("backlog", 0..100);
+    route.acks().await;
+    let mut arrived = Vec::new();
+    // The live messages alone could keep the destination busy.
+    for _ in 0..10 {
+        for _ in 0..4 {
+            route.send_at_most_once("live", 255);
+        }
+        arrived.extend(route.complete_next(Outcome::Accepted).await);
+        route.acks().await;
+    }
+    arrived.retain(|number| *number != 255);
+    assert_eq!(arrived, Vec::from_iter(0..20));
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_waiting_keys_than_the_buffer_holds_do_not_stop_the_others() {
+    for refusal in [
+        Outcome::Uncertain,
+        Outcome::Refused(Refusal::QueueFull),
+        Outcome::Dropped(DropCause::NoSubscriber),
+    ] {
+        let open = |store| {
+            Route::with_store(store, |settings| {
+                settings.spool = SpoolPlan::DEFAULT;
+                settings.buffer_messages = 36;
+                settings.max_in_flight = 4;
+            })
+        };
+        let mut route = open(Arc::default());
+        for number in 0..200 {
+            route.send(&format!("bad{number}"), [number]);
+        }
+        for number in [200, 201] {
+            route.send("good", [number]);
+            assert_eq!(route.refuse_for(70, refusal.clone()).await, [number]);
+            assert!(route.engine.counters().spooled > 150);
+            let store = Arc::clone(&route.store);
+            drop(route);
+            route = open(store);
+        }
+        route.refuse_for(20, refusal).await;
+        let mut arrived = route.accept_all().await;
+        arrived.sort_unstable();
+        assert_eq!(arrived, Vec::from_iter(0..200));
+        assert_eq!(route.dead_letters(), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_waits_when_too_many_keys_do() {
+    let mut route = Route::new(|settings| {
+        settings.spool = SpoolPlan::DEFAULT;
+        settings.buffer_messages = 8;
+        settings.max_in_flight = 4;
+        settings.max_waiting_keys = 20;
+    });
+    for number in 0..100 {
+        route.send(&format!("bad{number}"), [number]);
+    }
+    route.send("good", [100]);
+    assert_eq!(route.refuse_for(60, Outcome::Uncertain).await, [0; 0]);
+    assert_eq!(route.state(), RouteState::Blocked);
+    assert_eq!(route.accept_all().await.len(), 101);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_waited_together_drain_in_one_line_at_full_speed() {
+    let mut route = Route::new(|settings| {
+        settings.spool = SpoolPlan::DEFAULT;
+        settings.refuses_in_order = true;
+    });
+    for number in 0..60 {
+        route.send(&format!("bad{}", number % 3), [number]);
+    }
+    route.refuse_for(20, Outcome::Unavailable).await;
+    assert_eq!(route.engine.counters().spooled, 57);
+    route.sink.retry_now();
+    assert_eq!(route.complete_next(Outcome::Accepted).await.len(), 3);
+    let rest = route.complete_next(Outcome::Accepted).await;
+    assert_eq!(rest, Vec::from_iter(3..60));
+}
+
+#[tokio::test(start_paused = true)]
+async fn deadline_counts_an_outage_in_memory_and_on_disk() {
+    let mut route = Route::new(|settings| {
+        settings.spool = SpoolPlan::DEFAULT;
+        settings.forgets_at_most_once = true;
+    });
+    route.sink.set_state(disconnected());
+    for (number, topic, at_most_once) in [(1, "a", false), (2, "a", true), (3, "b", true)] {
+        route.push(Envelope {
+            at_most_once,
+            deliver_by: Some(Instant::now() + SECOND * 60),
+            ..message(topic, number)
+        });
+    }
+    route.send("a", [4]);
+    sleep(SECOND * 61).await;
+    route.sink.set_state(ConnectionState::Connected);
+    assert_eq!(route.accept_all().await, [4]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
+    assert_eq!(route.engine.counters().expired, 2);
+}
