@@ -45,6 +45,15 @@ impl Store for ReplicatedStore {
         Box::pin(async move { self.copy()?.scan(range, limit).await })
     }
 
+    fn scan_page(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        max_bytes: u64,
+    ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
+        Box::pin(async move { self.copy()?.scan_page(range, limit, max_bytes).await })
+    }
+
     fn summarize(&self, range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
         Box::pin(async move { self.copy()?.summarize(range).await })
     }
