@@ -158,15 +158,32 @@ impl AdminClient {
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
     pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, Exit> {
         let mut items = Vec::new();
+        self.for_each_page(path, filter, |page| items.extend_from_slice(page))?;
+        Ok(items)
+    }
+
+    /// Like [`all_pages`](Self::all_pages), for a list that may not fit into memory. Only the page of
+    /// an empty list is empty.
+    pub(super) fn for_each_page(
+        &self,
+        path: &str,
+        filter: &str,
+        mut visit: impl FnMut(&[Value]),
+    ) -> Result<(), Exit> {
         let mut cursor = String::new();
+        let mut is_empty = true;
         loop {
             let path = format!("{path}?limit=1000{filter}{cursor}");
             let page = self.json(Method::Get, &path)?;
-            items.extend_from_slice(as_array(&page["items"]));
+            let items = as_array(&page["items"]);
+            if !items.is_empty() {
+                is_empty = false;
+                visit(items);
+            }
             match page["cursor"].as_str() {
                 Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
-                None if items.is_empty() => return self.reject_standby().map(|()| items),
-                None => return Ok(items),
+                None if is_empty => return self.reject_standby().map(|()| visit(&[])),
+                None => return Ok(()),
             }
         }
     }

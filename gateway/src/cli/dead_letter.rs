@@ -97,13 +97,29 @@ pub(super) fn summary(response: &Value, action: &str) -> String {
     }
 }
 
+/// Prints one page at a time, because there can be more dead letters than fit into memory.
 fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exit> {
     let filter = format!("&route={}", percent_encode(name));
-    let dead_letters = client.all_pages("/api/v1/deadletters", &filter)?;
+    let empty = json!({ "schema": 1, "deadletters": [] }).to_string();
+    let (mut separator, end) = empty.split_at(empty.find(']').unwrap_or_default());
+    let mut code = Exit::Success;
+    client.for_each_page("/api/v1/deadletters", &filter, |page| {
+        let printed = if as_json {
+            let items = Vec::from_iter(page.iter().map(Value::to_string)).join(",");
+            let before = std::mem::replace(&mut separator, ",");
+            terminal::out_bytes(format!("{before}{items}").as_bytes())
+        } else {
+            print_page(page)
+        };
+        code = code.max(printed);
+    })?;
     if as_json {
-        let all = json!({ "schema": 1, "deadletters": dead_letters });
-        return Ok(terminal::out(all));
+        code = code.max(terminal::out(end));
     }
+    Ok(code)
+}
+
+fn print_page(dead_letters: &[Value]) -> Exit {
     let rows = dead_letters.iter().map(|letter| {
         [
             sanitize(&letter["id"]),
@@ -124,7 +140,7 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exi
         let text = screen.paragraph(BOLD, "error", &format!("of {ids}: {error}"), 2);
         code = code.max(terminal::out(format!("\n{text}")));
     }
-    Ok(code)
+    code
 }
 
 #[cfg(test)]
