@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::engine::{DeadLetter, RouteStore as _, Rows, SpoolContents};
 use weida_engine::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats, Write,
 };
 use weida_engine::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic, WEIDA};
 
@@ -21,12 +21,18 @@ use crate::config::DeadLetterBounds;
 pub(crate) struct FaultyStore<S: ?Sized = MemoryStore> {
     inner: Arc<S>,
     is_full: Arc<AtomicBool>,
+    /// The size that the store reports as its limit.
+    max_bytes: Option<u64>,
 }
 
 impl<S: ?Sized> FaultyStore<S> {
     pub(crate) fn wrap(inner: Arc<S>) -> Self {
         let is_full = Arc::default();
-        Self { inner, is_full }
+        Self {
+            inner,
+            is_full,
+            max_bytes: None,
+        }
     }
 }
 
@@ -44,6 +50,7 @@ impl FaultyStore {
         Arc::new(Self {
             inner: Arc::clone(&self.inner),
             is_full: Arc::clone(&self.is_full),
+            max_bytes: self.max_bytes,
         })
     }
 
@@ -107,6 +114,14 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
         self.inner.stats()
+    }
+
+    fn space(&self) -> Option<StoreSpace> {
+        self.max_bytes.map(|max_bytes| StoreSpace {
+            bytes: 0,
+            max_bytes,
+            available_disk_bytes: u64::MAX,
+        })
     }
 }
 
@@ -233,4 +248,30 @@ async fn eviction_continues_beyond_the_index() {
     let numbers = Vec::from_iter(letters.iter().map(|letter| letter.number));
     assert_eq!(numbers, Vec::from_iter([0].into_iter().chain(1402..=2000)));
     assert_eq!(storage.dead_letters().size().0, 600);
+}
+
+#[tokio::test]
+async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
+    // A dead letter counts with 356 bytes.
+    let disk = FaultyStore {
+        max_bytes: Some(356 * 1600),
+        ..FaultyStore::new()
+    };
+    let persistence = Persistence::load(disk.store(), CancellationToken::new()).await;
+    let persistence = persistence.unwrap();
+    for (route, expected) in [("first", 800), ("second", 100)] {
+        let storage = persistence.route(&route.into(), true);
+        storage.configure(StorageSettings {
+            bounds: DeadLetterBounds {
+                max_messages: 10,
+                ..DeadLetterBounds::default()
+            },
+            ..StorageSettings::default()
+        });
+        let mut stored = 0;
+        while stored < 2000 && reject(&storage, "t", "").await {
+            stored += 1;
+        }
+        assert_eq!(stored, expected, "{route}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests of the defaults of a route that has only `from` and `to`.
 
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
-use weida_engine::engine::{DeadLetterTarget, Overflow, Unroutable};
+use weida_engine::engine::{DeadLetterTarget, Overflow, SpoolPlan, Spooling, Unroutable};
 use weida_engine::{AckOn, DeliveryClass};
 use weida_gateway::config::{RouteConfig, summary};
 
@@ -59,19 +59,26 @@ fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
         (TO_CLIENTS, AckOn::Receipt),
     ] {
         let route = route(MQTT, to, spooled);
-        assert_eq!(
-            route.settings.spool.when,
-            weida_engine::engine::Spooling::Always
-        );
+        assert_eq!(route.settings.spool.when, Spooling::Always);
         assert_eq!(route.sink_route().ack_on, level, "{to}");
     }
 }
 
 #[test]
+fn spill_adds_to_the_default_spool() {
+    for from in [MQTT, CLIENTS] {
+        let plan = route(from, TO_PEER, "overflow = 'spill'").settings.spool;
+        assert_eq!(plan, SpoolPlan::SPILL, "{from}");
+        assert!(plan.takes_late() && plan.while_stopped);
+    }
+    // A queue keeps its messages during a pause.
+    let plan = route(QUEUE, TO_PEER, "overflow = 'spill'").settings.spool;
+    assert!(plan.takes_late() && !plan.while_stopped);
+}
+
+#[test]
 fn only_routes_from_mqtt_spool_by_default() {
-    let spools = |from, to, keys| {
-        route(from, to, keys).settings.spool == weida_engine::engine::SpoolPlan::DEFAULT
-    };
+    let spools = |from, to, keys| route(from, to, keys).settings.spool == SpoolPlan::DEFAULT;
     for from in [MQTT, CLIENTS] {
         for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
             assert!(spools(from, to, ""), "{from} to {to}");

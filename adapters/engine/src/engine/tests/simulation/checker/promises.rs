@@ -289,10 +289,14 @@ impl Checker {
         unaccounted == 0 && dropped >= self.process.drops_at_source
     }
 
-    /// §5: at the end, every message that has overtaken a refused one has been sent again.
+    /// §5: at the end, every message that has overtaken a refused one has been sent again,
+    /// unless it is at-most-once.
     pub(crate) fn newest_arrives_last(&self) -> Result<(), Violation> {
         self.check_messages(Promise::NewestArrivesLast, |message| {
-            !message.must_be_repeated || message.may_be_given_up || message.was_cancelled_in_flight
+            !message.must_be_repeated
+                || message.is_at_most_once
+                || message.may_be_given_up
+                || message.was_cancelled_in_flight
         })
     }
 
