@@ -352,9 +352,9 @@ impl Engine {
     /// Pauses or resumes the route, and returns whether that changed anything. A paused route
     /// admits no messages and reads none from its spool, but delivers those in memory.
     pub fn set_paused(&self, paused: bool) -> bool {
-        let changed = self.update(|shared, _| {
+        let changed = self.update(|shared, now| {
             let was_for_reload = std::mem::take(&mut shared.is_paused_for_reload);
-            shared.core.set_paused(paused) || was_for_reload
+            shared.core.set_paused(paused, now) || was_for_reload
         });
         changed.unwrap_or(false)
     }
@@ -700,7 +700,7 @@ impl RouteEnds {
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;
             if std::mem::take(&mut shared.is_paused_for_reload) {
-                shared.core.set_paused(false);
+                shared.core.set_paused(false, now);
             }
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
@@ -721,8 +721,8 @@ impl RouteEnds {
 
     /// Pauses the route until another configuration is activated.
     pub fn suspend(&self) {
-        self.engine().update(|shared, _| {
-            if shared.core.epoch() == self.epoch() && shared.core.set_paused(true) {
+        self.engine().update(|shared, now| {
+            if shared.core.epoch() == self.epoch() && shared.core.set_paused(true, now) {
                 shared.is_paused_for_reload = true;
             }
         });

@@ -455,10 +455,13 @@ impl RouteCore {
     }
 
     /// Pauses or resumes admission, and returns whether that changed anything.
-    pub(crate) fn set_paused(&mut self, paused: bool) -> bool {
+    pub(crate) fn set_paused(&mut self, paused: bool, now: Instant) -> bool {
         let changed = std::mem::replace(&mut self.controls.paused, paused) != paused;
         if changed {
             self.sources.notify_all();
+            for index in std::mem::take(&mut self.until_resume).indices() {
+                self.enqueue_new(index, now);
+            }
         }
         changed
     }
@@ -506,11 +509,6 @@ impl RouteCore {
     pub(crate) fn settle(&mut self, now: Instant) {
         if self.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
-        }
-        if !self.controls.paused && !self.until_resume.is_empty() {
-            for index in std::mem::take(&mut self.until_resume).indices() {
-                self.enqueue_new(index, now);
-            }
         }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);

@@ -260,12 +260,12 @@ impl RouteCore {
         }
         let is_spool_full = self.cannot_skip() || self.calls.is_failing();
         let is_full = self.is_full();
-        // A message with a row leaves memory by itself.
         let is_in_the_way = |index: usize| {
             let entry = &self.entries[index];
+            let can_leave_memory = entry.row != Row::None && self.spool.has_room_for_rows();
             is_spool_full
                 || self.crowding_sites.contains(&entry.sender)
-                || (entry.row == Row::None && (is_full || self.exceeds_share(entry.sender)))
+                || (!can_leave_memory && (is_full || self.exceeds_share(entry.sender)))
         };
         let mut oldest = Vec::new();
         for key in self.keys.table.values() {

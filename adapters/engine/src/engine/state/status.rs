@@ -206,7 +206,8 @@ impl RouteCore {
         if self.calls.is_failing() {
             blocked(STORE_FAILING);
         }
-        if self.cannot_skip() || (!self.spool.has_room_for_keys() && self.is_full()) {
+        let has_room = self.spool.has_room_for_keys() && self.spool.has_room_for_rows();
+        if self.cannot_skip() || (!has_room && self.is_full()) {
             blocked(TOO_MANY_WAITS);
         }
         problems

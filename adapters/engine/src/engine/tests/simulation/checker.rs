@@ -71,6 +71,8 @@ struct CopyFacts {
     connection_losses: u32,
     was_confirmed: bool,
     is_spooled: bool,
+    /// Whether the store has failed while it had a row. The route may then not know of that row.
+    has_uncertain_row: bool,
     is_dead_letter_requested: bool,
     is_dead_letter_stored: bool,
 }
@@ -389,7 +391,12 @@ impl Checker {
     fn record_store(&mut self, event: StorageEvent) {
         match event {
             StorageEvent::Writing(is_writing) => self.process.is_writing = is_writing,
-            StorageEvent::Failed => self.store_failed_at = Some(self.now),
+            StorageEvent::Failed => {
+                self.store_failed_at = Some(self.now);
+                for facts in &mut self.copies {
+                    facts.has_uncertain_row |= facts.is_spooled;
+                }
+            }
             StorageEvent::Spooled(copy) => self.copies[copy].is_spooled = true,
             StorageEvent::Removed(copy) => {
                 self.copies[copy].is_spooled = false;

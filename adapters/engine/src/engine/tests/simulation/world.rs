@@ -498,8 +498,10 @@ impl World {
 
     fn set_paused(&mut self, paused: bool) {
         self.record(Event::Operator(OperatorEvent::Paused(paused)));
-        self.core
-            .set_paused(paused && self.fault != Some(Fault::PauseIsIgnored));
+        self.core.set_paused(
+            paused && self.fault != Some(Fault::PauseIsIgnored),
+            self.now,
+        );
     }
 
     fn start(&mut self) {

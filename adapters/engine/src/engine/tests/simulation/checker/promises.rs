@@ -190,10 +190,10 @@ impl Checker {
             return true;
         };
         let facts = &self.copies[copy];
-        if self.message(copy).is_at_most_once
-            && (facts.was_confirmed || facts.connection_losses > 0)
-        {
-            return false;
+        let may_have_arrived = facts.was_confirmed || facts.connection_losses > 0;
+        if self.message(copy).is_at_most_once && may_have_arrived {
+            // A route whose store fails sends from memory, and a crash can bring the row back.
+            return facts.has_uncertain_row && facts.answer.is_none();
         }
         match facts.answer {
             Some(Answer::Confirmed) => {
