@@ -1,6 +1,5 @@
 //! The stored rows of a route's spool. The route's engine decides which to write and read.
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -23,7 +22,7 @@ const SCAN_ROWS: usize = 8;
 /// The store reads its files in larger pieces anyway.
 const MAX_GAP: u64 = 32;
 /// The most bytes in one such scan.
-const MAX_SCAN_BYTES: usize = 1 << 20;
+const MAX_SCAN_BYTES: usize = 256 << 10;
 
 /// The most rows that are renumbered in one write, and the size above which fewer are.
 const MOVE_ROWS: u64 = 1024;
@@ -31,6 +30,20 @@ const MOVE_BYTES: u64 = 1 << 20;
 
 /// Consecutive rows of a spool, with their numbers.
 pub(crate) type SpoolPage = Vec<(u64, MessageRow<'static>)>;
+
+/// A read in progress.
+struct Read {
+    rows: Vec<(u64, Option<MessageRow<'static>>)>,
+    max_rows: usize,
+    /// The bytes that may still be read.
+    room: usize,
+}
+
+impl Read {
+    const fn is_full(&self) -> bool {
+        self.room == 0 || self.rows.len() >= self.max_rows
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Spool {
@@ -87,44 +100,56 @@ impl Spool {
         rows: Rows,
         max_bytes: usize,
     ) -> Result<Vec<(u64, Option<MessageRow<'static>>)>, StoreUnavailable> {
-        let (ranges, limit, wanted) = match &rows {
-            Rows::Range(range, limit) => (vec![range.clone()], *limit, None),
-            Rows::List(seqs) => {
-                let runs = seqs.chunk_by(|a, b| a < b && b - a <= MAX_GAP);
-                let ranges = runs.map(|run| run[0]..run[run.len() - 1] + 1);
-                let wanted = HashSet::<&u64>::from_iter(seqs);
-                (ranges.collect(), usize::MAX, Some(wanted))
-            }
+        let mut read = Read {
+            rows: Vec::new(),
+            max_rows: usize::MAX,
+            room: max_bytes.max(1),
         };
-        let mut decoded = Vec::new();
-        let mut bytes = 0;
-        for Range { mut start, end } in ranges {
-            while start < end && decoded.len() < limit {
-                let range = Table::Spool.range(self.store.hash, start, end);
-                let room = (max_bytes - bytes).min(MAX_SCAN_BYTES);
-                let found = self.store.read(range, limit - decoded.len(), room).await;
-                start = end;
-                for (key, value) in found.ok_or(StoreUnavailable)? {
-                    let Some(seq) = row_number(&key) else {
-                        continue;
-                    };
-                    start = seq + 1;
-                    if wanted.as_ref().is_some_and(|wanted| !wanted.contains(&seq)) {
-                        continue;
-                    }
-                    bytes += value.len();
-                    let row = decode_row(&key, &value).ok();
-                    if row.is_none() {
-                        self.store.quarantine(key, value).await;
-                    }
-                    decoded.push((seq, row));
-                    if bytes >= max_bytes {
-                        return Ok(decoded);
-                    }
+        match rows {
+            Rows::Range(range, limit) => {
+                read.max_rows = limit;
+                self.scan(range, Some, &mut read).await?;
+            }
+            Rows::List(seqs) => {
+                for run in seqs.chunk_by(|a, b| a < b && b - a <= MAX_GAP) {
+                    let range = run[0]..run[run.len() - 1] + 1;
+                    let next = |from| run.get(run.partition_point(|seq| *seq < from)).copied();
+                    self.scan(range, next, &mut read).await?;
                 }
             }
         }
-        Ok(decoded)
+        Ok(read.rows)
+    }
+
+    /// Adds the wanted rows of `range` to `read`. `next_wanted` returns the first from a number on.
+    async fn scan(
+        &self,
+        Range { mut start, end }: Range<u64>,
+        next_wanted: impl Fn(u64) -> Option<u64>,
+        read: &mut Read,
+    ) -> Result<(), StoreUnavailable> {
+        while start < end && !read.is_full() {
+            let range = Table::Spool.range(self.store.hash, start, end);
+            let limit = read.max_rows - read.rows.len();
+            let found = self.store.read(range, limit, read.room.min(MAX_SCAN_BYTES));
+            start = end;
+            for (key, value) in found.await.ok_or(StoreUnavailable)? {
+                let Some(seq) = row_number(&key) else {
+                    continue;
+                };
+                start = next_wanted(seq + 1).unwrap_or(end);
+                if next_wanted(seq) != Some(seq) || read.is_full() {
+                    continue;
+                }
+                read.room = read.room.saturating_sub(value.len());
+                let row = decode_row(&key, &value).ok();
+                if row.is_none() {
+                    self.store.quarantine(key, value).await;
+                }
+                read.rows.push((seq, row));
+            }
+        }
+        Ok(())
     }
 
     /// Reads up to `max_rows` rows that start at `from`, and stops after `max_bytes`.
