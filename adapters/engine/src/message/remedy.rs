@@ -53,7 +53,10 @@ pub const fn for_outcome(outcome: &Outcome) -> Option<&'static str> {
         Outcome::Dropped(DropCause::Unroutable) | Outcome::Refused(Refusal::UnknownEndpoint) => {
             Some(CREATE_MISSING)
         }
-        Outcome::Refused(Refusal::TooLarge) => Some(RAISE_SIZE_LIMIT),
+        Outcome::Refused(Refusal::TooLarge) => Some(
+            "Raise the size limit that applies, at the destination or in the route's \
+             `max_message_bytes`, or send smaller messages.",
+        ),
         Outcome::Refused(Refusal::QueueFull) => Some(DRAIN_QUEUE),
         _ => None,
     }
