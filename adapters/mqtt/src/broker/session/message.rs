@@ -19,6 +19,8 @@ pub(crate) struct Message {
     expires_at: Option<Instant>,
     /// Overrides `expires_at` for a message that was stored before this boot.
     provisional_expiry: Option<Arc<ProvisionalTime>>,
+    /// Whether the expiry is at most the end of a route's `timeout`. This is not stored.
+    has_timeout: bool,
     cost: usize,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
@@ -43,7 +45,13 @@ impl Message {
     /// Makes a new message expire at `deadline` at the latest.
     pub(crate) fn expiring_by(mut self, deadline: Option<Instant>) -> Self {
         self.expires_at = self.expires_at.into_iter().chain(deadline).min();
+        self.has_timeout = deadline.is_some();
         self
+    }
+
+    /// Returns whether the message has a route's `timeout`, and must no longer be resent.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        self.has_timeout && self.expires_at.is_some_and(|at| at <= now)
     }
 
     /// Creates a message with the given receive and expiry times.
@@ -61,6 +69,7 @@ impl Message {
             received_at,
             expires_at,
             provisional_expiry: None,
+            has_timeout: false,
             cost,
             stored: OnceLock::new(),
             charge: PayloadCharge::default(),

@@ -181,7 +181,7 @@ impl ConnectionDriver {
     }
 
     /// Resends what an earlier connection left unfinished: PUBREL after a PUBREC, otherwise PUBLISH
-    /// with DUP. Such a message no longer expires.
+    /// with DUP. Such a message no longer expires, except at QoS 1 by a route's `timeout`.
     fn resend(&mut self, entry: InFlightCopy) -> Result<SendResult<InFlightCopy>, CloseReason> {
         // The client already has the message, so the ACL no longer matters.
         if entry.pubrec_received {
@@ -189,6 +189,11 @@ impl ConnectionDriver {
         }
         if !self.session.may_deliver(false, entry.copy.message.topic()) {
             // It was first sent under ACL rules that no longer apply.
+            self.discard(entry.copy);
+            return Ok(SendResult::Done);
+        }
+        if entry.copy.qos == QoS::AtLeastOnce && entry.copy.message.is_overdue(self.now) {
+            self.server.metrics.expired.add(1);
             self.discard(entry.copy);
             return Ok(SendResult::Done);
         }
