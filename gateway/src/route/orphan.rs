@@ -17,7 +17,7 @@ use crate::storage::{MessageRow, RouteStorage, SpoolPage};
 const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 8 << 20;
 /// How long a paused route may take to write the messages that it has in memory.
-const UNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Exclusive access to the spool and dead letters of a route that is not running, or is paused.
 #[derive(Debug)]
@@ -98,28 +98,36 @@ impl Orphan {
         is_selected: impl Fn(&MessageRow<'_>) -> bool,
     ) -> Result<usize, OrphanError> {
         let lock = self.route.engine.lock_spool();
-        if self.is_running {
-            let unloaded = timeout(UNLOAD_TIMEOUT, lock.unload()).await;
-            unloaded.map_err(|_| OrphanError::Busy)?;
-        }
-        let mut from = 0;
         let mut discarded = 0;
+        if self.is_running && timeout(UNLOAD_TIMEOUT, lock.unload()).await.is_err() {
+            // A full store has no room for the messages in memory, until others are deleted.
+            let in_memory = lock.in_memory();
+            discarded = self
+                .remove_where(|number, row| !in_memory.contains(&number) && is_selected(row))
+                .await;
+            if timeout(UNLOAD_TIMEOUT, lock.unload()).await.is_err() {
+                return (discarded > 0)
+                    .then_some(discarded)
+                    .ok_or(OrphanError::Busy);
+            }
+        }
+        Ok(discarded + self.remove_where(|_, row| is_selected(row)).await)
+    }
+
+    async fn remove_where(&self, is_selected: impl Fn(u64, &MessageRow<'_>) -> bool) -> usize {
+        let mut from = 0;
+        let mut removed = 0;
         while let Some(mut page) = self.next_page(&mut from).await {
-            page.retain(|(_, row)| is_selected(row));
-            discarded += page.len();
+            page.retain(|(number, row)| is_selected(*number, row));
+            removed += page.len();
             self.remove(&page).await;
         }
-        Ok(discarded)
+        removed
     }
 
     /// Deletes all messages, and returns how many there were.
     pub(crate) async fn discard(self) -> usize {
-        let mut from = 0;
-        let mut discarded = 0;
-        while let Some(page) = self.next_page(&mut from).await {
-            discarded += page.len();
-            self.remove(&page).await;
-        }
+        let discarded = self.remove_where(|_, _| true).await;
         self.forget_damaged().await;
         let dead_letters = self.storage.dead_letters();
         let (numbers, rest) = dead_letters.select(None);

@@ -275,6 +275,29 @@ async fn topic_is_discarded_from_the_backlog_of_a_paused_route() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_spool_of_a_paused_route_is_discarded() {
+    let disk = FaultyStore::new();
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
+    route.send("flood", 1..=5).await;
+    disk.set_full(true);
+    route.send("flood", [6]).await;
+    assert_eq!(route.send("good", [7]).await, 2);
+    route.handle.engine().set_paused(true);
+    let spool = route.handle.open_paused().unwrap();
+    let make_room = async {
+        while disk.rows(b'P').await > 0 {
+            tokio::time::sleep(SECOND / 10).await;
+        }
+        disk.set_full(false);
+    };
+    let (discarded, ()) =
+        tokio::join!(spool.discard_spooled(|row| row.matches("flood")), make_room);
+    assert_eq!(discarded, Ok(6));
+    route.handle.engine().set_paused(false);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [7]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn explicit_timeout_counts_an_outage() {
     let persistence = open_persistence(&FaultyStore::new()).await;
     let mut route = TestRoute::new(&persistence, "r", &format!("{SPILL}\ntimeout = '30s'"));

@@ -1,5 +1,6 @@
 //! Lets the owner of a route's store put older rows in front of the route's messages.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep};
@@ -37,6 +38,13 @@ impl SpoolLock {
         while self.0.update(|shared, now| shared.core.unload_all(now)) != Some(true) {
             sleep(FINISHED_POLL).await;
         }
+    }
+
+    /// Returns the numbers of the messages in memory. The caller may delete other rows, to make room
+    /// for [`unload`](Self::unload).
+    #[must_use]
+    pub fn in_memory(&self) -> HashSet<u64> {
+        self.0.lock().core.in_memory()
     }
 
     /// Records that rows were added or renumbered after [`unload`](Self::unload). `added.range`

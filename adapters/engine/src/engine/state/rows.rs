@@ -219,6 +219,10 @@ impl RouteCore {
 
     /// Returns the next operation for the store.
     pub(crate) fn poll_store(&mut self) -> Option<StoreRequest> {
+        // Under steady input, a write would otherwise always be running when the reader checks.
+        if matches!(self.calls.reading, Reading::Rewound) && self.calls.is_flushed() {
+            self.calls.reading = Reading::Idle;
+        }
         let may_retry = self.calls.retry_at.is_none();
         let may_use = may_retry || !self.calls.io_failed;
         if may_use && self.can_remove() {

@@ -1,5 +1,7 @@
 //! The operations of a [`SpoolLock`](crate::engine::SpoolLock).
 
+use std::collections::HashSet;
+
 use tokio::time::Instant;
 
 use super::{Entry, RouteCore, Row, State};
@@ -29,6 +31,10 @@ impl RouteCore {
         }
         self.close(true, now);
         self.is_store_idle()
+    }
+
+    pub(crate) fn in_memory(&self) -> HashSet<u64> {
+        self.entries.iter().map(|(_, entry)| entry.seq).collect()
     }
 
     pub(crate) fn add_rows(&mut self, added: &SpoolContents, oldest: Option<Instant>) {
