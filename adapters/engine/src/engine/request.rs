@@ -9,8 +9,9 @@
 //! An [`Attempt`] reaches the sink through the route's queue, which applies the rate limit but
 //! does not retry.
 //!
-//! A [one-way](Envelope::is_one_way) message takes the same way, so that it keeps its place among
-//! the requests. It ends when the destination has confirmed it.
+//! A [one-way](Envelope::is_one_way) message takes the same way, and ends when the destination has
+//! confirmed it. The layers keep no order, so it enters them only when the previous one of its
+//! source has reached the queue.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 use tower::retry::Policy;
 use tower::util::BoxCloneSyncService;
@@ -48,6 +50,8 @@ pub(super) struct Request {
     interrupted: AtomicBool,
     /// Set by the source to cancel the request, unless it has already reached the sink.
     recalled: Arc<AtomicBool>,
+    /// Dropping this lets the source's next one-way message start.
+    turn: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 pub(super) fn service(
@@ -145,6 +149,7 @@ async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxEr
     let Some(id) = engine.update(|shared, now| shared.core.start_attempt(message, now)) else {
         return Ok(Outcome::Dropped(DropCause::Internal));
     };
+    *request.turn.lock() = None;
     let mut attempt = Attempt {
         engine,
         request,
@@ -197,6 +202,8 @@ pub(crate) struct OpenRequests {
     /// The mutex only makes the handle `Sync`. It is never locked.
     calls: Mutex<FuturesUnordered<Call>>,
     recalled: Arc<AtomicBool>,
+    /// Closes when the latest one-way message has reached the route's queue, or has ended.
+    last_turn: Option<oneshot::Receiver<()>>,
 }
 
 /// A request on its way through the service.
@@ -261,12 +268,22 @@ impl OpenRequests {
         let is_one_way = message.envelope.is_one_way;
         let outlives_source = is_one_way && !message.envelope.redeliverable;
         let source_is_queue = ends.0.settings.source_is_queue;
+        let mut turn = None;
+        let mut previous_turn = None;
+        if is_one_way && verdict.is_none() {
+            let (sender, receiver) = oneshot::channel();
+            turn = Some(sender);
+            previous_turn = self.last_turn.replace(receiver);
+        }
         let mut open = OpenRequest {
             engine,
             message,
             outcome: cancelled,
         };
         let future = Box::pin(async move {
+            if let Some(previous_turn) = previous_turn {
+                let _: Result<(), _> = previous_turn.await;
+            }
             let envelope = Arc::clone(&open.message.envelope);
             let at_most_once =
                 envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
@@ -281,6 +298,7 @@ impl OpenRequests {
                         attempts: AtomicU32::new(0),
                         interrupted: AtomicBool::new(false),
                         recalled,
+                        turn: Mutex::new(turn),
                     });
                     let result = service.oneshot(Arc::clone(&request)).await;
                     attempts = request.attempts.load(Relaxed);

@@ -836,6 +836,28 @@ async fn request_times_out_whether_it_was_sent_or_still_waiting() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_way_message_does_not_pass_one_that_waits_for_the_concurrency_limit() {
+    let mut route = Route::new(|settings| {
+        settings.max_in_flight = 2;
+        settings.requests = Some(RequestSettings {
+            timeout: SECOND * 10,
+            idempotent: false,
+            attempt_timeout: None,
+        });
+    });
+    let event = |number| Envelope {
+        is_one_way: true,
+        ..message("a", number)
+    };
+    (1..=3).for_each(|number| route.push(event(number)));
+    route.acks().await;
+    assert_eq!(route.complete_next(Outcome::Receipt).await, [1, 2]);
+    route.push(event(4));
+    route.acks().await;
+    assert_eq!(numbers(&route.take().await), [3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn idempotent_request_is_retried_and_counted_once() {
     let mut route = request_route(true);
     route.send("a", [1]);
