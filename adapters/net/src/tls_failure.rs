@@ -83,7 +83,9 @@ fn describe(error: &rustls::Error) -> Option<Disconnect> {
             | Alert::CertificateRevoked
             | Alert::CertificateExpired
             | Alert::CertificateUnknown
-            | Alert::UnknownCA,
+            | Alert::UnknownCA
+// The certificate is from another authority of the same name.
+| Alert::DecryptError,
         ) => Disconnect::REJECTED_CERTIFICATE,
         AlertReceived(Alert::UnrecognisedName) => {
             failure("the server does not know this host name")
