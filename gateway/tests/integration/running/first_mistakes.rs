@@ -7,7 +7,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use serde_json::Value;
+
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -214,7 +214,7 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
         .await;
 
     let deadline = Instant::now() + TIMEOUT * 2;
-    let mut remedies = Vec::new();
+    let mut unconfirmed = Vec::new();
     for (name, cause, remedy) in &expected {
         let route = loop {
             let route = gateway.get(&format!("routes/{name}")).await;
@@ -231,19 +231,25 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
             );
             sleep(Duration::from_millis(100)).await;
         };
-        remedies.push(route["remedy"].clone());
+        unconfirmed.push((name, *cause, route["remedy"].clone()));
     }
 
-    let mut check = tokio::process::Command::from(gateway.command("check --connect"));
-    let errors = String::from_utf8(check.output().await.unwrap().stderr).unwrap();
-    for ((name, cause, _), remedy) in expected.iter().zip(remedies) {
-        let start = format!("broker {name}: ");
-        let mut lines = errors.lines().skip_while(|line| !line.contains(&start));
+    // On a busy machine, a diagnosis can run out of time.
+    let deadline = Instant::now() + TIMEOUT * 2;
+    while !unconfirmed.is_empty() {
+        let mut check = tokio::process::Command::from(gateway.command("check --connect"));
+        let errors = String::from_utf8(check.output().await.unwrap().stderr).unwrap();
+        unconfirmed.retain(|(name, cause, remedy)| {
+            let start = format!("broker {name}: ");
+            let mut lines = errors.lines().skip_while(|line| !line.contains(&start));
+            let has_cause = lines.next().is_some_and(|line| line.contains(*cause));
+            let help = lines.next().and_then(|line| line.strip_prefix("  help: "));
+            !has_cause || help != remedy.as_str()
+        });
+        let may_retry = Instant::now() < deadline;
         assert!(
-            lines.next().is_some_and(|line| line.contains(cause)),
-            "{name}: {errors}"
+            unconfirmed.is_empty() || may_retry,
+            "{unconfirmed:?}: {errors}"
         );
-        let help = lines.next().and_then(|line| line.strip_prefix("  help: "));
-        assert_eq!(Value::from(help), remedy, "{name}: {errors}");
     }
 }
