@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use weida_core::Filter;
 
 use crate::access::auth::Security;
-use crate::adapter::ComponentError;
 use crate::adapter::bind_retries::{BindRetries, BindRetry};
 use crate::adapter::clients::ClientRegistry;
 use crate::adapter::status::BrokerStatus;
+use crate::message::outcome::Reason;
 use crate::metrics::MetricsScope;
 use crate::store::StoreClock;
 use crate::{
@@ -146,13 +146,11 @@ impl ComponentContext {
     /// Lets a component with several listeners start although one cannot bind its address. Returns
     /// `None` if the failure must fail the component, as in a reload or for a new listener.
     #[must_use]
-    pub fn retry_bind(&self, listener: &str, error: &ComponentError) -> Option<BindRetry> {
+    pub fn retry_bind(&self, listener: &str, cause: &Reason) -> Option<BindRetry> {
         if !self.is_startup {
             return None;
         }
-        self.process
-            .bind_retries
-            .begin(listener, &error.to_reason())
+        self.process.bind_retries.begin(listener, cause)
     }
 
     /// Returns a handle that feeds messages into a route.

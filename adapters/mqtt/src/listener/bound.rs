@@ -43,7 +43,7 @@ impl BoundSocket {
         let bind = &config.bind;
         let message = format!("listener {name:?} cannot bind {bind}: {error}");
         let error = ComponentError::bind_failed(name, message, error.kind());
-        match cx.retry_bind(name, &error) {
+        match cx.retry_bind(name, &error.to_reason()) {
             Some(retry) => Ok(Self {
                 acceptor: MaybeBound::Waiting(retry),
                 addr: bind.clone(),

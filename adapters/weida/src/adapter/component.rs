@@ -113,7 +113,7 @@ impl ComponentState {
     async fn open_listeners(self: &Arc<Self>, cx: &ComponentContext) -> Result<(), ComponentError> {
         for listener in self.listeners() {
             if let Err(error) = self.open(&listener).await {
-                let retry = cx.retry_bind(listener.name(), &error);
+                let retry = cx.retry_bind(listener.name(), &error.to_reason());
                 let opening = Arc::clone(self).open_later(listener, retry.ok_or(error)?);
                 self.queued.lock().push(Box::pin(opening));
             }
