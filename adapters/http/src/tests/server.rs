@@ -223,10 +223,16 @@ impl Webhook {
     }
 
     pub(super) async fn next(&mut self) -> Received {
-        timeout(TIMEOUT, self.requests.recv())
-            .await
-            .unwrap()
-            .unwrap()
+        loop {
+            let request = timeout(TIMEOUT, self.requests.recv())
+                .await
+                .unwrap()
+                .unwrap();
+            // After repeated failures, the client examines the port with other requests.
+            if request.message.line.contains(" HTTP/1.1") {
+                return request;
+            }
+        }
     }
 
     /// Waits for a request with this body.

@@ -167,5 +167,6 @@ async fn client_of_the_other_version_names_the_key_to_set() {
     };
     let (results, ()) = tokio::join!(Box::pin(config.probe()), respond);
     let error = results[0].result.as_ref().unwrap_err();
-    assert!(error.message.contains(r#"protocol = "amqp10""#), "{error}");
+    let help = error.help.as_deref().unwrap_or_default();
+    assert!(help.contains(r#"protocol = "amqp10""#), "{error}");
 }

@@ -140,10 +140,10 @@ async fn peer_with_another_protocol_is_retried() {
         let ended = harness.metrics.status.disconnects("lost").get();
         let more = || harness.metrics.status.disconnects("lost").get() > ended;
         assert!(eventually(more, TIMEOUT).await, "{response:?}");
+        // Three failures in a row would make the client examine the port.
+        let mut peer = broker.accept().await;
+        peer.accept_next_link().await;
     }
-    let mut peer = broker.accept().await;
-    peer.accept_next_link().await;
-    drop(peer);
     harness.stop().await;
 }
 

@@ -344,9 +344,10 @@ async fn sink_waits_for_link_credit() {
     peer.accept(link, &attach).await;
     peer.machine.stop_receiving();
     peer.flush().await;
-    let blocked = ConnectionState::Reconnecting(
-        r#"address "events": the broker is not granting link credit"#.into(),
-    );
+    let blocked = ConnectionState::Reconnecting(weida_engine::Reason::advised(
+        r#"address "events": the broker is not granting link credit"#,
+        "Check the broker's memory and disk alarms, and whether the queue is full.",
+    ));
     let is_blocked = || harness.route_table.state_of("out").as_ref() == Some(&blocked);
     assert!(eventually(is_blocked, TIMEOUT).await);
     let settled = probe.push(envelope("a", "1"));

@@ -265,9 +265,10 @@ async fn request_routes_fail_on_a_v311_broker() {
     peer.expect_idle().await;
     peer.publish("ask/life", "42?", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
-    let failed = Some(ConnectionState::Failed(
-        "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1".into(),
-    ));
+    let failed = Some(ConnectionState::Failed(weida_engine::Reason::advised(
+        "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1",
+        crate::remedy::USE_MQTT_5,
+    )));
     for route in ["ask", "devices"] {
         assert_eq!(fixture.route_table.state_of(route), failed, "{route}");
     }
