@@ -68,9 +68,8 @@ pub use adapter::scope::{ShutdownSummary, TaskScope};
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use config::backoff::{Backoff, Reconnect};
 pub use engine::route::{
-    AckOn, ColumnEvaluator, ColumnValue, DeliveryClass, HeaderNames, LossDescription,
-    NameEvaluator, NameRejected, Pattern, ResponseEvaluator, ResponseStatus, RetainPolicy, Route,
-    TopicMapping,
+    AckOn, ColumnEvaluator, ColumnValue, DeliveryClass, LossDescription, NameEvaluator,
+    NameRejected, Pattern, ResponseEvaluator, ResponseStatus, RetainPolicy, Route, TopicMapping,
 };
 pub use engine::{
     Ack, AckAction, AckTag, Completer, ConnectionState, Counters, Delivery, DeliveryId, Engine,
@@ -81,6 +80,7 @@ pub use message::envelope::{
     DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef, Trace,
     Via, ViaError,
 };
+pub use message::header_names::HeaderNames;
 pub use message::headers::{HeaderType, Headers, HeadersError};
 pub use message::id::MessageId;
 pub use message::names::{

@@ -7,6 +7,7 @@ pub mod cloud_events;
 pub mod envelope;
 pub mod fields;
 pub mod form;
+pub(crate) mod header_names;
 pub mod header_value;
 pub mod headers;
 pub mod id;

@@ -15,10 +15,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::envelope::Envelope;
+use super::header_names::HeaderNames;
 use super::headers::{HeaderType, Headers, HeadersError};
 use super::limits::MAX_CONTENT_TYPE_BYTES;
 use super::reserved::{CLOUD_EVENT_HEADER, is_verified_name};
-use crate::HeaderNames;
 
 /// The attributes that every event has.
 const REQUIRED: [&str; 4] = ["specversion", "id", "source", "type"];
