@@ -261,7 +261,11 @@ impl Template {
         if self.is_identity() {
             return captures.source.name_to(limits, captures.name);
         }
-        captures.source.check_name(captures.name)?;
+        // The root path of an HTTP listener has the empty topic, which a template need not use.
+        let copies_name = |segment: &Segment| matches!(segment, Segment::Topic | Segment::Rest);
+        if !captures.name.is_empty() || self.segments.iter().any(copies_name) {
+            captures.source.check_name(captures.name)?;
+        }
         let mut out = String::with_capacity(self.text.len() + captures.name.len());
         let mut segments = 0usize;
         let mut decoded = String::new();
