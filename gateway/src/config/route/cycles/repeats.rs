@@ -43,6 +43,10 @@ fn have_one_source(one: &RouteConfig, other: &RouteConfig) -> bool {
     let Some((from, other_from)) = one.from.as_ref().zip(other.from.as_ref()) else {
         return false;
     };
+    // A request at a weida path goes to one route only.
+    if one.is_from_peer() {
+        return false;
+    }
     let source = &one.source;
     let other = &other.source;
     source.node.is_same_node(&other.node)
