@@ -1,5 +1,8 @@
 //! The cookbook's recipe for Home Assistant, between two Mosquitto brokers.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, TIMEOUT, free_port, mosquitto, run_command};
 
@@ -46,11 +49,20 @@ async fn recipe_carries_a_large_device_list_and_no_old_command() {
     .await;
     let commands = "/api/v1/routes/commands";
     gateway
-        .wait_for_page(commands, "\"dead_lettered\":1,", TIMEOUT)
+        .wait_for_page(commands, "\"received\":1,", TIMEOUT)
         .await;
     client("mosquitto_pub", home, "-r -t zigbee2mqtt/gate/set -n", b"").await;
 
+    gateway
+        .wait_for_page(commands, "\"received\":2,", TIMEOUT)
+        .await;
+    sleep(Duration::from_secs(3)).await;
+
     let _zigbee = start(1, zigbee).await;
+    // Both the command and its deletion are older than the `timeout`.
+    gateway
+        .wait_for_page(commands, "\"dead_lettered\":2,", TIMEOUT)
+        .await;
     let devices = "x".repeat(3 << 20);
     let topic = "-t zigbee2mqtt/bridge/devices";
     client(
