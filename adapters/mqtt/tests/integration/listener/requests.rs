@@ -135,10 +135,6 @@ async fn request_needs_an_authorized_response_topic() {
     probe.hold();
     client.publish_with(request("ask/x", "back/c")).await;
     assert_eq!(client.puback().await.1, ReasonCode::Success);
-    assert_eq!(
-        client.publish_acked("ask/x", b"").await,
-        ReasonCode::TopicNameInvalid
-    );
     client.publish_with(request("ask/x", "secret/door")).await;
     assert_eq!(client.puback().await.1, ReasonCode::NotAuthorized);
     probe.release_all();

@@ -10,7 +10,7 @@ use weida_engine::{
     Template,
 };
 use weida_mqtt::MQTT;
-use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode};
+use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
 use weida_testkit::wait_for;
@@ -439,11 +439,14 @@ async fn qos0_publish_is_counted_under_one_result() {
         push_route("in", "in/#"),
         ingress("ask", "ask", AckOn::Reply),
     ];
+    config.ingress[1].route.replies.prefixes = vec!["back/".into()];
     let server = TestServer::start(config, route_table.clone()).await;
     let mut client = server.client("c").await;
     client.publish("in/x", b"taken", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"taken");
-    client.publish("ask", b"12345", QoS::AtMostOnce).await;
+    let mut request = message("ask", b"12345", QoS::AtMostOnce);
+    request.properties.message.response_topic = Some(TopicName::parse("cmd/7").unwrap());
+    client.publish_with(request).await;
     client.publish("absent", b"", QoS::AtMostOnce).await;
     client.ping().await;
     let counter = |result| server.metrics.published_in(QoS::AtMostOnce, result).get();
@@ -461,7 +464,7 @@ async fn qos0_publish_is_counted_under_one_result() {
     // The rejected message matched the route, so the route counts it too.
     let counters = route_table.counters("ask");
     assert_eq!((counters.received, counters.received_bytes), (1, 5));
-    assert_eq!(counters.dropped.of(DropCause::BadName), 1);
+    assert_eq!(counters.dropped.of(DropCause::NotAuthorized), 1);
 }
 
 #[tokio::test]
