@@ -2,7 +2,7 @@
 //!
 //! There is one rule: **a login may hold three quarters of what the other logins leave.** A fleet
 //! that shares a login can therefore use most of a limit, but never all of it. Anonymous clients are
-//! one login.
+//! one login. Of the store, the share is seven eighths.
 //!
 //! The devices of a full account must still be able to connect and drain their queues, so
 //! [`Priority::Essential`] may use half of the rest.
@@ -19,7 +19,6 @@ use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::auth::default_share;
 use crate::Principal;
 use crate::store::StoreSpace;
 
@@ -28,6 +27,9 @@ use crate::store::StoreSpace;
 const MIN_BYTES: usize = 64 << 10;
 /// The part of the store that sessions can fill. Beyond it, the store itself refuses their writes.
 const USABLE_STORE_PERCENT: u64 = 96;
+/// A login leaves only an eighth of the store. Its longest queues stop at 70%, and the rest of its
+/// share is for its other devices.
+const STORE_PARTS: usize = 8;
 /// The most logins that are remembered as refused, and as short of room.
 const MAX_REPORTED: usize = 16;
 /// How long a refusal is reported.
@@ -75,20 +77,27 @@ impl Resource {
 /// How much of the free room a claim may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// Three quarters.
+    /// The login's share.
     Normal,
-    /// Seven eighths: for a session, or for a message to a client that is reading.
+    /// Half of the rest too: for a session, or for a message to a client that is reading.
     Essential,
 }
 
 /// Returns how much a login may add to its `own` part of the `used` part of `limit`.
 #[must_use]
 pub fn room(own: usize, used: usize, limit: usize, priority: Priority) -> usize {
+    room_leaving(4, own, used, limit, priority)
+}
+
+/// Like [`room`], if a normal claim leaves one of `parts` free, and an essential one half of that.
+fn room_leaving(parts: usize, own: usize, used: usize, limit: usize, priority: Priority) -> usize {
     let left = limit.saturating_sub(used.saturating_sub(own));
-    let share = match priority {
-        Priority::Normal => default_share(left).min(left),
-        Priority::Essential => left - left / 8,
+    let kept = match priority {
+        Priority::Normal => left.div_ceil(parts),
+        Priority::Essential => left / (2 * parts),
     };
+    // A limit of one is not divided.
+    let share = (left - kept).max(left.min(1));
     share.saturating_sub(own)
 }
 
@@ -239,7 +248,7 @@ impl Account {
             return usize::MAX;
         }
         // Each copy of a message is charged in full, although the store has its payload once.
-        room(own.min(used), used, limit, priority)
+        room_leaving(STORE_PARTS, own.min(used), used, limit, priority)
     }
 
     /// Returns whether `amount` fits into `room`, for a holder that cannot make room itself. Records
@@ -326,6 +335,6 @@ mod tests {
             };
             account.store_room(|| Some(space), Priority::Normal)
         };
-        assert_eq!([20, 720, 960].map(room), [700, 0, usize::MAX]);
+        assert_eq!([20, 840, 960].map(room), [820, 0, usize::MAX]);
     }
 }

@@ -150,7 +150,7 @@ async fn retained_messages_of_one_login_leave_room() {
             Resource::RetainedBytes,
             6,
         ),
-        (|_| {}, Resource::Store, 17),
+        (|_| {}, Resource::Store, 18),
     ];
     for (limit, resource, expected) in limits {
         let server = TestServer::with_disk(limited(limit), &small_disk()).await;
@@ -178,6 +178,9 @@ async fn fill_queues(server: &TestServer, user: &str, count: u64) {
         let online = server.metrics.sessions.get();
         client.disconnect(ReasonCode::Success).await;
         wait_for("the disconnect", || server.metrics.sessions.get() < online).await;
+    }
+    for number in 0..count {
+        let topic = format!("{user}/{number}");
         let code = office.publish_acked(&topic, &[0; 17_000]).await;
         assert_eq!(code, ReasonCode::Success);
     }
@@ -187,13 +190,13 @@ async fn fill_queues(server: &TestServer, user: &str, count: u64) {
 async fn queues_of_one_login_leave_room_in_the_store_and_give_way_after_a_ban() {
     let disk = small_disk();
     let server = TestServer::with_disk(config("#"), &disk).await;
-    fill_queues(&server, "ann", 88).await;
+    fill_queues(&server, "ann", 105).await;
     let stored = disk.0.space().unwrap().bytes;
-    assert!((1_400_000..1_550_000).contains(&stored), "{stored}");
-    assert!(server.metrics.queue_messages.get() < 88);
+    assert!((1_650_000..1_800_000).contains(&stored), "{stored}");
+    assert!(server.metrics.queue_messages.get() < 105);
     let mut office = log_in(&server, "ann", "own-office").await;
     let queued = server.metrics.queue_messages.get();
-    office.publish_acked("ann/87", &[0; 10_000]).await;
+    office.publish_acked("ann/104", &[0; 10_000]).await;
     assert_eq!(server.metrics.queue_messages.get(), queued + 1);
     assert_eq!(office.retain("state", b"on").await, ReasonCode::Success);
     assert_refused(&server, "ann", Resource::Store);
