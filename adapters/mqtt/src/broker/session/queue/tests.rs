@@ -416,22 +416,22 @@ fn long_queue_spills_its_middle_to_the_store() {
     for seq in 0..310 {
         outbound.push(stored_copy(seq), None);
     }
-    assert_eq!(outbound.unsent.sizes(), [54, 246, 0]);
+    assert_eq!(outbound.unsent.sizes(), [4, 296, 0]);
     outbound.on_connect();
     let pulled = pull_topics(&mut outbound, usize::MAX);
-    assert_eq!((pulled.len(), pulled[0].as_str()), (54, "10"));
+    assert_eq!((pulled.len(), pulled[0].as_str()), (4, "10"));
     let range = outbound.start_load().unwrap();
-    assert_eq!(range, 64..=127);
+    assert_eq!(range, 14..=77);
     assert!(outbound.start_load().is_none(), "a read is in progress");
     // One row is corrupt and one message is no longer authorized.
     let read = range
         .clone()
-        .filter(|seq| *seq != 70)
+        .filter(|seq| *seq != 20)
         .map(stored_copy)
         .collect();
-    outbound.finish_load(*range.end(), read, |copy| copy.seq != 80);
+    outbound.finish_load(*range.end(), read, |copy| copy.seq != 30);
     let pulled = pull_topics(&mut outbound, usize::MAX);
-    let rest = range.filter(|seq| ![70, 80].contains(seq));
+    let rest = range.filter(|seq| ![20, 30].contains(seq));
     assert_eq!(pulled, rest.map(|seq| seq.to_string()).collect::<Vec<_>>());
     assert_eq!(metrics.queue_dropped(limits.full).get(), 12);
     outbound.update_gauges();
