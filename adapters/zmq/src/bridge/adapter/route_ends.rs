@@ -310,8 +310,10 @@ pub(super) fn check_routes<R: SocketRole>(
                        a `dealer` destination to an end that uses requests");
         } else if let Some(found) = other.text("pattern")
             && found != expected
-            // Like the queue of a broker, a weida queue goes with every one-way socket.
+            // Like a broker, a weida queue or a path between routes goes with every one-way socket.
             && !matches!(found, "queue" | "subscriptions")
+            && route.source.own_path.is_none()
+            && !route.sink.has_readers
         {
             report!(out, error "E048" at name_location(section),
                 "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}";
