@@ -21,8 +21,9 @@ SELECT json_build_object(
       'is_required', attnotnull,
       'has_default', atthasdef OR attidentity <> '' OR t.typdefault IS NOT NULL OR c.relkind = 'v',
       'default', (
-        SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef
-        WHERE adrelid = c.oid AND adnum = attnum AND c.relkind <> 'v'),
+        -- With the table as its argument, this function would wait for a lock on it.
+        SELECT pg_get_expr(adbin, 0) FROM pg_attrdef
+        WHERE adrelid = c.oid AND adnum = attnum AND c.relkind <> 'v' AND attgenerated = ''),
       'has_trigger', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND attnum = ANY (tgattr)),
       'is_serial', attidentity <> '' OR s.oid IS NOT NULL,
       'is_generated', attgenerated <> '',
