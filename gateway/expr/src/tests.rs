@@ -89,7 +89,7 @@ fn hash_is_the_first_63_bits_of_sha_256() {
     for text in ["hash('abc')", "hash(b'abc')", "hash(json.id)"] {
         assert_eq!(eval(text, r#"{"id": "abc"}"#), abc, "{text}");
     }
-    assert_eq!(eval("hash('abc') % 1000", ""), abc[abc.len() - 3..]);
+    assert_eq!(eval("hash('abc') % 1000", ""), "37");
     let same = r#"[hash(json.n) == hash('7'), hash(json) == hash('{"a":1,"n":7}')]"#;
     assert_eq!(eval(same, r#"{"n": 7.0, "a": 1}"#), "[true,false]");
     assert_eq!(eval(same, r#"{"n": 7, "a": 1}"#), "[true,true]");
