@@ -12,6 +12,7 @@ use serde_json::json;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::StoreError;
+use weida_engine::config::is_secret;
 
 use super::routes::find;
 use crate::admin::access::Caller;
@@ -92,7 +93,14 @@ impl DeadLetterView {
             meta: dead_letter
                 .headers
                 .into_iter()
-                .map(<[String; 2]>::from)
+                .map(|(name, value)| {
+                    let value = if is_secret(&name) {
+                        "***".to_owned()
+                    } else {
+                        value
+                    };
+                    [name, value]
+                })
                 .collect(),
         }
     }
