@@ -82,13 +82,11 @@ pub(crate) fn asks_for_tls(body: &[u8], url: &BrokerUrl) -> bool {
         return false;
     }
     let body = String::from_utf8_lossy(body);
-    [
-        "to HTTPS port",
-        "to an HTTPS server",
-        "to an SSL-enabled server",
-    ]
-    .iter()
-    .any(|phrase| body.contains(phrase))
+    // Only the start counts, because other servers quote the message that they refuse.
+    body.starts_with("<html>\r\n<head><title>400 The plain HTTP request was sent to HTTPS port")
+        || body == "Client sent an HTTP request to an HTTPS server.\n"
+        || (body.starts_with("<!DOCTYPE HTML")
+            && body.contains("speaking plain HTTP to an SSL-enabled server port.<br"))
 }
 
 /// Returns how long the route must send nothing after an unsuccessful response (RFC 9110 §10.2.3).
@@ -197,11 +195,15 @@ mod tests {
 
     #[test]
     fn only_the_page_of_a_tls_port_asks_for_tls() {
-        let page = b"<h1>400 Bad Request</h1>The plain HTTP request was sent to HTTPS port";
+        let page =
+            b"<html>\r\n<head><title>400 The plain HTTP request was sent to HTTPS port</title>";
         let [plain, secure] = ["http://a", "https://a"].map(|url| URLS.parse(url).unwrap());
         assert!(asks_for_tls(page, &plain));
         assert!(!asks_for_tls(page, &secure));
-        assert!(!asks_for_tls(b"invalid JSON", &plain));
+        assert!(!asks_for_tls(
+            &[b"cannot parse: ".as_slice(), page].concat(),
+            &plain
+        ));
     }
 
     #[test]
