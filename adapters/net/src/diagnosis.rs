@@ -246,7 +246,7 @@ impl<'a> Port<'a> {
             return None;
         }
         let (has_tls, found) = tokio::join!(self.has_tls(), self.identify(expected, false));
-        if has_tls {
+        if has_tls == Some(true) {
             return Some(expected.needs_tls(self.url));
         }
         found.filter(|found| *found != expected).map(wrong_port)
@@ -257,6 +257,8 @@ impl<'a> Port<'a> {
         if refusal.is_some() {
             return refusal;
         }
+        // An HTTPS port also answers plain HTTP, so a stalled handshake proves nothing there.
+        let has_tls = has_tls.or((expected != Protocol::Http).then_some(false))?;
         if has_tls && self.ask(expected, true).await == Some(expected) {
             return None;
         }
@@ -275,8 +277,9 @@ impl<'a> Port<'a> {
         Box::pin(self.tls.connect(self.name.clone(), socket)).await
     }
 
-    /// Returns whether the server answers a `ClientHello` with a TLS record.
-    async fn has_tls(&self) -> bool {
+    /// Returns whether the server answers a `ClientHello` with a TLS record, or `None` if it
+    /// stays silent.
+    async fn has_tls(&self) -> Option<bool> {
         let exchange = async {
             let config = Arc::clone(self.tls.config());
             let mut client = rustls::ClientConnection::new(config, self.name.clone()).ok()?;
@@ -284,12 +287,9 @@ impl<'a> Port<'a> {
             client.write_tls(&mut hello).ok()?;
             first_answer(self.connect().await?, &hello).await
         };
-        let answer = timeout(STEP_TIMEOUT, Box::pin(exchange))
-            .await
-            .ok()
-            .flatten();
+        let answer = timeout(STEP_TIMEOUT, Box::pin(exchange)).await.ok()?;
         // An alert or a handshake record (RFC 8446 §5.1).
-        matches!(answer.as_deref(), Some([21 | 22, 3, ..]))
+        Some(matches!(answer.as_deref(), Some([21 | 22, 3, ..])))
     }
 
     /// Returns the server's objection to the client certificate, or to the lack of one.
