@@ -315,6 +315,12 @@ pub(in crate::admin) async fn discard_spool(
     name: &str,
     query: &TopicQuery,
 ) -> Result<usize, Problem> {
+    // At a weida path the empty filter matches everything, and a script may pass it by mistake.
+    if query.topic.as_deref() == Some("") {
+        return Err(Problem::malformed(
+            "`topic` is empty: give a filter, or remove it to discard all messages",
+        ));
+    }
     if query.topic.is_none() && registry(state, name)?.forget_left_behind(name) {
         return Ok(0);
     }
