@@ -258,7 +258,10 @@ impl<'a> Port<'a> {
             return refusal;
         }
         // An HTTPS port also answers plain HTTP, so a stalled handshake proves nothing there.
-        let has_tls = has_tls.or((expected != Protocol::Http).then_some(false))?;
+        if has_tls.is_none() && expected == Protocol::Http {
+            return None;
+        }
+        let has_tls = has_tls == Some(true);
         if has_tls && self.ask(expected, true).await == Some(expected) {
             return None;
         }
