@@ -272,7 +272,9 @@ async fn request_routes_fail_on_a_v311_broker() {
     for route in ["ask", "devices"] {
         assert_eq!(fixture.route_table.state_of(route), failed, "{route}");
     }
-    assert_eq!(probe.seen(), 0);
+    // MQTT 3.1.1 has no Response Topic, so the message has passed as a one-way message.
+    peer.expect_idle().await;
+    assert_eq!(probe.seen(), 1);
     fixture.stop().await;
 }
 
