@@ -194,7 +194,7 @@ impl ServerContext {
             tracing::warn!(
                 listener = &*self.name,
                 "anonymous client asked for a persistent session and gets none, so it misses \
-                 messages while it is away; set `anonymous_sessions = true` or give it a login"
+                 messages while it is offline; set `anonymous_sessions = true` or give it a login"
             );
         }
         self.session_expiry(requested, principal)

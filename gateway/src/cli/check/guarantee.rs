@@ -58,7 +58,7 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
         return "a subscriber that is away misses messages".to_owned();
     }
     if spec.sink.has_readers {
-        return "messages wait in each route that reads the path; a peer that is away misses them"
+        return "messages wait in each route that reads the path; an offline peer misses them"
             .to_owned();
     }
     let is_reader = spec.source.own_path == Some(OwnPath::Published);
