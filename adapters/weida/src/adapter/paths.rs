@@ -93,8 +93,11 @@ fn check_without_listener(spec: &Spec, out: &mut Diagnostics) {
         let Some(path) = sink.config.path() else {
             continue;
         };
-        let is_per_peer = peer_path::PeerPath::parse(path).is_some();
-        let Some(keys) = keys_for(sink.config.pattern()).filter(|_| !is_per_peer) else {
+        if peer_path::PeerPath::parse(path).is_some() {
+            report_missing_listener(path, &sink.section, out);
+            continue;
+        }
+        let Some(keys) = keys_for(sink.config.pattern()) else {
             report_missing_listener(path, &sink.section, out);
             continue;
         };

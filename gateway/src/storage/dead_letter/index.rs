@@ -150,7 +150,11 @@ impl DeadLetterIndex {
 
     /// Returns where to continue indexing, if the index has room for a good part of the tail.
     pub(super) fn refill_from(&self) -> Option<u64> {
-        self.tail_start().filter(|_| self.room() >= MAX_INDEXED / 2)
+        let start = self.tail_start()?;
+        if self.room() < MAX_INDEXED / 2 {
+            return None;
+        }
+        Some(start)
     }
 
     /// Counts the rows from `start` up to `last` without indexing them.
