@@ -259,5 +259,5 @@ impl Raw {
 
 /// Returns the cryptography provider for rustls.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(weida_testkit::crypto_provider())
 }

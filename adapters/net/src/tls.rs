@@ -198,6 +198,7 @@ pub(crate) fn parse_pem<T: PemObject>(
     }
 }
 
+#[expect(deprecated, reason = "ring is the only provider of this workspace")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         signature_verification_algorithms: *ecdsa::ALGORITHMS,

@@ -217,7 +217,7 @@ impl Storm {
 fn connector(authority: &TestCa) -> BenchResult<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(authority.der().into())?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

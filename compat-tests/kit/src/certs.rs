@@ -10,6 +10,13 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
+/// Returns the cryptography for a test's own TLS client or server.
+#[must_use]
+#[expect(deprecated, reason = "ring is the only provider of this workspace")]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// A self-signed certificate authority.
 #[derive(Debug)]
 pub struct TestCa {

@@ -42,7 +42,7 @@ pub mod store_contract;
 pub mod transcript;
 mod wait;
 
-pub use certs::{TestCa, TestCert};
+pub use certs::{TestCa, TestCert, crypto_provider};
 pub use clock::{SteppedClock, skip_time};
 pub use command::run_command;
 pub use environment::clean_command;

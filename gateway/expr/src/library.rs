@@ -36,7 +36,7 @@ const BYTES_METHODS: [(&str, usize, Function); 9] = [
 
 pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
     for (name, arguments, function) in BYTES_METHODS {
-        let arguments = (0..arguments).map(|_| INT_TYPE).collect();
+        let arguments = (0..arguments).map(|_| INT_TYPE).collect::<Vec<_>>();
         env.add_member_overload(name, "bytes", BYTES_TYPE, arguments, function)?;
     }
     env.add_overload("hex.encode", "bytes", vec![BYTES_TYPE], hex_encode)?;

@@ -18,7 +18,7 @@ pub(crate) const SORT_BY: &str = "@sortBy";
 
 pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
     for (id, arguments) in [("one", 1), ("two", 2)] {
-        let types = || (0..arguments).map(|_| DYN_TYPE).collect();
+        let types = || (0..arguments).map(|_| DYN_TYPE).collect::<Vec<_>>();
         env.add_overload(GREATEST, id, types(), |args| {
             extreme(GREATEST, &args, Ordering::Greater)
         })?;

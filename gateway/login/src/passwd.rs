@@ -15,7 +15,6 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use argon2::password_hash::rand_core::{OsRng, RngCore as _};
 use data_encoding::HEXLOWER;
 use weida_engine::config::GIB;
 use weida_engine::config::files::{self, read_small};
@@ -225,8 +224,8 @@ impl PasswordFile {
         let mut passwords = Vec::new();
         for name in names {
             check_name(name)?;
-            let mut random = Zeroizing::new([0; GENERATED_BYTES]);
-            OsRng.fill_bytes(&mut *random);
+            let mut random = Zeroizing::new([0_u8; GENERATED_BYTES]);
+            rand::fill(&mut random[..]);
             let password = Zeroizing::new(HEXLOWER.encode(&*random));
             let hash = Sha512Hash::create(password.as_bytes());
             if hashes.insert(name.as_str(), hash).is_some() {

@@ -9,6 +9,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 use weida_engine::adapter::AnySpec;
 use weida_engine::config::{MIB, Section, files};
@@ -149,5 +150,5 @@ fn digest(table: &Section) -> String {
     for (key, value) in table.values() {
         digest.update(format!("\0{}={value}", key.path()));
     }
-    format!("{:x}", digest.finalize())
+    HEXLOWER.encode(&digest.finalize())
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use data_encoding::HEXLOWER;
 use serde::Serialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
@@ -160,7 +161,7 @@ impl Settings {
         {
             hasher.update(format!("{path}={}\n", setting.value));
         }
-        let hex = format!("{:x}", hasher.finalize());
+        let hex = HEXLOWER.encode(&hasher.finalize());
         hex[..16].to_owned()
     }
 

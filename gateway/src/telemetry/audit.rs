@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -279,7 +280,7 @@ pub fn is_chained(lines: &[&str]) -> bool {
 }
 
 fn digest(line: &str) -> String {
-    format!("{:x}", Sha256::digest(line))
+    HEXLOWER.encode(&Sha256::digest(line))
 }
 
 /// Reads up to `max_bytes` from the end of a file, starting at the first complete line.

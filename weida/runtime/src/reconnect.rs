@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::broadcast;
 use weida_core::{Fingerprint, LossCause, PeerIdentity};
 

@@ -427,6 +427,7 @@ fn alert(code: quinn::TransportErrorCode) -> Option<u64> {
 }
 
 /// Returns the ring crypto provider without installing it as the process default.
+#[expect(deprecated, reason = "ring is the only provider of this workspace")]
 pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     static RING: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     RING.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider()))

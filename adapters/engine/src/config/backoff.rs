@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// Reconnect delays that double from a base up to a cap, with jitter and without an attempt limit.
 ///

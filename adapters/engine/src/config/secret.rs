@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 use std::{fmt, io};
 
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest as _, Sha256};
@@ -37,7 +38,7 @@ fn placeholder(source: &Path) -> String {
         .chain_update(*KEY)
         .chain_update(source.as_os_str().as_encoded_bytes())
         .finalize();
-    let mut digits = format!("{digest:x}");
+    let mut digits = HEXLOWER.encode(&digest);
     digits.truncate(40);
     digits
 }

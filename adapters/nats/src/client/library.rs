@@ -264,7 +264,7 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
         // Errors such as `User Authentication Expired` arrive only as text.
         ConnectErrorKind::Io => reason::refusal(&detail).unwrap_or(reason::NO_HANDSHAKE),
         ConnectErrorKind::MaxReconnects => reason::UNREACHABLE,
-        ConnectErrorKind::ServerParse => {
+        ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             Disconnect::new(DisconnectKind::Unreachable, "invalid server address").broken()
         }
     };

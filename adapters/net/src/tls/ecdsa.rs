@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
 /// The algorithms of `ring` and of this module.
 pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+    #[expect(deprecated, reason = "ring is the only provider of this workspace")]
     let ring = ring::default_provider().signature_verification_algorithms;
     // TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2, a scheme fixes only the hash.
     let sha512 = (SignatureScheme::ECDSA_NISTP521_SHA512, &ADDED[..3]);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use sha2::{Digest, Sha256};
@@ -127,7 +128,7 @@ async fn handshake(
     version: &'static rustls::SupportedProtocolVersion,
     client: &ClientTlsConfig,
 ) -> Result<Option<Vec<u8>>, Disconnect> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let key = owner.key_der.clone().try_into().expect("a DER key");
     let key = provider.key_provider.load_private_key(key).expect("usable");
     let identity = CertifiedKey::new(vec![certificate.cert_der.clone().into()], key);
@@ -149,7 +150,7 @@ async fn handshake(
 }
 
 fn pinned(certificates: &[&TestCert]) -> ClientTlsConfig {
-    let pin = |certificate: &&TestCert| format!("{:x}", Sha256::digest(&certificate.cert_der));
+    let pin = |certificate: &&TestCert| HEXLOWER.encode(&Sha256::digest(&certificate.cert_der));
     ClientTlsConfig {
         pin: certificates.iter().map(pin).collect::<Vec<_>>().into(),
         ..ClientTlsConfig::default()

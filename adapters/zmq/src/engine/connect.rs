@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt as _;
 use tokio::net::{TcpSocket, UnixStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

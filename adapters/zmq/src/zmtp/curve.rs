@@ -90,7 +90,7 @@ pub struct CurveRandom {
 
 impl CurveRandom {
     /// Generates all values from `rng`.
-    pub fn generate(rng: &mut impl rand::RngCore) -> Self {
+    pub fn generate(rng: &mut impl rand::Rng) -> Self {
         let mut random = Self {
             ephemeral: CurveSecret::from_bytes([0; 32]),
             cookie_key: Zeroizing::new([0; 32]),

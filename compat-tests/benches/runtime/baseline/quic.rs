@@ -31,7 +31,7 @@ pub(super) struct QuicListener {
 
 impl QuicListener {
     pub(super) fn new(streams: u32) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(weida_testkit::crypto_provider());
         let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let certificate = CertificateDer::from(generated.cert.der().to_vec());
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(

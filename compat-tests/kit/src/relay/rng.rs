@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use super::Direction;
 
 /// The random number generator for one direction of one session.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct FaultRng(StdRng);
 
 /// The faults to apply to one datagram.

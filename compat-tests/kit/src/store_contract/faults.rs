@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use weida_engine::store::{Batch, KeyRange, Store, StoreError, record};
 
 /// A simulated disk below a store.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -146,7 +147,10 @@ impl Fixture {
                 } else {
                     "view"
                 };
-                format!("{role}:{:x}\n", Sha256::digest(&user.password))
+                format!(
+                    "{role}:{}\n",
+                    HEXLOWER.encode(&Sha256::digest(&user.password))
+                )
             }),
         );
         let trust = match (listener, login) {

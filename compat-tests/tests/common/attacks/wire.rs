@@ -25,7 +25,7 @@ pub(crate) struct Wire {
 }
 
 pub(crate) fn tls_builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::WantsVerifier> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider);
     builder
         .with_protocol_versions(&[&rustls::version::TLS13])

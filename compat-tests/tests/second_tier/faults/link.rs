@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt as _;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;
 use weida_compat_tests::report;

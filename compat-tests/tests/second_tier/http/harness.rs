@@ -154,7 +154,7 @@ pub(crate) async fn serve(
     respond: impl Fn(Request<String>) -> (u16, String) + Send + Sync + 'static,
 ) -> (SocketAddr, JoinSet<()>) {
     let tls = certificate.map(|certificate| {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(weida_testkit::crypto_provider());
         let builder = rustls::ServerConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let key = PrivatePkcs8KeyDer::from(certificate.key_der.clone());

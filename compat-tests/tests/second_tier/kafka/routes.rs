@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::Engine as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use weida_compat_tests::peers::kafka::Kafka;
 use weida_compat_tests::peers::postgres::Postgres;

@@ -3,7 +3,7 @@
 //! Each hash needs megabytes. If every login allocated them, a burst of logins would leave such a
 //! block in each of the allocator's per-thread arenas, and the process would never shrink.
 
-use argon2::password_hash::{Output, PasswordHash};
+use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use parking_lot::Mutex;
 
@@ -27,19 +27,13 @@ impl Argon2Pool {
         else {
             return false;
         };
-        let mut salt_bytes = [0; 64];
-        let Ok(salt) = salt.decode_b64(&mut salt_bytes) else {
-            return false;
-        };
         let mut blocks = self.take(params.block_count());
         let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        let computed = Output::init_with(expected.len(), |out| {
-            argon.hash_password_into_with_memory(password, salt, out, &mut blocks[..])?;
-            Ok(())
-        });
+        let output = &mut [0; Output::MAX_LENGTH][..expected.len()];
+        let hashed = argon.hash_password_into_with_memory(password, &salt, output, &mut blocks[..]);
         self.release(blocks);
         // `Output` compares in constant time.
-        computed.is_ok_and(|computed| computed == expected)
+        hashed.is_ok() && Output::new(output).is_ok_and(|computed| computed == expected)
     }
 
     fn take(&self, blocks: usize) -> Vec<Block> {
@@ -64,14 +58,13 @@ impl Argon2Pool {
 
 #[cfg(test)]
 mod tests {
-    use argon2::password_hash::{PasswordHasher as _, SaltString};
+    use argon2::PasswordHasher as _;
 
     use super::*;
 
     fn hash(password: &str, params: Params) -> String {
-        let salt = SaltString::encode_b64(&[7; 16]).unwrap();
         let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        let hash = argon.hash_password(password.as_bytes(), &salt).unwrap();
+        let hash = argon.hash_password(password.as_bytes()).unwrap();
         hash.to_string()
     }
 

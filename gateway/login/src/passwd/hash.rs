@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use argon2::password_hash::rand_core::OsRng;
-use argon2::password_hash::{PasswordHash, PasswordHasher as _, SaltString};
-use argon2::{Algorithm, Argon2, Params, Version};
+use argon2::{Algorithm, Argon2, Params, PasswordHash, PasswordHasher as _, Version};
 use weida_engine::access::auth::scram;
 
 use super::argon2_pool::Argon2Pool;
@@ -61,7 +59,8 @@ pub(super) fn cost(hash: &str) -> Duration {
     } else if let Some(verifier) = scram::Verifier::parse(hash) {
         601 * u64::from(verifier.iterations.get())
     } else {
-        let params = PasswordHash::new(hash).and_then(|hash| Params::try_from(&hash));
+        let hash = PasswordHash::new(hash).ok();
+        let params = hash.and_then(|hash| Params::try_from(&hash).ok());
         let params = params.unwrap_or_default();
         997 * u64::from(params.m_cost()) * u64::from(params.t_cost())
     };
@@ -95,7 +94,6 @@ pub(super) fn create(password: &str, scheme: HashScheme) -> Result<String, Passw
     }
     // The default parameters are OWASP's: 19 MiB, two passes and one lane.
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::DEFAULT);
-    let salt = SaltString::generate(&mut OsRng);
-    let hash = argon2.hash_password(password.as_bytes(), &salt);
+    let hash = argon2.hash_password(password.as_bytes());
     Ok(hash.map_err(PasswdError::Hash)?.to_string())
 }

@@ -4,8 +4,7 @@
 use std::fmt;
 use std::num::NonZeroU32;
 
-use argon2::password_hash::Encoding;
-use data_encoding::BASE64;
+use data_encoding::{BASE64, BASE64_NOPAD};
 use ring::{digest, pbkdf2};
 
 /// The most iterations of a hash, so that one line of a file cannot make a login take minutes.
@@ -39,8 +38,7 @@ impl Sha512Hash {
         };
         let decode = |text: &str| {
             let text = text.trim_end_matches('=');
-            let mut buffer = [0; 128];
-            Some(Encoding::B64.decode(text, &mut buffer).ok()?.to_vec())
+            BASE64_NOPAD.decode(text.as_bytes()).ok()
         };
         let (salt, output) = rest.split_once('$')?;
         Some(Self {

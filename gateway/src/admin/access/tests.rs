@@ -94,7 +94,7 @@ fn token_file_accepts_a_token_or_its_digest() {
 
 #[test]
 fn token_file_assigns_a_role_per_line() {
-    let other = format!("{:x}", Sha256::digest("other"));
+    let other = HEXLOWER.encode(&Sha256::digest("other"));
     let file = format!("view:{HEX}\noperate:{other}\n");
     assert_eq!(token_role(&file, "secret"), Some((1, Role::View)));
     assert_eq!(token_role(&file, "other"), Some((2, Role::Operate)));

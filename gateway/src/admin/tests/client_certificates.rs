@@ -30,7 +30,7 @@ fn tls_request_with_headers(
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from(authority.der().to_vec());
     roots.add(authority).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -2,6 +2,7 @@
 
 use std::os::unix::net::UnixStream;
 
+use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use weida_engine::Rejection;
@@ -35,7 +36,7 @@ pub(super) fn send_request(
 }
 
 fn sha256_hex(token: &str) -> String {
-    format!("{:x}", Sha256::digest(token))
+    HEXLOWER.encode(&Sha256::digest(token))
 }
 
 pub(super) fn token_file_with_three_roles() -> String {

@@ -54,7 +54,7 @@ impl ApiServer {
         let authority = TestCa::new().unwrap();
         let cert = authority.server(&["127.0.0.1"]).unwrap();
         let key = PrivateKeyDer::Pkcs8(cert.key_der.into());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(weida_testkit::crypto_provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 use weida_engine::config::{Diagnostics, Location, MIB, files};
 use weida_engine::message::fields::canonical_name;
@@ -201,7 +202,7 @@ pub(super) fn check_value_in_names<'a>(
 pub(in crate::config) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
-    let digits = format!("{digest:x}");
+    let digits = HEXLOWER.encode(&digest);
     data_dir.join(format!("last-descriptors-{digits:.16}"))
 }
 

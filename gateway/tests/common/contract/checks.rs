@@ -263,7 +263,7 @@ pub(crate) async fn renewed_certificate(peer: &dyn Peer) {
 }
 
 fn server_tls(ca: &TestCa) -> ServerConfig {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().to_vec().into()).unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));

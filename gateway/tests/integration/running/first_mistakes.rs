@@ -97,7 +97,7 @@ impl Server {
 
 /// Returns the TLS of a server that requires a client certificate from `ca`.
 fn mutual_tls(ca: &TestCa, version: &'static SupportedProtocolVersion) -> TlsAcceptor {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(weida_testkit::crypto_provider());
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().to_vec().into()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));

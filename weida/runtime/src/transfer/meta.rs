@@ -1,6 +1,6 @@
 //! Metadata of outgoing and incoming transfers.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use weida_core::{
     Acknowledgement, CursorLevel, Error, Fingerprint, PeerIdentity, ReportMode, Result,
     TraceContext,

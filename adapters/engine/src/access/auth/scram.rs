@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 
-use argon2::password_hash::{Ident, Output, ParamsString, PasswordHash, SaltString};
+use argon2::password_hash::phc::{Ident, Output, ParamsString, PasswordHash, Salt};
 use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
 
@@ -71,7 +71,7 @@ impl Verifier {
         let (stored_key, server_key) = keys.as_bytes().split_first_chunk()?;
         Some(Self {
             iterations: NonZeroU32::new(iterations)?,
-            salt: hash.salt?.decode_b64(&mut [0; 64]).ok()?.to_vec(),
+            salt: hash.salt?.to_vec(),
             stored_key: *stored_key,
             server_key: server_key.try_into().ok()?,
         })
@@ -107,12 +107,11 @@ pub fn hash(password: &str) -> Option<String> {
     let verifier = Verifier::new(password, rand::random::<[u8; 16]>().to_vec(), ITERATIONS)?;
     let mut params = ParamsString::new();
     params.add_decimal("i", ITERATIONS.get()).ok()?;
-    let salt = SaltString::encode_b64(&verifier.salt).ok()?;
     let hash = PasswordHash {
         algorithm: Ident::new(ALGORITHM).ok()?,
         version: None,
         params,
-        salt: Some(salt.as_salt()),
+        salt: Some(Salt::new(&verifier.salt).ok()?),
         hash: Some(Output::new(&[verifier.stored_key, verifier.server_key].concat()).ok()?),
     };
     Some(hash.to_string())

@@ -1,7 +1,7 @@
 //! Sequences of boots, steps of the system clock and failovers.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::advance;
 
 use super::reading::Uptime;

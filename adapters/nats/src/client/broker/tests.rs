@@ -3,7 +3,6 @@
 use std::io;
 
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::PrivateKeyDer;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -30,7 +29,7 @@ impl Server {
     async fn start(ca: &TestCa, name: &str, other: Option<u16>, is_tls_first: bool) -> Self {
         let certificate = ca.server(&[name]).unwrap();
         let key = PrivateKeyDer::try_from(certificate.key_der).unwrap();
-        let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+        let config = ServerConfig::builder_with_provider(weida_testkit::crypto_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

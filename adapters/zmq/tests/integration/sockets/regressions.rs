@@ -227,7 +227,7 @@ async fn connection_reset_leaves_one_gap_and_no_duplicates() {
 /// others. Runs 200 rounds, or one hour with `WEIDA_LONG`.
 #[tokio::test]
 async fn random_resets_do_not_affect_other_peers() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt as _, SeedableRng};
 
     let mut rng = rand::rngs::StdRng::seed_from_u64(29);
     let context = Context::new();

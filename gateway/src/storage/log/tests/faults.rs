@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use weida_engine::store::Batch;
 use weida_engine::{Store as _, StoreError};

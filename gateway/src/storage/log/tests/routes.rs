@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::engine::{DeadLetter, RouteStore, Rows};

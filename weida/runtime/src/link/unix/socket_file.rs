@@ -10,7 +10,7 @@ use std::os::unix::fs::{
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use socket2::SockAddr;
 use weida_core::addr::MAX_SOCKET_PATH_BYTES;
 

@@ -30,7 +30,7 @@ pub(crate) const DATAGRAM_HELLO: &[u8] = &[
 ];
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(weida_testkit::crypto_provider())
 }
 
 /// Converts an application error code to quinn's type.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use tokio::time::Instant;
 
 use super::history::{CopyNo, Deployment, Event, KEYS, MessageNo, OperatorEvent, SENDERS};

@@ -53,7 +53,7 @@ pub(super) fn plans() -> Vec<Plan> {
         base.lease = Duration::from_secs(20);
         base.period = Duration::from_secs(30);
         base.faults.extend(Fault::ALL);
-        base.faults.extend(Fault::ALL.choose_multiple(&mut rng, 5));
+        base.faults.extend(Fault::ALL.sample(&mut rng, 5));
         base.faults.shuffle(&mut rng);
     }
     base.devices = setting("WEIDA_CLUSTER_CLIENTS").unwrap_or(base.devices);

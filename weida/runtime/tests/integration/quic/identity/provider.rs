@@ -1,6 +1,6 @@
 //! Tests that the runtime uses its own rustls crypto provider and never the process-wide default.
 
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use weida::{Runtime, TransferMeta, Trust};
 
 use crate::common::{Server, test_config, with_timeout};
@@ -38,7 +38,7 @@ async fn default_crypto_provider_is_neither_used_nor_installed() {
     let unusable = CryptoProvider {
         cipher_suites: Vec::new(),
         kx_groups: Vec::new(),
-        ..ring::default_provider()
+        ..weida_testkit::crypto_provider()
     };
     unusable.install_default().unwrap();
     let default =

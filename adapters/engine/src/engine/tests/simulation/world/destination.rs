@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use rand::Rng;
+use rand::RngExt as _;
 
 use super::{Consumer, Fault, Kind, World, copy_of};
 use crate::engine::ConnectionState;

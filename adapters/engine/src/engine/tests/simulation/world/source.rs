@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt as _;
 
 use super::{BrokerState, Consumer, Fault, Kind, Message, World};
 use crate::engine::state::PendingMessage;
