@@ -381,8 +381,9 @@ impl ActiveRoutes {
         publishers.gateways.add_route(&requested);
         let stop = starter.context.stop_sinks.clone();
         let publish: BoxFuture<'static, ()> = if publishers.has_readers {
+            let turn = self.paths.writer_turn(route.id());
             let sink = PathSink::new(route, publishers, sink, self.paths.readers(path));
-            Box::pin(sink.run(Arc::clone(&requested), stop))
+            Box::pin(sink.run(turn, Arc::clone(&requested), stop))
         } else {
             let sink = PublishSink {
                 route,

@@ -14,6 +14,7 @@
 mod copy;
 mod feed;
 mod queue;
+mod resends;
 mod sink;
 
 use std::collections::{HashMap, HashSet};
@@ -24,6 +25,7 @@ use weida_core::Filter;
 use weida_engine::RouteId;
 
 pub(super) use self::queue::QueueReader;
+use self::resends::Resends;
 pub(super) use self::sink::PathSink;
 use crate::config::SourceConfig;
 use crate::routes::route::WeidaRoute;
@@ -44,6 +46,7 @@ pub(super) struct Paths {
     /// The readers that the writers of each published path see.
     published: HashMap<String, watch::Sender<Readers>>,
     consumer_turns: HashMap<RouteId, Weak<Mutex<()>>>,
+    writer_turns: HashMap<RouteId, Weak<Mutex<Resends>>>,
 }
 
 impl Paths {
@@ -57,6 +60,7 @@ impl Paths {
             .retain(|reader| unchanged.contains(reader.route.id()));
         self.consumer_turns
             .retain(|_, turn| turn.strong_count() > 0);
+        self.writer_turns.retain(|_, turn| turn.strong_count() > 0);
     }
 
     pub(super) fn add_reader(&mut self, route: Arc<WeidaRoute>, config: &SourceConfig) {
@@ -85,9 +89,17 @@ impl Paths {
     /// Returns the lock that a route holds while it consumes a queue. With it, the route's next
     /// configuration does not overtake the messages that the previous one returns.
     pub(super) fn consumer_turn(&mut self, route: &RouteId) -> Arc<Mutex<()>> {
-        let known = self.consumer_turns.entry(route.clone()).or_default();
-        let turn = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&turn);
-        turn
+        upgrade_or_renew(self.consumer_turns.entry(route.clone()).or_default())
     }
+
+    /// Returns the lock that a route holds while it writes to a path with readers.
+    pub(super) fn writer_turn(&mut self, route: &RouteId) -> Arc<Mutex<Resends>> {
+        upgrade_or_renew(self.writer_turns.entry(route.clone()).or_default())
+    }
+}
+
+fn upgrade_or_renew<T: Default>(known: &mut Weak<T>) -> Arc<T> {
+    let value = known.upgrade().unwrap_or_default();
+    *known = Arc::downgrade(&value);
+    value
 }

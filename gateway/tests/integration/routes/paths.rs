@@ -107,6 +107,27 @@ async fn writer_waits_for_the_last_reader_and_offers_nothing_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn edited_writer_offers_a_message_again_only_to_the_reader_that_lacks_it() {
+    let before = tables(&[reader("one", "#", ""), reader("other", "#", "")]);
+    let mut gateway = TestTopology::start(&before).await;
+    let mut one = gateway.sink("one");
+    gateway.route("other").engine().set_paused(true);
+    let waiting = gateway.offer("devices", [numbered(0)]);
+    one.accept().await;
+
+    let after = before.replace("'devices'", "'devices'\nmax_hops = 7");
+    gateway.reload(&after).await;
+    let next = gateway.offer("devices", [numbered(1)]);
+    assert_eq!(one.accept().await.payload, "1");
+    let mut other = gateway.sink("other");
+    gateway.route("other").engine().set_paused(false);
+    assert_eq!(other.accept().await.payload, "0");
+    assert_eq!(other.accept().await.payload, "1");
+    assert_eq!(waiting.await, [Outcome::Accepted]);
+    assert_eq!(next.await, [Outcome::Accepted]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_that_one_reader_discards_is_released() {
     let (gateway, mut one, mut other) = with_two_readers("dead_letter.to = 'discard'").await;
     let sent = gateway.offer("orders", [numbered(0)]);

@@ -14,20 +14,20 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use slab::Slab;
-use smallvec::SmallVec;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida_engine::engine::Unroutable;
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Outcome, Resent, SinkHandle,
-    Topic, WEIDA,
+    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, MessageId, Outcome, Resent,
+    SinkHandle, Topic, WEIDA,
 };
 
 use super::Readers;
 use super::feed::{Backlog, Feed};
+use super::resends::{ReaderKeys, Resends};
 use crate::errors::SendFailure;
 use crate::routes::headers::MetadataEncoder;
 use crate::routes::route::WeidaRoute;
@@ -42,7 +42,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// that spools takes about a second.
 const AWAITED_TICKS: u64 = 3;
 /// How many ticks a closed sink waits for its readers. The route sends the messages again after that.
-const CLOSE_TICKS: u64 = 10;
+/// It must not do so earlier, and it waits ten seconds for a replaced sink.
+const CLOSE_TICKS: u64 = 5;
 
 const NO_SUBSCRIBER: Outcome = Outcome::Published {
     copies: 0,
@@ -83,8 +84,11 @@ impl Release {
 /// A delivery that readers have not acknowledged yet. Its index is its tag at each of them.
 struct Pending {
     id: DeliveryId,
-    /// The [keys](Feed::key) of those readers.
-    readers: SmallVec<[u64; 4]>,
+    key: u64,
+    message: MessageId,
+    /// The readers that have not acknowledged it.
+    readers: ReaderKeys,
+    taken_by: ReaderKeys,
     release: Release,
     pushed_at_tick: u64,
 }
@@ -101,6 +105,7 @@ pub(in crate::routes) struct PathSink {
     /// The keys of which a message in `batch` is retried. Later ones must not overtake it.
     blocked_keys: Vec<(u64, Outcome)>,
     pending: Slab<Pending>,
+    resends: Resends,
     acks: Vec<Ack>,
     outcomes: Vec<(DeliveryId, Outcome)>,
     ticks: u64,
@@ -123,6 +128,7 @@ impl PathSink {
             batch: VecDeque::new(),
             blocked_keys: Vec::new(),
             pending: Slab::new(),
+            resends: Resends::default(),
             acks: Vec::new(),
             outcomes: Vec::new(),
             ticks: 0,
@@ -132,10 +138,21 @@ impl PathSink {
 
     /// Runs until the handle is closed and its deliveries are complete, or `stop` is cancelled.
     /// Signals `resync` when a reader asks for the source's state.
-    pub(in crate::routes) async fn run(mut self, resync: Arc<Notify>, stop: CancellationToken) {
+    ///
+    /// It starts when it can lock `turn`, which passes from one configuration of the route to the next.
+    pub(in crate::routes) async fn run(
+        mut self,
+        turn: Arc<Mutex<Resends>>,
+        resync: Arc<Notify>,
+        stop: CancellationToken,
+    ) {
         self.sink.set_state(ConnectionState::Connected);
         // Each reader has its own `max_in_flight`, and needs a second to begin spooling.
         self.sink.set_has_own_window(true);
+        let Some(mut turn) = stop.run_until_cancelled(turn.lock()).await else {
+            return;
+        };
+        self.resends = std::mem::take(&mut *turn);
         self.update_feeds();
         let route = Arc::clone(&self.route);
         let completer = self.sink.completer();
@@ -152,9 +169,16 @@ impl PathSink {
                 () = &mut stopped => return,
                 () = &mut found_state => resync_if_stateful = Some(&*resync),
                 Ok(()) = reloads.changed() => self.update_feeds(),
-                () = self.deliver(&mut encoder, &mut ticks, resync_if_stateful) => return,
+                () = self.deliver(&mut encoder, &mut ticks, resync_if_stateful) => break,
             }
         }
+        // The readers must return their copies before the next sink offers them again.
+        self.feeds.clear();
+        for pending in self.pending.drain() {
+            self.resends
+                .insert(pending.key, pending.message, pending.taken_by);
+        }
+        *turn = self.resends;
     }
 
     /// Follows a reload, which has added, changed or removed readers.
@@ -321,8 +345,9 @@ impl PathSink {
         let name = destination_topic(spec, message)?;
         let topic = Topic::new(&WEIDA, name.as_str());
         let resent = Resent::of(message);
+        let earlier_offer = self.resends.remove(delivery.key, message.id);
         let published = match peers {
-            Some(encoder) if resent != Some(Resent::ToOrigin) => {
+            Some(encoder) if earlier_offer.is_none() && resent != Some(Resent::ToOrigin) => {
                 self.publishers.publish(encoder, delivery, name)
             }
             Some(_) | None => Ok(NO_SUBSCRIBER),
@@ -332,9 +357,10 @@ impl PathSink {
         let is_from_queue = spec.source.is_queue && !spec.source.is_temporary;
         let waits = is_from_queue || message.waits_for_subscriber;
         let tag = self.pending.vacant_key() as AckTag;
-        let mut readers = SmallVec::new();
+        let taken_by = earlier_offer.unwrap_or_default();
+        let mut readers = ReaderKeys::new();
         for feed in &mut self.feeds {
-            if !feed.wants(&topic, resent) {
+            if !feed.wants(&topic, resent) || taken_by.contains(&feed.key()) {
                 continue;
             }
             readers.push(feed.key());
@@ -344,21 +370,24 @@ impl PathSink {
                 feed.push(tag, message, &topic, waits);
             }
         }
-        if readers.is_empty() {
+        if readers.is_empty() && taken_by.is_empty() {
             return Ok(Some(self.outcome_at_peers(delivery, published?, resent)));
         }
-        if is_at_most_once {
+        if readers.is_empty() || is_at_most_once {
             return Ok(Some(Outcome::Accepted));
         }
         let has_reached_peer = matches!(published, Ok(Outcome::Published { copies: 1.., .. }));
         self.pending.insert(Pending {
             id: delivery.id,
+            key: delivery.key,
+            message: message.id,
             readers,
-            release: if has_reached_peer {
+            release: if has_reached_peer || !taken_by.is_empty() {
                 Release::Taken
             } else {
                 Release::Untaken
             },
+            taken_by,
             pushed_at_tick: self.ticks,
         });
         Ok(None)
@@ -401,11 +430,20 @@ impl PathSink {
             for ack in self.acks.drain(..) {
                 let index = ack.tag as usize;
                 let pending = &mut self.pending[index];
-                pending.release = pending.release.max(Release::of(&ack, feed));
+                let release = Release::of(&ack, feed);
+                if release == Release::Taken {
+                    pending.taken_by.push(feed.key());
+                }
+                pending.release = pending.release.max(release);
                 pending.readers.retain(|key| *key != feed.key());
-                if pending.readers.is_empty() {
-                    self.outcomes.push((pending.id, pending.release.outcome()));
-                    self.pending.remove(index);
+                if !pending.readers.is_empty() {
+                    continue;
+                }
+                let pending = self.pending.remove(index);
+                self.outcomes.push((pending.id, pending.release.outcome()));
+                if pending.release == Release::Returned {
+                    self.resends
+                        .insert(pending.key, pending.message, pending.taken_by);
                 }
             }
         }
