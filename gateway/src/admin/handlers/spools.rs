@@ -272,12 +272,25 @@ pub(in crate::admin) async fn move_spool(
     Ok(usize::try_from(messages).unwrap_or(usize::MAX))
 }
 
-/// Returns the route that takes the messages of `name`, and the path if `to` is a queue.
+/// Returns the route that takes the messages of `name`, and the path if they enter one unchanged.
 fn find_target(
     state: &GatewayState,
     name: &str,
     to: &str,
 ) -> Result<(Arc<RouteHandle>, Option<String>), Problem> {
+    let routes = state.routes();
+    let mut writers = routes
+        .iter()
+        .filter(|route| route.config().sink.has_readers);
+    let writer = writers.find(|route| {
+        route.config().sink.address.as_deref() == Some(to) || route.name().as_str() == to
+    });
+    // Only the messages of a queue have passed a writer, and have their topics at a path.
+    if let Some(writer) = writer
+        && OwnedState::is_queue_id(name)
+    {
+        return Ok((Arc::clone(writer), writer.config().sink.address.clone()));
+    }
     let queues = state.queues().all();
     let mut queues = queues
         .iter()

@@ -113,6 +113,28 @@ async fn renamed_reader_keeps_what_its_writer_was_holding_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_a_queue_moves_to_the_published_path_that_replaces_it() {
+    let queue = "pattern = 'queue'";
+    let topic = "topic = 'site.{topic}'";
+    let config = config("queue", "").replace(queue, &format!("{topic}, {queue}"));
+    let mut gateway = Gateway::run(&config).await;
+    send(&gateway, 0..5).await;
+    wait_for_field(&gateway, "routes/in", "delivered", json!(5)).await;
+    gateway.stop().await;
+    let readers = ["a", "b"].map(|name| reader(name, "pattern = 'subscribe'"));
+    gateway.edit(
+        ", pattern = 'queue' }",
+        &format!("}}\n{}", readers.concat()),
+    );
+    gateway.restart().await;
+    let mut a = subscriber(&gateway, "a/#").await;
+    let mut b = subscriber(&gateway, "b/#").await;
+    gateway.stdout_of("spool move queue:/plant --to /plant");
+    expect(&mut a, "a/site/plant/7/temp", 0..5).await;
+    expect(&mut b, "b/site/plant/7/temp", 0..5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn route_consumes_a_queue_across_a_pause_a_reload_and_a_retirement() {
     let gateway = Gateway::run(&config("queue", &reader("out", "pattern = 'queue'"))).await;
     send(&gateway, 0..10).await;

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use weida_engine::adapter::{OwnPath, RouteSpec};
 use weida_engine::message::identity::{CLIENT_ID_HEADERS, PRINCIPAL_HEADER};
-use weida_engine::message::reserved::{PEER_NAME_HEADER, SUBSCRIPTION_HEADER};
+use weida_engine::message::reserved::{PEER_NAME_HEADER, QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{Envelope, Headers, MessageId, Topic, WEIDA};
 
 use crate::origin::{SEQUENCE_HEADER, keep_topic};
@@ -81,7 +81,9 @@ impl Copier {
             let is_removed = |name: &str| {
                 let names_client = name == PRINCIPAL_HEADER || CLIENT_ID_HEADERS.contains(&name);
                 let is_for_queue = [SUBSCRIPTION_HEADER, SEQUENCE_HEADER].contains(&name);
-                (hides_client && names_client) || (self.is_from_queue && is_for_queue)
+                name == QUEUE_HEADER
+                    || (hides_client && names_client)
+                    || (self.is_from_queue && is_for_queue)
             };
             let mut copied = headers.clone();
             if headers.iter().any(|(name, _)| is_removed(name)) {

@@ -20,6 +20,7 @@ use tokio::task::yield_now;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida_engine::engine::Unroutable;
+use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, MessageId, Outcome, Resent,
     SinkHandle, Topic, WEIDA,
@@ -342,7 +343,13 @@ impl PathSink {
         }
         let spec = self.route.spec();
         let message = &*delivery.envelope;
-        let name = destination_topic(spec, message)?;
+        let name = match message.headers.get(QUEUE_HEADER) {
+            // A message of a former queue at this path already has its topic.
+            Some(queue) if spec.sink.address.as_deref() == Some(queue) => {
+                message.topic.as_str().to_owned()
+            }
+            Some(_) | None => destination_topic(spec, message)?,
+        };
         let topic = Topic::new(&WEIDA, name.as_str());
         let resent = Resent::of(message);
         let earlier_offer = self.resends.remove(delivery.key, message.id);
