@@ -11,7 +11,7 @@ use weida::{ExtensionItem, ExtensionValue, Fingerprint, IncomingMeta, TransferMe
 use weida_broker::ProducerSequence;
 use weida_engine::message::identity::{PRINCIPAL_HEADER, is_verified_field};
 use weida_engine::message::reserved::{
-    HeaderDirection, PEER_NAME_HEADER, SUBSCRIPTION_HEADER, is_reserved,
+    HeaderDirection, PEER_NAME_HEADER, QUERY_HEADER, SUBSCRIPTION_HEADER, is_reserved,
 };
 use weida_engine::{Envelope, HeaderType, Headers, HeadersError};
 
@@ -27,7 +27,8 @@ pub(crate) const SEQUENCE_HEADER: &str = "gateway.producer-sequence";
 /// Carries [`Envelope::is_one_way`] in a request to another gateway.
 const ONE_WAY_HEADER: &str = "gateway.one-way";
 
-const INTERNAL_HEADERS: [&str; 6] = [
+const INTERNAL_HEADERS: [&str; 7] = [
+    QUERY_HEADER,
     PEER_NAME_HEADER,
     TOPIC_HEADER,
     HOPS_HEADER,

@@ -199,6 +199,11 @@ impl Pipeline {
         self.reads.field(variable).is_some()
     }
 
+    /// Makes stores keep those claims of a message's sender that the expressions read.
+    pub fn keep_claims(&self, envelope: &Envelope) {
+        self.run(envelope, None).scope.keep_claims();
+    }
+
     fn run<'a, 's>(
         &'a self,
         envelope: &'a Envelope,

@@ -26,7 +26,7 @@ use weida_engine::{
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use crate::config::RouteConfig;
+use crate::config::{RouteConfig, paths};
 
 /// How long an at-most-once message waits for a destination that expects it soon or never.
 const AT_MOST_ONCE_LIFETIME: Duration = Duration::from_secs(60);
@@ -61,6 +61,10 @@ pub struct RouteRules {
     reports: bool,
     /// Whether an expression reads `query`, so that a replay needs it too.
     reads_query: bool,
+    /// Whether a route behind the destination's path reads `query`.
+    forwards_query: bool,
+    /// The expressions that read `claims` in such routes. The message may be stored before they run.
+    later_claim_readers: Vec<Arc<Pipeline>>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
 }
@@ -85,6 +89,11 @@ impl RouteRules {
         let replaced = headers.set.keys().chain(headers.compute.keys());
         let pipeline = config.pipeline.as_deref();
         let reads_query = pipeline.is_some_and(|pipeline| pipeline.reads("query"));
+        let downstream = paths::downstream(config, all);
+        let later_readers = |variable: &'static str| {
+            let pipelines = downstream.iter().filter_map(|route| route.pipeline.clone());
+            pipelines.filter(move |pipeline| pipeline.reads(variable))
+        };
         Self {
             route: config.route.clone(),
             loops: LoopGuard::new(config, all, gateway_id, stats),
@@ -118,6 +127,8 @@ impl RouteRules {
                 && config.dead_letters_of.is_none(),
             reports: config.settings.report.is_some(),
             reads_query,
+            forwards_query: later_readers("query").next().is_some(),
+            later_claim_readers: later_readers("claims").collect(),
             changes_messages: config.transforms()
                 || reads_query
                 || config.ordering_key.is_some()
@@ -217,8 +228,11 @@ impl RouteRules {
         if self.filters_deletions && envelope.is_deletion() {
             return Err((Outcome::Filtered, "the destination cannot delete".into()));
         }
-        if !self.reads_query {
+        if !self.reads_query && !self.forwards_query {
             remove_query(envelope);
+        }
+        for pipeline in &self.later_claim_readers {
+            pipeline.keep_claims(envelope);
         }
         // Filter first, so that an excluded message cannot become a dead letter.
         let evaluated = match &self.pipeline {
@@ -365,7 +379,7 @@ impl RouteRules {
         envelope: &mut Envelope,
     ) -> Result<(), (Outcome, Reason)> {
         // The sink evaluates its columns later, and writes no header.
-        if self.route.column_evaluator.is_none() {
+        if self.route.column_evaluator.is_none() && !self.forwards_query {
             remove_query(envelope);
         }
         let key_result = if changes.lacks_ordering_key {

@@ -135,6 +135,16 @@ fn exits<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteCon
     })
 }
 
+/// Returns the routes that get the messages of `route` through one or more paths.
+pub(crate) fn downstream<'a>(
+    route: &'a RouteConfig,
+    all: &'a [RouteConfig],
+) -> Vec<&'a RouteConfig> {
+    reach(route, all, |writer, reader| {
+        writer.sink.is_read_by(&reader.source)
+    })
+}
+
 /// Takes every step from `start` that `is_next` allows, and returns the outer routes that it reaches.
 fn follow<'a>(
     start: &'a RouteConfig,
@@ -145,23 +155,31 @@ fn follow<'a>(
     if is_outer(start) {
         return vec![start];
     }
+    let mut reached = reach(start, all, is_next);
+    reached.retain(|route| is_outer(route));
+    reached
+}
+
+/// Like [`follow`], but returns every route that it reaches.
+fn reach<'a>(
+    start: &'a RouteConfig,
+    all: &'a [RouteConfig],
+    is_next: impl Fn(&RouteConfig, &RouteConfig) -> bool,
+) -> Vec<&'a RouteConfig> {
     let mut is_seen = vec![false; all.len()];
-    let mut outer = Vec::new();
-    let mut inner = vec![start];
-    while let Some(route) = inner.pop() {
+    let mut reached = Vec::new();
+    let mut unvisited = vec![start];
+    while let Some(route) = unvisited.pop() {
         for (next, is_seen) in all.iter().zip(&mut is_seen) {
             if *is_seen || !is_next(route, next) {
                 continue;
             }
             *is_seen = true;
-            if is_outer(next) {
-                outer.push(next);
-            } else {
-                inner.push(next);
-            }
+            reached.push(next);
+            unvisited.push(next);
         }
     }
-    outer
+    reached
 }
 
 /// Sets [`RouteSpec::reverses`](weida_engine::adapter::RouteSpec::reverses) of every route.

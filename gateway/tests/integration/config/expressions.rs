@@ -5,7 +5,9 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use weida_engine::access::auth::Identity;
 use weida_engine::message::cloud_events::Binding;
+use weida_engine::message::envelope::{Claims, SessionRef};
 use weida_engine::message::form::attach_query;
 use weida_engine::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
 use weida_gateway::config::RouteConfig;
@@ -270,6 +272,29 @@ fn deletion_goes_only_where_it_means_something() {
             assert_eq!(result, expected.ok_or(Outcome::Filtered), "{to}; {keys}");
         }
     }
+}
+
+#[test]
+fn writer_stores_the_claims_that_a_reader_of_its_path_needs() {
+    let all = load(&format!(
+        "{BROKERS}to = {{ weida = '/jobs', pattern = 'queue' }}
+        [[route]]\nname = 'worker'\nfrom = {{ weida = '/jobs', pattern = 'queue' }}
+        to.broker = 'b'\nwhen = 'claims.level > 2'"
+    ));
+    let token = serde_json::json!({ "level": 3, "mail": "a@b" });
+    let identity = Identity::user("ann").with_json_claims(token.as_object().unwrap());
+    let mut envelope = message(&all[0], "plant/1", "open");
+    envelope.session = Some(Arc::new(SessionRef {
+        adapter: "mqtt",
+        listener: "devices".into(),
+        principal: None,
+        claims: Some(identity.shared_claims()),
+        client_id: "7".into(),
+        address: None,
+    }));
+    apply(&all[0], &all, &mut envelope).unwrap();
+    let stored = Claims::from(identity.shared_claims().to_row());
+    assert_eq!(Vec::from_iter(stored.json()), [("level", "3")]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use weida_engine::message::form::attach_query;
 use weida_engine::message::identity::PRINCIPAL_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{DropCause, Envelope, Outcome, Refusal, Resent};
@@ -86,6 +87,27 @@ async fn readers_and_peers_get_what_their_filters_match() {
         let received = with_timeout("a copy", subscriber.recv_message(1000)).await;
         assert!(received.is_ok());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn query_reaches_the_expressions_of_a_reader_but_no_destination() {
+    let (gateway, mut one, mut other) = with_two_readers("transform = 'query.id'").await;
+    let peer = Peer::new();
+    let subscriber = peer.runtime.subscriber(peer.client_tls(&gateway));
+    subscriber.connect(&gateway.url("/plant")).await.unwrap();
+    subscriber.subscribe("#").await.unwrap();
+    gateway.wait_for_subscriptions(1).await;
+
+    let mut report = numbered(0);
+    attach_query(&mut report, "id=seven").unwrap();
+    let sent = gateway.offer("devices", [report]);
+    let transformed = other.accept().await;
+    assert_eq!(transformed.payload, "seven");
+    assert!(transformed.headers.is_empty());
+    assert!(one.accept().await.headers.is_empty());
+    let received = with_timeout("a copy", subscriber.recv_message(1000)).await;
+    assert_eq!(received.unwrap().meta().header("gateway.query"), None);
+    sent.await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
