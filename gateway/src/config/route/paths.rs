@@ -97,7 +97,7 @@ pub(crate) fn writers_first(ends: &[(&SourceCaps, &SinkCaps)]) -> Vec<usize> {
 
 /// Returns the routes that bring the messages of `route` into the gateway. That is `route` itself,
 /// unless it reads a path.
-fn entries<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteConfig> {
+pub(crate) fn entries<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteConfig> {
     let is_outer = |route: &RouteConfig| route.source.own_path.is_none();
     follow(route, all, is_outer, |reader, writer| {
         writer.sink.is_read_by(&reader.source)

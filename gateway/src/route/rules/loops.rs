@@ -35,7 +35,7 @@ use weida_engine::{
 
 use super::place::{EndPlaces, PlaceMark, name_hash};
 use super::second_pass::SecondPassLog;
-use crate::config::RouteConfig;
+use crate::config::{RouteConfig, paths};
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
@@ -148,6 +148,7 @@ impl LoopGuard {
             other.sink.node.is_same_node(&config.source.node)
                 || other.source.node.is_same_node(&config.sink.node)
         });
+        let entries = paths::entries(config, all);
         let source = EndPlaces::source(config);
         // A listener removes the marks from its clients' messages, so none returns to its route.
         let may_return = source.is_some() || config.is_from_peer() || dead_letters_of.is_some();
@@ -168,7 +169,9 @@ impl LoopGuard {
             source,
             sink,
             readers: readers
-                .filter_map(|reader| DownstreamRoute::new(reader, config, &prefixes, gateway_id))
+                .filter_map(|reader| {
+                    DownstreamRoute::new(reader, config, &entries, &prefixes, gateway_id)
+                })
                 .collect(),
             mesh_feeders: mesh_feeders(config, all, gateway_id),
             dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
@@ -376,14 +379,17 @@ struct DownstreamRoute {
     /// Whether the reader may also receive other topics, through bindings or stream subjects at the
     /// broker that the configuration does not show.
     has_unknown_subscriptions: bool,
+    /// Whether the reader passes its messages to the writer through paths.
+    feeds_writer: bool,
 }
 
 impl DownstreamRoute {
     /// Returns `None` if `reader` cannot receive the messages that `writer` sends to topics that
-    /// start with one of `prefixes`.
+    /// start with one of `prefixes`. `entries` bring the writer's messages into the gateway.
     fn new(
         reader: &RouteConfig,
         writer: &RouteConfig,
+        entries: &[&RouteConfig],
         prefixes: &[String],
         gateway_id: GatewayId,
     ) -> Option<Self> {
@@ -409,6 +415,9 @@ impl DownstreamRoute {
             prefixes: reader.route.destination_prefixes(),
             filters,
             has_unknown_subscriptions,
+            feeds_writer: entries
+                .iter()
+                .any(|entry| entry.route.id == reader.route.id),
         })
     }
 
@@ -425,6 +434,10 @@ impl DownstreamRoute {
     fn is_echo(&self, origin: u64, exchange: &str, name: &str, envelope: &Envelope) -> bool {
         if origin == origin_hash(exchange, name) {
             return self.has_unknown_subscriptions || self.reads(name);
+        }
+        // The two act as one route that publishes under another name. The reader filters the copy.
+        if self.feeds_writer {
+            return false;
         }
         // The topic differs from the one that the reader received. If the writer and the reader
         // undo each other's topic mapping, an echo would have its original topic, so this must be a

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use weida_engine::message::form::attach_query;
 use weida_engine::message::identity::PRINCIPAL_HEADER;
+use weida_engine::message::names::syntax::MQTT;
 use weida_engine::metrics::RouteState;
-use weida_engine::{DropCause, Envelope, Outcome, Refusal, Resent};
+use weida_engine::{DropCause, Envelope, Outcome, Refusal, Resent, Topic};
 use weida_testkit::wait_for;
 
 use crate::common::routes::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
@@ -275,4 +276,20 @@ async fn two_way_bridge_through_two_paths_has_no_echo() {
     assert_eq!(at_a.accept().await.payload, "1");
     sent.await;
     assert_eq!(gateway.counters("to-a").filtered, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_publishes_under_another_name_within_the_filter_of_its_writer() {
+    let tables = "[[broker]]\nname = 'a'\nurl = 'mqtt://a'
+        [[route]]\nname = 'in'\nfrom = { broker = 'a', topic = 'plant/#' }\nto.weida = '/plant'
+        [[route]]\nname = 'out'\nfrom = { weida = '/plant', pattern = 'subscribe' }
+        to = { broker = 'a', topic = 'plant/all' }";
+    let gateway = TestTopology::start(tables).await;
+    let mut sink = gateway.sink("out");
+    let sent = gateway.offer("in", [numbered(0)]);
+    let mut returned = numbered(0);
+    returned.topic = Topic::new(&MQTT, "plant/all");
+    returned.via = sink.accept().await.via.clone();
+    sent.await;
+    assert_eq!(gateway.send("in", returned).await, Outcome::Filtered);
 }
