@@ -65,7 +65,7 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
     for writer in &edges {
         let mut readers: Vec<usize> = (0..edges.len()).collect();
         readers.retain(|reader| writer.may_feed(&edges[*reader]));
-        if republishes_unchanged(writer.route) {
+        if republishes_unchanged(writer.route, writer.route) {
             let to = &writer.route.to;
             let key = writer.route.sink.template_key;
             report!(out, warning "W024" at to.section.location(),
@@ -73,6 +73,13 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
                  subscribers receive them twice";
                 help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\", or add \
                        `allow_cycle = true` to the route", writer.route.sink.syntax.separator());
+        } else if gets_only_echoes(writer.route, routes) {
+            let key = writer.route.sink.template_key;
+            report!(out, warning "W024" at writer.route.to.section.location(),
+                "this route would return messages to the broker and {key} that they came from, so \
+                 it filters them as echoes";
+                help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\"",
+                writer.route.sink.syntax.separator());
         }
         readers.retain(|reader| writer.forms_cycle_step(&edges[*reader]));
         successors.push(readers);
@@ -89,13 +96,26 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
     }
 }
 
-/// Returns whether a route writes messages to the broker and topic that it read them from. Where
-/// that is a cycle error, returns `false`.
-fn republishes_unchanged(route: &RouteConfig) -> bool {
-    let source = &route.source;
+/// Returns whether `reader` leads back to where all writers of its path get their messages.
+fn gets_only_echoes(reader: &RouteConfig, all: &[RouteConfig]) -> bool {
+    let writers = Vec::from_iter(
+        all.iter()
+            .filter(|route| route.sink.is_read_by(&reader.source)),
+    );
+    let is_returned = |writer: &&RouteConfig| {
+        let keeps_names = writer.route.keeps_names() && reader.route.keeps_names();
+        (keeps_names || reader.route.topic.is_static()) && republishes_unchanged(writer, reader)
+    };
+    !writers.is_empty() && writers.iter().all(is_returned)
+}
+
+/// Returns whether `route` writes messages to the broker and topic from which `entry` has read them.
+/// Where that is a cycle error, returns `false`.
+fn republishes_unchanged(entry: &RouteConfig, route: &RouteConfig) -> bool {
+    let source = &entry.source;
     let sink = &route.sink;
     let template = &route.route.topic;
-    let Some(from) = &route.from else {
+    let Some(from) = &entry.from else {
         return false;
     };
     // A Kafka source has topics, but no filters.

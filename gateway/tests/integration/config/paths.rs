@@ -100,6 +100,8 @@ fn mistakes_at_a_path_are_reported() {
         (&[(A, WRITE)][..], &["W031"][..]),
         (&[(READ, TO_B)], &["W031"]),
         (&[(A, queue)], &["W031"]),
+        (&[(A, WRITE), (READ, TO_A)], &["W024"]),
+        (&[(A, WRITE), (B, WRITE), (READ, TO_A)], &[]),
         (&[(A, WRITE), (&slashes, TO_B)], &["W022"]),
         (&[(A, WRITE), (WRITE, TO_B)], &["E034"]),
         (&[(A, WRITE), (queue, TO_B)], &["E034"]),
