@@ -5,7 +5,16 @@ import { bar, legend, mirroredChart, chartPoints, sparkline } from "./chart.js";
 import { routesPanel } from "./flow.js";
 import { problemsPanel } from "./problems.js";
 import { paged, routeLink } from "./widgets.js";
-import { ratesByProtocol, store, droppedTotal, fillLevel, protocolName, routes, sum } from "./store.js";
+import {
+  ratesByProtocol,
+  store,
+  droppedTotal,
+  fillLevel,
+  outerRoutes,
+  protocolName,
+  routes,
+  sum,
+} from "./store.js";
 
 const DROPS_PER_PAGE = 7;
 
@@ -13,7 +22,9 @@ const DROPS_PER_PAGE = 7;
 export const chartOptions = { past: "recent", unit: "messages" };
 
 const total = (name) => {
-  const all = [...store.histories.values()].map((track) => track[name]);
+  const end = name.startsWith("received") ? "from" : "to";
+  const counted = name === "dropped" ? routes() : outerRoutes(end);
+  const all = counted.map((route) => store.histories.get(route.name)?.[name] ?? []);
   const length = Math.max(0, ...all.map((values) => values.length));
   return Array.from({ length }, (_, index) =>
     sum(all.map((values) => values[index - length + values.length] ?? 0)),
@@ -54,7 +65,9 @@ function cards() {
     .flatMap((track) => track.lost)
     .filter((lost) => lost.ago < 60);
   const lost = sum(minute.map((drop) => drop.messages));
-  const pending = sum(all.map((route) => route.queued + route.in_flight));
+  // The messages that a writer has in flight are counted at its readers.
+  const inFlight = sum(outerRoutes("to").map((route) => route.in_flight));
+  const pending = sum(all.map((route) => route.queued)) + inFlight;
   const oldest = Math.max(0, ...all.map((route) => route.oldest_age_seconds));
   const deadLetters = sum(all.map((route) => route.dead_letters));
   const now = (name) => bytes(total(name).at(-1) ?? 0);

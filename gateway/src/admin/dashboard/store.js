@@ -228,11 +228,14 @@ export const unmatchedHint = ({ unmatched: { message, similar_topics: topics } }
 export const fillLevel = (kind, name = "store") =>
   store.status.store_usage.find((level) => level.kind === kind && level.name === name);
 
+/** Returns the routes at which messages enter the gateway (`from`), or leave it (`to`). */
+export const outerRoutes = (end) => routes().filter((route) => !(route.paths[end]?.readers.length > 0));
+
 /** Sums a series by protocol: the source's for received, the destination's for delivered. */
 export function ratesByProtocol(histories, name) {
   const end = name.startsWith("received") ? "from" : "to";
   const all = new Map();
-  for (const edge of store.topology.edges) {
+  for (const edge of outerRoutes(end).flatMap((route) => route.edge ?? [])) {
     const points = histories.get(edge.route)?.[name] ?? [];
     const protocol = findNode(edge[end])?.protocol ?? "weida";
     const totals = all.get(protocol) ?? [];
