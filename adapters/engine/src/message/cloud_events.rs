@@ -7,6 +7,8 @@
 //! 2. Each route that removes or sets headers adds those names to that header, with
 //!    [`Headers::record_header_rules`].
 //! 3. A sink writes the result of [`Envelope::to_binding`].
+//!
+//! A reply is marked by the sink that receives it, and written as [`Reply::to_binding`] returns it.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -18,6 +20,7 @@ use super::envelope::Envelope;
 use super::header_names::HeaderNames;
 use super::headers::{HeaderType, Headers, HeadersError};
 use super::limits::MAX_CONTENT_TYPE_BYTES;
+use super::outcome::Reply;
 use super::reserved::{CLOUD_EVENT_HEADER, is_verified_name};
 
 /// The attributes that every event has.
@@ -172,13 +175,44 @@ impl Envelope {
     #[must_use]
     #[inline]
     pub fn to_binding(&self, binding: Binding) -> Cow<'_, Self> {
-        let mark = self.headers.get(CLOUD_EVENT_HEADER);
-        let translation = mark.and_then(|mark| Translation::new(mark, binding));
-        match translation.map(|translation| translation.apply(self)) {
-            Some(Ok(event)) => Cow::Owned(event),
-            Some(Err(_)) | None => Cow::Borrowed(self),
+        match translate(&self.headers, binding, self.trace.is_some()) {
+            Some(event) => Cow::Owned(Self {
+                headers: event.headers,
+                content_type: self.content_type.clone().or(event.content_type),
+                ..self.clone()
+            }),
+            None => Cow::Borrowed(self),
         }
     }
+}
+
+impl Reply {
+    /// Like [`Envelope::to_binding`], for the source that writes a reply to its requester.
+    #[must_use]
+    pub fn to_binding(&self, binding: Binding) -> Cow<'_, Self> {
+        let has_trace = self.headers.get("traceparent").is_some();
+        match translate(&self.headers, binding, has_trace) {
+            Some(event) => Cow::Owned(Self {
+                headers: event.headers,
+                content_type: self.content_type.clone().or(event.content_type),
+                ..self.clone()
+            }),
+            None => Cow::Borrowed(self),
+        }
+    }
+}
+
+/// The metadata of an event in another binding.
+#[derive(Default)]
+struct Translated {
+    headers: Headers,
+    content_type: Option<Box<str>>,
+}
+
+#[inline]
+fn translate(headers: &Headers, to: Binding, has_trace: bool) -> Option<Translated> {
+    let translation = Translation::new(headers.get(CLOUD_EVENT_HEADER)?, to)?;
+    translation.apply(headers, has_trace).ok()
 }
 
 struct Translation {
@@ -202,7 +236,7 @@ impl Translation {
     }
 
     /// Returns the lower-case attribute in the header `name`, if the header is to be translated.
-    fn attribute(&self, name: &str, envelope: &Envelope) -> Option<String> {
+    fn attribute(&self, name: &str, has_trace: bool) -> Option<String> {
         let attribute = self.from.attribute(name)?.to_ascii_lowercase();
         let attribute_name = attribute.as_str();
         // Without a prefix, the headers that a route sets look like extensions.
@@ -210,8 +244,7 @@ impl Translation {
             && self.is_from_route(name)
             && !REQUIRED.contains(&attribute_name)
             && !OPTIONAL.contains(&attribute_name);
-        let is_trace =
-            envelope.trace.is_some() && matches!(attribute_name, "traceparent" | "tracestate");
+        let is_trace = has_trace && matches!(attribute_name, "traceparent" | "tracestate");
         let is_reserved = self.to == Binding::Mqtt && (is_trace || is_verified_name(&attribute));
         (!is_ordinary && !is_reserved).then_some(attribute)
     }
@@ -222,13 +255,12 @@ impl Translation {
         self.is_from_route(name) || !self.rules.contains_any_spelling(new_name, is_http)
     }
 
-    fn apply(&self, envelope: &Envelope) -> Result<Envelope, HeadersError> {
-        let mut event = envelope.clone();
-        event.headers = Headers::new();
+    fn apply(&self, headers: &Headers, has_trace: bool) -> Result<Translated, HeadersError> {
+        let mut event = Translated::default();
         let mut attributes = HashSet::new();
         let mut others = Vec::new();
-        for header @ (name, text, value_type) in envelope.headers.iter_typed() {
-            let Some(attribute) = self.attribute(name, envelope) else {
+        for header @ (name, text, value_type) in headers.iter_typed() {
+            let Some(attribute) = self.attribute(name, has_trace) else {
                 others.push(header);
                 continue;
             };

@@ -271,6 +271,7 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedPrope
 
 /// Converts a reply's headers to properties for an MQTT requester.
 pub(super) fn from_reply(reply: &Reply) -> MessageProperties {
+    let reply = &*reply.to_binding(Binding::Mqtt);
     let mut builder = PropertiesBuilder::default();
     builder.content_type(reply.content_type.as_deref());
     builder.restore(&reply.headers, &reply.payload);
@@ -332,6 +333,7 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
             };
         }
     }
+    reply.headers.mark_cloud_event(Binding::Mqtt);
     reply
 }
 

@@ -1,6 +1,7 @@
 //! Converts between NATS replies and request outcomes.
 
 use bytes::Bytes;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::message::header_value;
 use weida_engine::{DropCause, HeaderType, Outcome, Refusal, Reply, RequestFailure};
@@ -46,6 +47,7 @@ pub(super) fn to_reply(message: MessageRef<'_>) -> Option<Reply> {
             .failure
             .or_else(|| (status.code >= 400).then(|| failure(status.code)));
     }
+    reply.headers.mark_cloud_event(Binding::Nats);
     Some(reply)
 }
 
@@ -63,6 +65,7 @@ const fn failure(code: u16) -> RequestFailure {
 /// Converts the headers of a reply for a NATS requester. Invalid headers are omitted rather than
 /// failing the reply. So are commands to the server, because the reply subject may be a stream's.
 pub(super) fn from_reply(reply: &Reply) -> HeaderList {
+    let reply = &*reply.to_binding(Binding::Nats);
     let mut headers = HeaderList::new();
     let status = reply.headers.get(STATUS);
     let has_status = status.is_some_and(|status| headers.set_status(status).is_ok());

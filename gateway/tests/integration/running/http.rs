@@ -9,6 +9,10 @@ use crate::common::running::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
 /// Answers the next request with `status`, and returns its head.
 fn respond(server: &TcpListener, status: u16) -> Vec<String> {
+    respond_with_headers(server, status, "")
+}
+
+fn respond_with_headers(server: &TcpListener, status: u16, headers: &str) -> Vec<String> {
     server.set_nonblocking(true).unwrap();
     let mut head = Vec::new();
     wait_until(|| {
@@ -20,7 +24,7 @@ fn respond(server: &TcpListener, status: u16) -> Vec<String> {
         if !head.is_empty() {
             write!(
                 stream,
-                "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+                "HTTP/1.1 {status} X\r\n{headers}connection: close\r\ncontent-length: 0\r\n\r\n"
             )
             .unwrap();
         }
@@ -126,6 +130,27 @@ fn cloud_event_takes_the_form_of_each_binding() {
     head.retain(|line| line.ends_with(": 1"));
     let expected = ["Specversion", "Id", "Source", "Type", "Shard"];
     assert_eq!(head, expected.map(|name| format!("Ce-{name}: 1")));
+}
+
+#[test]
+fn cloud_event_in_a_reply_takes_the_form_of_its_requester() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://{}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in' }}\n\
+         to = {{ broker = 'hook', reply = true }}\nreply_prefix = 'replies/'\ntimeout = '5m'",
+        server.local_addr().unwrap()
+    ));
+    let mut client = gateway.client("a");
+    client.send(0x82, b"\0\x01\0\0\x09replies/a\0");
+    client.receive(0x90);
+    client.send(0x30, b"\0\x02in\x0c\x08\0\x09replies/a");
+    let event = "ce-specversion: 1.0\r\nce-id: 7\r\nce-source: /a\r\nce-type: done\r\n";
+    respond_with_headers(&server, 200, event);
+    let reply = client.receive(0x30);
+    let reply = String::from_utf8_lossy(&reply);
+    assert!(reply.contains("\0\x04type\0\x04done"), "{reply:?}");
+    assert!(!reply.contains("ce-"), "{reply:?}");
 }
 
 #[test]

@@ -257,6 +257,7 @@ impl PropertyBuilder {
 
     /// Returns the properties of a reply to a 0-9-1 requester.
     pub(super) fn for_reply(self, reply: &Reply) -> Properties {
+        let reply = &*reply.to_binding(Binding::Amqp);
         let (mut properties, _) = self.for_headers(&reply.headers, reply.content_type.as_deref());
         if let Some(peer) = &reply.peer {
             let peer = peer.to_string();
@@ -412,6 +413,7 @@ pub(super) fn to_reply(message: ReceivedMessage) -> Result<Reply, DropCause> {
         .map(Into::into);
     writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
     writer.finish(properties, None)?;
+    reply.headers.mark_cloud_event(Binding::Amqp);
     Ok(reply)
 }
 

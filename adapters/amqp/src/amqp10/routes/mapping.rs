@@ -12,6 +12,7 @@ mod value_text;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::{
     Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderNames, Headers, HeadersError,
     Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic,
@@ -76,6 +77,7 @@ fn to_reply(mut message: Message) -> Result<Reply, HeadersError> {
     if let Some(subject) = &message.properties.subject {
         headers.push(SUBJECT, subject)?;
     }
+    headers.mark_cloud_event(Binding::Amqp);
     Ok(Reply {
         payload: envelope.payload,
         content_type: envelope.content_type,
@@ -86,6 +88,7 @@ fn to_reply(mut message: Message) -> Result<Reply, HeadersError> {
 
 /// Builds the AMQP message for a reply.
 fn from_reply(reply: &Reply) -> Message {
+    let reply = &*reply.to_binding(Binding::Amqp);
     let mut message = from_headers(
         &reply.headers,
         &reply.payload,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use http::{StatusCode, Uri};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
@@ -396,6 +397,7 @@ fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
     headers
         .push(headers::STATUS, status.as_str())
         .map_err(too_large)?;
+    headers.mark_cloud_event(Binding::Http);
     Ok(Outcome::Reply(Box::new(Reply {
         payload,
         content_type: headers::content_type(fields),

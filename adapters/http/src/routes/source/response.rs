@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
 use http_body_util::Full;
+use weida_engine::message::cloud_events::Binding;
 use weida_engine::{Ack, AckAction, DropCause, Outcome, Reply, RequestFailure};
 
 use crate::routes::headers;
@@ -128,7 +129,7 @@ pub(super) fn for_request(ack: Option<Ack>) -> Response {
         Some(Ack {
             outcome: Outcome::Reply(reply),
             ..
-        }) => return from_reply(*reply),
+        }) => return from_reply(&reply),
         // The destination only confirms requests.
         Some(ack) if ack.outcome.reached().is_some() => return for_message(Some(ack)),
         Some(ack) => RequestFailure::of(&ack.outcome),
@@ -149,7 +150,8 @@ const fn status_of(failure: RequestFailure) -> StatusCode {
     }
 }
 
-fn from_reply(reply: Reply) -> Response {
+fn from_reply(reply: &Reply) -> Response {
+    let reply = &*reply.to_binding(Binding::Http);
     let status = reply
         .headers
         .get(headers::STATUS)
@@ -157,7 +159,7 @@ fn from_reply(reply: Reply) -> Response {
     let status = status.filter(|status: &StatusCode| (200..600).contains(&status.as_u16()));
     let status = status.or_else(|| reply.failure.map(status_of));
     let content_type = headers::content_type_for(reply.content_type.as_deref(), &reply.payload);
-    let mut response = new(status.unwrap_or(StatusCode::OK), reply.payload);
+    let mut response = new(status.unwrap_or(StatusCode::OK), reply.payload.clone());
     let fields = response.headers_mut();
     if let Err(error) = headers::write(&reply.headers, fields) {
         return text(StatusCode::BAD_GATEWAY, error);
