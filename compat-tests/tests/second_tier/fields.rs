@@ -42,8 +42,8 @@ const REPLY_TO: &str = "header `reply-to`";
 const CORRELATION: &str = "header `correlation-id`";
 const EXPIRY: &str = "header `message-expiry`";
 const TIME: &str = "header `message-time`";
-/// Names a message's route.
-const ROUTE: &str = "header `route`";
+/// Names a message's route. In MQTT, a name without `-` could be an attribute of a CloudEvent.
+const ROUTE: &str = "header `route-name`";
 /// A header of the application, whose bytes no text protocol can carry.
 const DETAIL: &str = "header `detail`";
 
@@ -58,6 +58,19 @@ const PROTOCOLS: [(&str, &str, Places); 8] = [
     ("weida", "weida", weida::PLACES),
 ];
 
+/// Returns the prefix of a CloudEvent's attributes, if the protocol has a binding.
+fn event_prefix(protocol: &str) -> Option<&'static str> {
+    match protocol {
+        "amqp091" | "amqp10" => Some("cloudEvents_"),
+        "http" | "nats" => Some("ce-"),
+        "kafka" => Some("ce_"),
+        "mqtt" => Some(""),
+        _ => None,
+    }
+}
+
+/// The number of messages that each route carries.
+const SAMPLES: usize = 3;
 const LIFETIME_MILLIS: u64 = 3_600_000;
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -163,7 +176,7 @@ impl Plan<'_> {
     }
 
     const fn expected(&self) -> usize {
-        2 * self.destinations.len()
+        SAMPLES * self.destinations.len()
     }
 }
 
@@ -224,8 +237,10 @@ async fn troubled_routes(gateway: &Gateway) -> Vec<serde_json::Value> {
     routes
 }
 
-/// Returns a message with every field but the deletion, and a deletion.
-fn samples(route: &str, places: Places, time: u64) -> [Message; 2] {
+/// Returns a message with every field but the deletion, a deletion, and a CloudEvent, as the
+/// protocol with this index has them.
+fn samples(route: &str, protocol: usize, time: u64) -> [Message; SAMPLES] {
+    let (protocol, _, places) = PROTOCOLS[protocol];
     let [
         deletion,
         reply_to,
@@ -245,14 +260,24 @@ fn samples(route: &str, places: Places, time: u64) -> [Message; 2] {
     let mut deleted = Message::default();
     deleted.set(ROUTE, Some(route));
     deleted.set(deletion, Some("true"));
-    [value, deleted]
+    let mut event = Message::new(b"event");
+    event.set(ROUTE, Some(route));
+    let mut ends = route.split('-').skip(1);
+    if let Some(prefix) = event_prefix(protocol)
+        && ends.all(|end| event_prefix(end).is_some())
+    {
+        for attribute in ["specversion", "id", "source", "type", "shard"] {
+            event.set_header(&format!("{prefix}{attribute}"), attribute);
+        }
+    }
+    [value, deleted, event]
 }
 
 /// Returns the differences between the messages of a route and its samples.
-fn compare(route: &str, places: Places, time: u64, received: &[Message]) -> Vec<String> {
-    let [deletion, .., expiry, _] = places;
+fn compare(route: &str, protocol: usize, time: u64, received: &[Message]) -> Vec<String> {
+    let (.., [deletion, .., expiry, _]) = PROTOCOLS[protocol];
     let mut differences = Vec::new();
-    for expected in samples(route, places, time) {
+    for expected in samples(route, protocol, time) {
         let is_copy = |got: &&Message| got.route() == route && got.payload == expected.payload;
         let Some(got) = received.iter().find(is_copy) else {
             differences.push(format!("{route}: {expected:?} is missing"));
@@ -339,8 +364,7 @@ async fn check_all_pairs(brokers: &Brokers, is_linked: bool) -> Vec<String> {
         let sources = pairs.iter().filter(|(_, from, _)| *from == index);
         let sources = Vec::from_iter(sources.map(|(name, ..)| name.clone()));
         let destinations = pairs.iter().filter(|(.., to)| *to == index);
-        let (.., places) = PROTOCOLS[index];
-        let outgoing = sources.iter().flat_map(|name| samples(name, places, time));
+        let outgoing = sources.iter().flat_map(|name| samples(name, index, time));
         Plan {
             outgoing: outgoing.collect(),
             sources,
@@ -378,10 +402,9 @@ async fn check_all_pairs(brokers: &Brokers, is_linked: bool) -> Vec<String> {
     let Ok(received) = tokio::time::timeout(2 * TIMEOUT, Box::pin(run)).await else {
         panic!("messages are missing: {:#?}", troubled().await);
     };
-    let differences = pairs.iter().flat_map(|(name, _, to)| {
-        let (.., places) = PROTOCOLS[*to];
-        compare(name, places, time, &received[*to])
-    });
+    let differences = pairs
+        .iter()
+        .flat_map(|(name, _, to)| compare(name, *to, time, &received[*to]));
     differences.collect()
 }
 

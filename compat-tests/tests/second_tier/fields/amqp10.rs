@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use weida_testkit::free_address;
 
-use super::{DELETION, Message, Peer, Places, Plan, Side, listener};
+use super::{DELETION, Message, Peer, Places, Plan, SAMPLES, Side, listener};
 
 const REPLY_TO: &str = "`reply-to`";
 const CORRELATION: &str = "`correlation-id`";
@@ -44,7 +44,7 @@ pub(super) fn peer(plan: Plan<'_>) -> Peer<'_> {
                 receivers.push(receiver.await.unwrap());
             }
             plan.wait_for_routes().await;
-            let receiving = join_all(receivers.iter_mut().map(receive_both));
+            let receiving = join_all(receivers.iter_mut().map(receive_samples));
             let (received, ()) = tokio::join!(receiving, Box::pin(send(source, &plan.outgoing)));
             received.concat()
         }),
@@ -70,9 +70,9 @@ async fn send(address: SocketAddr, messages: &[Message]) {
     }
 }
 
-async fn receive_both(receiver: &mut Receiver) -> Vec<Message> {
+async fn receive_samples(receiver: &mut Receiver) -> Vec<Message> {
     let mut received = Vec::new();
-    while received.len() < 2 {
+    while received.len() < SAMPLES {
         let delivery = Box::pin(receiver.recv::<Data>()).await.unwrap();
         receiver.accept(&delivery).await.unwrap();
         received.push(read(delivery.into_message()));

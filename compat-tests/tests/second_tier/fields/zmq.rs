@@ -33,7 +33,7 @@ fn side(routes: &[String], pattern: &str, permission: &str) -> (Side, BTreeMap<S
         endpoints.insert(route.clone(), endpoint);
     }
     let mut frames = Vec::from(PLACES.map(|place| place.trim_matches('`')));
-    frames.extend(["{meta.route}", "{meta.detail}", "{payload}"]);
+    frames.extend(["{meta.route-name}", "{meta.detail}", "{payload}"]);
     let end = |route: &str| format!("socket = '{route}-{pattern}', frames = {frames:?}");
     (Side::new(tables, routes, end), endpoints)
 }
