@@ -22,7 +22,7 @@ use weida_engine::engine::{Span, SpanEvent};
 use weida_engine::{Envelope, MessageId, Outcome, Reason};
 
 use self::record::Ending;
-pub(crate) use self::record::{MessageSample, TapOutcome, TapRecord};
+pub(crate) use self::record::{MessageSample, TapOutcome, TapRecord, shown_header};
 use super::destination::Destination;
 
 /// The capacity of a tap's channel. A message takes three updates, and one more per failure.

@@ -12,7 +12,6 @@ use serde_json::json;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::StoreError;
-use weida_engine::config::is_secret;
 
 use super::routes::find;
 use crate::admin::access::Caller;
@@ -21,6 +20,7 @@ use crate::admin::problem::Problem;
 use crate::config::Role;
 use crate::monitor::GatewayState;
 use crate::route::RouteHandle;
+use crate::route::tap::shown_header;
 use crate::storage::{DeadLetterQueue, StoredDeadLetter, Unindexed};
 
 /// A dead letter.
@@ -94,11 +94,7 @@ impl DeadLetterView {
                 .headers
                 .into_iter()
                 .map(|(name, value)| {
-                    let value = if is_secret(&name) {
-                        "***".to_owned()
-                    } else {
-                        value
-                    };
+                    let value = shown_header(&name, &value).to_owned();
                     [name, value]
                 })
                 .collect(),

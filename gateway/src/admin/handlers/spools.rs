@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tracing::info;
 use utoipa::ToSchema;
+use weida_engine::HeaderNames;
 
 use super::dead_letter::{Done, PAGE_BYTES, number_after, store_error};
 use super::routes::find;
@@ -60,16 +61,19 @@ impl ExportedMessage {
     fn new(id: String, row: &MessageRow<'_>, storage: &RouteStorage) -> Self {
         let text = str::from_utf8(&row.payload).ok();
         let clock = storage.clock();
-        let headers = row.headers.iter();
+        // An export must be complete, so it masks no header that only looks like a credential.
+        let headers = row.headers.iter().map(|(name, value)| {
+            let is_name = |credential: &str| credential.eq_ignore_ascii_case(name);
+            let is_masked = HeaderNames::HTTP_CREDENTIALS.into_iter().any(is_name);
+            [name, if is_masked { "***" } else { value }].map(str::to_owned)
+        });
         Self {
             id,
             topic: row.topic.to_string(),
             received_at_ms: clock.unix_millis(row.received_at),
             expires_at_ms: row.deadline().map(|at| clock.unix_millis(at)),
             content_type: row.content_type.as_deref().map(Into::into),
-            headers: headers
-                .map(|(name, value)| [name.to_string(), value.to_string()])
-                .collect(),
+            headers: headers.collect(),
             payload: text.map(Into::into),
             payload_base64: text.is_none().then(|| BASE64.encode(&row.payload)),
             error: None,

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::Preview;
 use weida_engine::config::is_secret;
-use weida_engine::{DropCause, Envelope, Outcome};
+use weida_engine::message::reserved::QUERY_HEADER;
+use weida_engine::{DropCause, Envelope, HeaderNames, Outcome};
 
 use crate::route::destination::Destination;
 
@@ -258,7 +259,7 @@ impl MessageSample {
         };
         let header = |(name, value): (&str, &str)| {
             let name = shorten(name);
-            let value = shorten(if is_secret(&name) { "***" } else { value });
+            let value = shorten(shown_header(&name, value));
             [name, value]
         };
         Self {
@@ -280,5 +281,15 @@ fn shorten(text: &str) -> String {
     match end.filter(|end| *end < text.len()) {
         Some(end) => format!("{}…", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+/// Returns the value of a header as operators see it, which hides a possible credential.
+pub(crate) fn shown_header<'a>(name: &str, value: &'a str) -> &'a str {
+    let is_credential = HeaderNames::is_credential(&name.to_ascii_lowercase());
+    if is_credential || is_secret(name) || name == QUERY_HEADER {
+        "***"
+    } else {
+        value
     }
 }

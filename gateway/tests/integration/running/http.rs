@@ -154,6 +154,29 @@ fn cloud_event_in_a_reply_takes_the_form_of_its_requester() {
 }
 
 #[test]
+fn kept_credentials_are_masked_in_dead_letters() {
+    let gateway = BlockingGateway::run(&format!(
+        "[[listener]]\nname = 'web'\nprotocol = 'http'\nbind = '127.0.0.1:0'\n\
+         auth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\npublish = ['#']\n\
+         [[broker]]\nname = 'far'\nurl = 'mqtt://{}'\n\
+         [[route]]\nname = 'r'\nto.broker = 'far'\ntransform = 'query.missing'\noverflow = 'spill'\n\
+         from = {{ listener = 'web', keep_headers = ['Cookie', 'Authorization', 'X-Auth'] }}",
+        free_address()
+    ));
+    let mut client = TcpStream::connect(gateway.address()).unwrap();
+    let request = "POST /a?key=hidden HTTP/1.1\r\nCookie: hidden-always\r\n\
+                   Authorization: hidden-always\r\nX-Auth: hidden\r\nX-Site: ulm\r\n\r\n";
+    client.write_all(request.as_bytes()).unwrap();
+    wait_until(|| gateway.get("routes/r")["dead_letters"] == 1);
+    gateway.stdout_of("routes pause r");
+    for (page, secret) in [("deadletters", "hidden"), ("spools/r", "hidden-always")] {
+        let text = gateway.get(page).to_string();
+        assert!(text.contains(r#"["cookie","***"]"#), "{text}");
+        assert!(text.contains("ulm") && !text.contains(secret), "{text}");
+    }
+}
+
+#[test]
 fn tracker_reports_to_the_root_path() {
     let server = TcpListener::bind(free_address()).unwrap();
     let gateway = BlockingGateway::run(&format!(
