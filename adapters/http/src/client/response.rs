@@ -200,6 +200,10 @@ mod tests {
         let [plain, secure] = ["http://a", "https://a"].map(|url| URLS.parse(url).unwrap());
         assert!(asks_for_tls(page, &plain));
         assert!(!asks_for_tls(page, &secure));
+        let go = b"Client sent an HTTP request to an HTTPS server.\n";
+        let apache = b"<!DOCTYPE HTML PUBLIC ...>\n\
+                       Reason: You're speaking plain HTTP to an SSL-enabled server port.<br />\n";
+        assert!(asks_for_tls(go, &plain) && asks_for_tls(apache, &plain));
         assert!(!asks_for_tls(
             &[b"cannot parse: ".as_slice(), page].concat(),
             &plain
