@@ -156,7 +156,7 @@ pub(crate) fn describe(error: &KrafkaError, outcome: &Outcome) -> Reason {
         ),
         (Outcome::Refused(_), _) => advised(
             "Kafka rejected the record",
-            "If the topic is compacted, set `to.key`. Otherwise, the broker's log has the cause.",
+            "If the topic is compacted, set `ordering_key`. Otherwise, see the broker's log.",
         ),
         (_, KrafkaError::DeliveryTimeout { message, .. }) => {
             format!("Kafka did not confirm the record: {message}").into()
