@@ -60,6 +60,7 @@ pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option
         300..=399 => "Write the target of the redirect in `url` or `path`.",
         400 if asks_for_tls(body, url) => "Start `url` with https://, or correct its port.",
         401 => "Correct `token`, `oauth`, or `username` and the password, and reload.",
+        402 => "Check the plan and the balance of the account at the service.",
         403 => "At the server, give the gateway's login the permission for this request.",
         404 | 410 => "Correct the path and query in `url` and the route, or create what they name.",
         405 => "Set `to.method` to one that the server allows, or correct the path.",
@@ -67,10 +68,12 @@ pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option
         413 => "Raise the server's limit for the size of a request, or send smaller messages.",
         414 => "Shorten the route's `path`, or raise the server's limit.",
         415 => "Set a `Content-Type` that the server accepts in `http.headers`.",
+        421 => "Correct the host in `url`, or `tls.server_name`.",
         429 => remedy::RAISE_QUOTA,
         431 => "Remove headers with the route's `headers.remove`, or raise the server's limit.",
         502 | 504 => "Check the service behind the proxy or load balancer that has answered.",
         507 => "Free disk space at the server.",
+        511 => "Log this machine in to its network, which intercepts the requests.",
         _ => return None,
     })
 }

@@ -138,7 +138,8 @@ pub(super) fn remedy(code: &SqlState) -> Option<&'static str> {
         SqlState::INVALID_CATALOG_NAME => "Create the database, or correct its name in `url`.",
         SqlState::TOO_MANY_CONNECTIONS => remedy::RAISE_CONNECTION_LIMIT,
         SqlState::INSUFFICIENT_PRIVILEGE => {
-            "Give the user the permission. `weida-gateway check --connect` prints a missing GRANT."
+            "Give the user the permission, or a policy if the table has row-level security. \
+             `weida-gateway check --connect` prints a missing GRANT."
         }
         SqlState::UNDEFINED_TABLE | SqlState::INVALID_SCHEMA_NAME => {
             "Create the table, or correct `to.table`."
@@ -152,6 +153,13 @@ pub(super) fn remedy(code: &SqlState) -> Option<&'static str> {
         }
         SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED => {
             "Change the sequence and its column to `bigint`."
+        }
+        SqlState::FOREIGN_KEY_VIOLATION => {
+            "Add the row that the message refers to, or exclude such messages with `when`."
+        }
+        // A row without a partition has this code too.
+        SqlState::CHECK_VIOLATION => {
+            "Change the check or add the missing partition, or exclude such messages with `when`."
         }
         _ if code.code().starts_with("22") => {
             "Change the column's type, or convert the value in `to.columns`."

@@ -73,7 +73,20 @@ impl ClientError {
             406 if text.contains("acknowledgement on channel") => {
                 "Bring the route's destination back, or raise `consumer_timeout` at the broker."
             }
+            406 if text.contains("queue limit") => {
+                "Delete unused queues, or raise the broker's limit for their number."
+            }
+            406 if text.contains("user_id") => {
+                "Remove `amqp.allow_user_id`, or give the login the tag `impersonator`."
+            }
+            406 if text.contains("invalid arg") => {
+                "Correct that entry of the route's `declare.arguments` or `arguments`."
+            }
+            406 | 503 if text.contains("exchange type") => {
+                "Correct `declare.type`, or enable its plugin at the broker."
+            }
             506 => remedy::FREE_SPACE,
+            541 if text.contains("transient_nonexcl_queues") => "Set `declare.durable = true`.",
             _ => return None,
         })
     }

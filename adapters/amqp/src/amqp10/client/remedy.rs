@@ -15,6 +15,12 @@ pub(crate) fn for_error(error: &ErrorBody) -> Option<&'static str> {
         "amqp:resource-locked" => "Stop the other client that holds this queue or subscription.",
         "amqp:link:message-size-exceeded" => remedy::RAISE_SIZE_LIMIT,
         "amqp:link:stolen" => "Give each gateway its own ID in `amqp.container_id`.",
+        "amqp:connection:redirect" | "amqp:link:redirect" => {
+            "Write the server that the broker redirects to in `url`."
+        }
+        "com.microsoft:message-lock-lost" => {
+            "Raise the lock duration in Azure, or lower `from.credit`."
+        }
         "com.microsoft:auth-failed" => remedy::CORRECT_LOGIN,
         "com.microsoft:entity-disabled" => "Enable the queue, topic or subscription in Azure.",
         "com.microsoft:server-busy" | "com.microsoft:device-container-throttled" => {

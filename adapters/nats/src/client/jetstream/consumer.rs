@@ -339,7 +339,10 @@ pub(crate) async fn bind_consumer(
         }
     }
     let message = "the consumer's configuration does not match the route";
-    Err(reason::misconfigured(message).with_detail(&difference))
+    let remedy = "Change that setting of the consumer, or name another one in `from.consumer`.";
+    Err(reason::misconfigured(message)
+        .with_detail(&difference)
+        .with_remedy(remedy))
 }
 
 /// Logs an update of the filter that can skip messages or affect the consumer's other clients.
@@ -552,7 +555,10 @@ async fn ensure_stream(api: &JetStreamApi, spec: &ConsumerSpec) -> Result<(), Di
     if actual != Some(&json!(subjects)) {
         let message = "the stream's subjects do not match stream_subjects";
         let detail = actual.map_or_else(String::new, ToString::to_string);
-        return Err(reason::misconfigured(message).with_detail(&detail));
+        let remedy = "Correct `from.stream_subjects`, or remove it to read the stream as it is.";
+        return Err(reason::misconfigured(message)
+            .with_detail(&detail)
+            .with_remedy(remedy));
     }
     Ok(())
 }
