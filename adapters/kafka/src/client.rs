@@ -2,7 +2,7 @@
 //!
 //! Only this module and its children call the library. Others see its records and errors as plain
 //! data. The library's unstable interface serves to refresh and read the cluster's metadata, to
-//! fetch records, and to close connections.
+//! fetch records, to take part in a group, and to close connections.
 
 mod batch;
 mod connect;
@@ -11,8 +11,10 @@ pub(crate) mod fetcher;
 pub(crate) mod group;
 pub(crate) mod inspect;
 pub(crate) mod member;
+mod nodes;
 pub(crate) mod producer;
 pub(crate) mod records;
+mod request;
 pub(crate) mod start;
 pub(crate) mod topics;
 
@@ -22,10 +24,12 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
+use krafka::{BrokerInfo, Kafka, KrafkaError};
 pub(crate) use krafka::{
     ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TopicInfo,
 };
-use krafka::{Kafka, KrafkaError};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
@@ -44,6 +48,10 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Client {
     kafka: Kafka,
+    /// The brokers that the cluster has listed last.
+    nodes: Mutex<Vec<BrokerInfo>>,
+    /// Ends the wait for the next periodic refresh.
+    refresh_requested: Notify,
 }
 
 impl Drop for Client {
@@ -63,28 +71,33 @@ impl Client {
     /// # Errors
     /// Fails if no broker responds, or if they refuse the login.
     pub(crate) async fn refresh(&self, topics: &[&str]) -> Result<(), Disconnect> {
-        self.refresh_some(Some(topics)).await
+        let fetched = self.fetch_metadata(Some(topics)).await;
+        fetched.map_err(|error| explain(&error))
     }
 
     /// Like [`refresh`](Self::refresh). `None` stands for all topics of the cluster.
-    async fn refresh_some(&self, topics: Option<&[&str]>) -> Result<(), Disconnect> {
+    async fn fetch_metadata(&self, topics: Option<&[&str]>) -> ClientResult<()> {
         let metadata = kafka_metadata(&self.kafka);
-        match metadata.force_refresh(topics).await {
-            // The library has asked one broker, and now knows that its connection is broken.
-            Err(error) if error.is_retriable() => metadata.force_refresh(topics).await,
-            result => result,
+        let fetching = async {
+            match metadata.force_refresh(topics).await {
+                // The library has asked one broker, and now knows that its connection is broken.
+                Err(error) if error.is_retriable() => metadata.force_refresh(topics).await,
+                result => result,
+            }
+        };
+        tokio::select! {
+            result = fetching => result?,
+            never = self.watch_nodes() => match never {},
         }
-        .map_err(|error| explain(&error))
+        self.follow_nodes_of(self);
+        Ok(())
     }
 
-    /// Refreshes every topic that the client knows. Cancel safe.
-    ///
-    /// The leader of a group assigns the partitions of all members' topics from its cache, so it
-    /// would never assign those that were added to another topic than its own.
-    pub(crate) async fn refresh_known_topics(&self) -> Result<(), Disconnect> {
-        let topics = kafka_metadata(&self.kafka).topics_arc();
-        self.refresh(&Vec::from_iter(topics.iter().map(|topic| &*topic.name)))
-            .await
+    /// Makes [`watch_topics`](Self::watch_topics) refresh now, if a leader can have moved.
+    pub(crate) fn look_for_leaders(&self) {
+        if self.broker_count() > 1 {
+            self.refresh_requested.notify_one();
+        }
     }
 
     /// Refreshes the metadata of the brokers again and again, until that fails. Cancel safe.

@@ -1,4 +1,5 @@
 //! The adapter's decisions, without I/O.
 
+pub(crate) mod assignor;
 pub(crate) mod group;
 pub(crate) mod offsets;

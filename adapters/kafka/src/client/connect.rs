@@ -8,6 +8,7 @@ use krafka::__private::kafka_metadata;
 use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
 use krafka::{Kafka, KrafkaError, MetadataRecoveryStrategy};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
 use weida_net::oauth::{Token, TokenSource};
@@ -141,7 +142,11 @@ impl Broker {
         let limit = self.connect_timeout();
         let kafka = with_timeout(limit, Box::pin(self.log_in(url))).await?;
         let brokers = kafka_metadata(&kafka).brokers();
-        let client = Client { kafka };
+        let client = Client {
+            kafka,
+            nodes: Mutex::new(brokers.clone()),
+            refresh_requested: Notify::new(),
+        };
         let mut attempts = FuturesUnordered::new();
         for broker in &brokers {
             attempts.push(client.reach(broker.id()));

@@ -116,12 +116,11 @@ pub(crate) const fn needs_new_client(problem: &Disconnect) -> bool {
 pub(crate) const fn precedes_rebalance(error: &KrafkaError) -> bool {
     matches!(
         error,
-        KrafkaError::IllegalState { .. }
-            | KrafkaError::Broker {
-                code: ErrorCode::RebalanceInProgress
-                    | ErrorCode::IllegalGeneration
-                    | ErrorCode::UnknownMemberId,
-                ..
-            }
+        KrafkaError::Broker {
+            code: ErrorCode::RebalanceInProgress
+                | ErrorCode::IllegalGeneration
+                | ErrorCode::UnknownMemberId,
+            ..
+        }
     )
 }

@@ -3,19 +3,17 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use krafka::__private::kafka_metadata;
-use krafka::__private::protocol::versions::{FIND_COORDINATOR_MAX, FIND_COORDINATOR_MIN};
-use krafka::__private::protocol::{
-    ApiKey, FindCoordinatorRequest, FindCoordinatorResponse, VersionedDecode, VersionedEncode,
-};
-use krafka::KrafkaError;
+use krafka::__private::protocol::FindCoordinatorRequest;
 use krafka::admin::ListConsumerGroupOffsetsOptions;
 use krafka::consumer::{Consumer, IsolationLevel, TopicPartition};
+use krafka::error::ErrorCode;
+use krafka::{BrokerInfo, KrafkaError};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weida_engine::SourceHandle;
 use weida_net::Disconnect;
 
+use super::request::ask_any;
 use super::topics::Topics;
 use super::{Client, REFRESH_INTERVAL, explain, needs_new_client};
 use crate::state::group::CommitNote;
@@ -29,31 +27,29 @@ pub(crate) const NEWEST: i64 = -1;
 /// The committed offsets by the number of their partition, each with the note that came with it.
 type Committed = HashMap<i32, (i64, Option<CommitNote>)>;
 
+/// Fails if a response about `group` has an error code.
+pub(super) fn check_code(code: ErrorCode, group: &str) -> krafka::Result<()> {
+    if code.is_ok() {
+        return Ok(());
+    }
+    Err(KrafkaError::broker(code, format!("group {group}")))
+}
+
+/// Returns the address of the group's coordinator. Cancel safe.
+pub(super) async fn find_coordinator(client: &Client, group: &str) -> krafka::Result<String> {
+    let found = ask_any(client, &FindCoordinatorRequest::for_group(group)).await?;
+    check_code(found.error_code, group)?;
+    let broker = BrokerInfo::new(found.node_id, found.host, found.port, None);
+    Ok(broker.address().to_owned())
+}
+
 /// Returns the error with which a broker answers the request for the group's coordinator. The
 /// library repeats that request without reporting its result. Cancel safe.
 pub(crate) async fn coordinator_problem(client: &Client, group: &str) -> Option<Disconnect> {
-    let metadata = kafka_metadata(&client.kafka);
-    for broker in metadata.brokers() {
-        let asking = async {
-            let connection = metadata.get_broker_connection(broker.id()).await.ok()?;
-            let key = ApiKey::FindCoordinator;
-            let version = connection.negotiate_api_version(
-                key,
-                FIND_COORDINATOR_MAX,
-                FIND_COORDINATOR_MIN,
-            )?;
-            let request = FindCoordinatorRequest::for_group(group);
-            let response =
-                connection.send_request(key, version, |out| request.encode_versioned(version, out));
-            FindCoordinatorResponse::decode_versioned(version, &mut response.await.ok()?).ok()
-        };
-        if let Ok(Some(response)) = timeout(REFRESH_INTERVAL, Box::pin(asking)).await {
-            let code = response.error_code;
-            return (!code.is_ok())
-                .then(|| explain(&KrafkaError::broker(code, format!("group {group}"))));
-        }
+    match timeout(REFRESH_INTERVAL, find_coordinator(client, group)).await {
+        Ok(Err(error @ KrafkaError::Broker { .. })) => Some(explain(&error)),
+        Ok(_) | Err(_) => None,
     }
-    None
 }
 
 pub(crate) async fn committed(

@@ -9,7 +9,7 @@ use krafka::TopicInfo;
 use tokio::time::{Instant, sleep};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::{Client, REFRESH_INTERVAL};
+use super::{Client, REFRESH_INTERVAL, explain};
 use crate::topic::{is_pattern, selects};
 
 /// How often a source with a pattern lists all topics of the cluster, which can be many.
@@ -120,7 +120,8 @@ impl Client {
     /// Fetches the metadata of every topic that `entries` may select. Cancel safe.
     pub(crate) async fn find_topics(&self, entries: &[String]) -> Result<(), Disconnect> {
         if entries.iter().any(|entry| is_pattern(entry)) {
-            self.refresh_some(None).await?;
+            let listed = self.fetch_metadata(None).await;
+            listed.map_err(|error| explain(&error))?;
         }
         self.refresh_selected(entries).await
     }
@@ -153,7 +154,10 @@ impl Client {
                 return disconnect;
             }
             refreshed();
-            sleep(REFRESH_INTERVAL).await;
+            tokio::select! {
+                () = sleep(REFRESH_INTERVAL) => {}
+                () = self.refresh_requested.notified() => {}
+            }
         }
     }
 

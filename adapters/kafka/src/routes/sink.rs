@@ -163,6 +163,9 @@ impl Sink {
                     }
                 },
                 result = &mut inspection, if !inspection.is_terminated() => {
+                    if let Some((_, large)) = &producers.large {
+                        large.follow_nodes_of(client);
+                    }
                     if let Err(end) = self.apply(result, outbox, &mut unreachable_since, link) {
                         return ending.unwrap_or(end);
                     }

@@ -6,8 +6,7 @@
 //!   └── leave <── the route is suspended, or the topics have changed
 //! ```
 //!
-//! One of the library's consumers keeps the membership and commits. It has all partitions paused,
-//! so it is polled no matter how slow the route is. A second client fetches the records.
+//! The member sends heartbeats no matter how slow the route is. A second client fetches the records.
 
 mod assignment;
 mod partitions;
@@ -17,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -124,7 +123,7 @@ impl Source {
         }
     }
 
-    /// Shows that the route is no member yet. The library hides why it cannot join, so the reason is
+    /// Shows that the route is no member yet. The member retries in silence, so the reason is
     /// that of the lag's measurement, or else the one with which the last attempt has ended.
     fn report_joining(&mut self, session: &Session<'_>) {
         let problem = session.lag_problem.borrow().clone();
@@ -267,18 +266,14 @@ impl Source {
         session: &mut Session<'_>,
         topics: &Topics,
     ) -> Result<(), Disconnect> {
-        let (member, mut rebalances) = Member::new(session.client, session.group).await?;
+        let member = Member::new(session.client, session.group, topics);
+        let (on_rebalance, mut rebalances) = mpsc::channel(1);
         let reading = async {
             let mut next = None;
             loop {
                 let partitions = match next.take() {
-                    Some(Rebalance::Assigned(partitions, _done)) => {
-                        member.accept(topics, &partitions).await
-                    }
-                    Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => {
-                        session.client.refresh_known_topics().await?;
-                        continue;
-                    }
+                    Some(Rebalance::Assigned(partitions)) => partitions,
+                    Some(Rebalance::Revoked(_done) | Rebalance::Lost(_done)) => continue,
                     None => {
                         tokio::select! {
                             () = session.stop.cancelled() => return Ok(()),
@@ -303,9 +298,8 @@ impl Source {
         };
         let result = tokio::select! {
             result = Box::pin(reading) => result,
-            error = Box::pin(member.keep_alive(topics)) => Err(explain(&error)),
+            error = Box::pin(member.keep_alive(on_rebalance)) => Err(explain(&error)),
         };
-        drop(rebalances);
         self.handle.reset();
         member.leave().await;
         result

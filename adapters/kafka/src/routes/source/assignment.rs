@@ -39,7 +39,7 @@ enum End {
 pub(super) struct Assignment<'a, 's> {
     source: &'a mut Source,
     session: &'a mut Session<'s>,
-    member: &'a Member,
+    member: &'a Member<'a>,
     /// The topics as they were when the member joined. They give the partitions their numbers.
     topics: &'a Topics,
     partitions: Partitions,
@@ -57,7 +57,7 @@ impl<'a, 's> Assignment<'a, 's> {
     pub(super) async fn load(
         source: &'a mut Source,
         session: &'a mut Session<'s>,
-        member: &'a Member,
+        member: &'a Member<'a>,
         topics: &'a Topics,
         partitions: Vec<i32>,
     ) -> Result<Self, Disconnect> {
@@ -136,7 +136,7 @@ impl<'a, 's> Assignment<'a, 's> {
                 }
                 Ok(()) = self.session.refreshed.changed() => {
                     let current = Topics::select(self.session.client, self.session.entries);
-                    // The library does not rebalance for new topics or partitions by itself.
+                    // A classic group does not rebalance for new topics or partitions by itself.
                     if !current.is_same_as(self.topics) {
                         return End::Leave;
                     }
@@ -212,11 +212,15 @@ impl<'a, 's> Assignment<'a, 's> {
             Ok(results) => results,
             Err(error) if needs_new_client(&explain(&error)) => return Err(explain(&error)),
             Err(error) => {
+                self.session.client.look_for_leaders();
                 self.partitions.fail(&fetcher.partitions, &error, now);
                 return Ok(());
             }
         };
         for (index, fetched) in results {
+            if matches!(fetched, Fetched::Failed(_)) {
+                self.session.client.look_for_leaders();
+            }
             if let Advance::Lost(records) = self.partitions.receive(index, fetched, now) {
                 let (topic, index) = self.topics.locate(index);
                 let topic = &topic.name;
@@ -269,11 +273,10 @@ impl<'a, 's> Assignment<'a, 's> {
     /// Commits the offsets that are safe now, and returns them.
     fn commit(&self) -> Commit<'a> {
         let member = self.member;
-        let topics = self.topics;
         let mut offsets = self.partitions.offsets.uncommitted();
         offsets.retain(|(number, _)| self.is_current(*number));
         Box::pin(async move {
-            member.commit(topics, &offsets).await?;
+            member.commit(&offsets).await?;
             Ok(offsets)
         })
     }
