@@ -106,6 +106,8 @@ impl Adapter for KafkaAdapter {
             template: sink.topic.clone(),
             reserved: INTERNAL_TOPICS,
             deletions: Deletions::Applied,
+            refuses_in_order: true,
+            is_partitioned: true,
             confirms: Level::Accepted,
             max_ack: (
                 Level::Accepted,

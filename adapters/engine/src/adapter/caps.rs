@@ -483,6 +483,8 @@ pub struct SinkCaps {
     pub forgets_unless: Option<&'static [&'static str]>,
     /// See [`RouteSettings::refuses_in_order`](crate::engine::RouteSettings::refuses_in_order).
     pub refuses_in_order: bool,
+    /// Whether one topic has partitions, so that it can take some keys while others wait.
+    pub is_partitioned: bool,
     /// The ways in which the sink can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -532,6 +534,7 @@ impl SinkCaps {
             unbounded_peer_latency: false,
             forgets_unless: None,
             refuses_in_order: false,
+            is_partitioned: false,
             losses: Vec::new(),
         }
     }

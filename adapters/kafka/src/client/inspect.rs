@@ -3,10 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use krafka::admin::{ConfigResource, DescribeConfigsOptions};
+use weida_engine::Reason;
 use weida_net::Disconnect;
 
-use super::{Client, REFRESH_INTERVAL};
+use super::{Client, REFRESH_INTERVAL, TopicInfo};
 
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const MAX_AGE: &str = "message.timestamp.before.max.ms";
@@ -21,16 +23,20 @@ pub(crate) struct Request {
     pub(crate) topics: Vec<(Arc<str>, bool)>,
     /// A partition whose batch is overdue.
     pub(crate) stalled: Option<(Arc<str>, i32)>,
+    /// The partitions whose batches have waited for longer than a failover takes.
+    pub(crate) stuck: Vec<(Arc<str>, i32)>,
 }
 
 /// What a sink needs to know about a topic.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) id: [u8; 16],
     /// At least 1.
     pub(crate) partitions: usize,
     /// The topic's limits, if they were requested and the login may read them.
     pub(crate) limits: Option<Limits>,
+    /// The partitions that are known to take no records now.
+    pub(crate) unavailable: HashMap<i32, Reason>,
 }
 
 /// The limits that a topic sets for its records.
@@ -71,16 +77,41 @@ pub(crate) async fn inspect(client: &Client, request: Request) -> Inspection {
         Some((topic, partition)) => client.diagnose(topic, *partition).await,
         None => None,
     };
-    let look_up = |(name, _): (Arc<str>, bool)| {
-        let layout = client.topic(&name).map(|info| Layout {
-            id: info.topic_id,
-            partitions: info.partition_count(),
-            limits: limits.get(&*name).copied(),
-        });
-        (name, layout)
-    };
-    let topics = request.topics.into_iter().map(look_up).collect();
+    let mut topics = Vec::new();
+    for (name, _) in request.topics {
+        let layout = match client.topic(&name) {
+            Ok(info) => Ok(Layout {
+                id: info.topic_id,
+                partitions: info.partition_count(),
+                limits: limits.get(&*name).copied(),
+                unavailable: find_unavailable(client, &info, &request.stuck).await,
+            }),
+            Err(problem) => Err(problem),
+        };
+        topics.push((name, layout));
+    }
     Ok(Findings { topics, stall })
+}
+
+/// Returns the partitions that have no leader, or are `stuck` for a known reason.
+async fn find_unavailable(
+    client: &Client,
+    topic: &TopicInfo,
+    stuck: &[(Arc<str>, i32)],
+) -> HashMap<i32, Reason> {
+    let mut diagnoses = Vec::new();
+    for &index in topic.partitions.keys() {
+        let is_stuck = stuck
+            .iter()
+            .any(|(name, other)| *other == index && **name == *topic.name);
+        if is_stuck || topic.leader(index).is_none() {
+            diagnoses.push(async move {
+                let problem = client.diagnose(&topic.name, index).await?;
+                Some((index, problem.to_reason()))
+            });
+        }
+    }
+    join_all(diagnoses).await.into_iter().flatten().collect()
 }
 
 /// Returns the limits of those topics whose configuration can be read.

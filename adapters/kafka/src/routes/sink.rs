@@ -24,7 +24,7 @@ use weida_net::{Disconnect, OpenConnection};
 use self::linger::Linger;
 use self::outbox::{BatchResult, Outbox, Partitioning};
 use super::ReportedState;
-use crate::client::inspect::{Inspection, inspect};
+use crate::client::inspect::{Inspection, Layout, inspect};
 use crate::client::producer::Producer;
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
 use crate::config::{Compression, SinkConfig};
@@ -184,12 +184,13 @@ impl Sink {
                 };
                 linger.gather(receive).await;
             }
+            // A batch that fails must find the later messages of its keys in the outbox.
+            for delivery in deliveries.drain(..) {
+                self.enqueue(delivery, outbox);
+            }
             // The batches of one request finish together, and so start together.
             while let Some(Some(result)) = batches.next().now_or_never() {
                 outbox.finish(result);
-            }
-            for delivery in deliveries.drain(..) {
-                self.enqueue(delivery, outbox);
             }
             if inspection.is_terminated() && (is_due || outbox.has_unknown_topics()) {
                 let request = outbox.inspection(is_due, self.fixed_topic.as_ref());
@@ -246,7 +247,6 @@ impl Sink {
                 BatchResult {
                     topic: batch.topic,
                     partition: batch.partition,
-                    upload: batch.upload,
                     errors: confirmed.await,
                 }
             }));
@@ -286,6 +286,11 @@ impl Sink {
             .fail(delivery.id, Outcome::Dropped(cause), reason);
     }
 
+    /// Returns whether the route has partitions to continue with, beside those that are unavailable.
+    fn has_other_partitions(&self, layout: &Layout) -> bool {
+        self.partitioning != Partitioning::Single && layout.unavailable.len() < layout.partitions
+    }
+
     /// Applies what an inspection has found. Fails if the producer must be replaced.
     fn apply(
         &mut self,
@@ -311,13 +316,20 @@ impl Sink {
             link.status.set_connected(None);
         }
         let mut problem = findings.stall;
-        for (name, layout) in findings.topics {
-            if self.fixed_topic.is_some()
-                && let Err(missing) = &layout
-            {
-                problem = Some(missing.clone());
+        for (name, mut layout) in findings.topics {
+            if self.fixed_topic.is_some() {
+                match &mut layout {
+                    Ok(layout) if self.has_other_partitions(layout) => {}
+                    // In an outage of the whole destination, the backlog stays at the source.
+                    Ok(layout) => layout.unavailable.clear(),
+                    Err(missing) => problem = Some(missing.clone()),
+                }
             }
             outbox.set_layout(name, layout)?;
+        }
+        // The waiting keys show the reason. A route that is not connected would not read its spool.
+        if outbox.has_outage() {
+            problem = problem.filter(needs_new_client);
         }
         if problem.is_none() {
             outbox.report_upload();

@@ -74,7 +74,8 @@ impl RouteDraft {
             forgets_at_most_once: self.sink.forgets_unless.is_some()
                 && options.timeout.is_none()
                 && !route.is_request,
-            fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
+            fixed_destination: (route.topic.is_static() || self.sink.fixed_destination)
+                && !self.sink.is_partitioned,
             acks_in_order: self.source.acks_in_order,
             ordering: options.ordering,
             timeout: message_timeout,

@@ -27,6 +27,8 @@ const CAUTIOUS_BATCH_BYTES: usize = 16 << 10;
 const TOPIC_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a batch may be unconfirmed before the sink looks for the reason.
 const OVERDUE: Duration = Duration::from_secs(2);
+/// How long it may be unconfirmed before that reason makes its partition unavailable.
+const STUCK: Duration = Duration::from_secs(15);
 
 /// The size above which a record may outlast the usual timeout of a request on a slow line.
 const LARGE_RECORD_BYTES: usize = 48 << 10;
@@ -56,7 +58,6 @@ pub(super) struct Batch {
     pub(super) topic: Arc<str>,
     pub(super) partition: usize,
     pub(super) records: Vec<Record>,
-    pub(super) upload: Upload,
     /// Whether the batch is one record that the line is not known to carry in time.
     pub(super) needs_more_time: bool,
 }
@@ -66,7 +67,6 @@ pub(super) struct Batch {
 pub(super) struct BatchResult {
     pub(super) topic: Arc<str>,
     pub(super) partition: usize,
-    pub(super) upload: Upload,
     /// The records that failed, by ascending index in the batch.
     pub(super) errors: Vec<(usize, ClientError)>,
 }
@@ -87,6 +87,11 @@ struct PartitionQueue {
     waiting: VecDeque<Queued>,
     /// The batch that the producer holds, and since when.
     sent: Option<(Vec<Queued>, Instant)>,
+    /// That batch's share of the line.
+    upload: Option<Upload>,
+    /// Why the partition takes no records. Its messages then wait in the route, and not in the
+    /// window that all partitions share.
+    outage: Option<Reason>,
     /// The number of records in each of the next batches, last first, while one that was refused is
     /// being split.
     parts: Vec<usize>,
@@ -181,6 +186,11 @@ impl Outbox {
             Partitioning::AsSource => source_partition(envelope, count).unwrap_or_else(by_key),
         };
         let queue = &mut topic.partitions[index];
+        if let Some(reason) = &queue.outage {
+            return self
+                .completer
+                .fail(delivery.id, Outcome::Unavailable, reason.clone());
+        }
         if queue.waiting.is_empty() && queue.sent.is_none() {
             self.ready.push_back((Arc::clone(&topic.name), index));
         }
@@ -195,12 +205,17 @@ impl Outbox {
     pub(super) fn inspection(&mut self, is_due: bool, fixed: Option<&Arc<str>>) -> Request {
         let now = Instant::now();
         let mut request = Request::default();
+        let is_line_busy = self.uploads.has_long_upload(now);
         self.topics.retain(|name, topic| {
             let mut is_used = now < topic.used_at + TOPIC_LIFETIME || fixed.is_some();
             for (index, queue) in (0..).zip(&topic.partitions) {
                 is_used |= queue.sent.is_some() || !queue.waiting.is_empty();
-                if (queue.sent.as_ref()).is_some_and(|(_, since)| *since + OVERDUE <= now) {
+                let waited = queue.sent.as_ref().map(|(_, since)| now - *since);
+                if waited >= Some(OVERDUE) {
                     request.stalled = Some((Arc::clone(name), index));
+                }
+                if waited >= Some(STUCK) && !is_line_busy {
+                    request.stuck.push((Arc::clone(name), index));
                 }
             }
             if is_used && is_due {
@@ -260,10 +275,50 @@ impl Outbox {
         }
         let partitions = layout.partitions.max(topic.partitions.len());
         (topic.partitions).resize_with(partitions, PartitionQueue::default);
+        self.set_outages(&name, layout.unavailable);
         for delivery in self.unknown.remove(&name).unwrap_or_default() {
             self.push(&name, delivery);
         }
         Ok(())
+    }
+
+    /// Returns the messages of `unavailable` partitions to the route, which isolates their keys.
+    fn set_outages(&mut self, name: &Arc<str>, mut unavailable: HashMap<i32, Reason>) {
+        let Some(topic) = self.topics.get_mut(name) else {
+            return;
+        };
+        let mut has_recovered = false;
+        for (index, queue) in (0..).zip(&mut topic.partitions) {
+            let previous = std::mem::replace(&mut queue.outage, unavailable.remove(&index));
+            let Some(reason) = &queue.outage else {
+                has_recovered |= previous.is_some();
+                continue;
+            };
+            // A batch cannot be taken back from the producer. Nothing overtakes it, because the
+            // partition's next batch waits for its outcome.
+            if let Some((sent, _)) = &queue.sent
+                && let Some(upload) = queue.upload.take()
+            {
+                self.uploads.finish(upload, Instant::now());
+                let ids = Vec::from_iter(sent.iter().map(|queued| queued.delivery.id));
+                self.completer.exempt_from_limits(&ids);
+            }
+            for queued in queue.waiting.drain(..) {
+                self.completer
+                    .fail(queued.delivery.id, Outcome::Unavailable, reason.clone());
+            }
+        }
+        self.ready
+            .retain(|(other, index)| other != name || !topic.partitions[*index].waiting.is_empty());
+        if has_recovered {
+            self.completer.retry_now();
+        }
+    }
+
+    /// Returns whether the keys of some partition wait in the route.
+    pub(super) fn has_outage(&self) -> bool {
+        let mut queues = self.topics.values().flat_map(|topic| &topic.partitions);
+        queues.any(|queue| queue.outage.is_some())
     }
 
     /// Takes the next batch of a partition that has none in flight.
@@ -308,12 +363,12 @@ impl Outbox {
                 topic.used_at = now;
                 self.in_flight.inc_by(gauge_value(sent.len()));
                 queue.sent = Some((sent, topic.used_at));
+                queue.upload = Some(self.uploads.start(bytes, now));
                 self.batches += 1;
                 return Some(Batch {
                     topic: name,
                     partition: index,
                     records,
-                    upload: self.uploads.start(bytes, now),
                     needs_more_time: bytes > LARGE_RECORD_BYTES.max(self.uploads.window()),
                 });
             }
@@ -322,7 +377,6 @@ impl Outbox {
 
     /// Reports the outcomes of a batch to the route, or splits the batch to find them out.
     pub(super) fn finish(&mut self, result: BatchResult) {
-        self.uploads.finish(result.upload, Instant::now());
         let Some(topic) = self.topics.get_mut(&result.topic) else {
             return;
         };
@@ -330,6 +384,9 @@ impl Outbox {
         let Some((sent, _)) = queue.sent.take() else {
             return;
         };
+        if let Some(upload) = queue.upload.take() {
+            self.uploads.finish(upload, Instant::now());
+        }
         let size = sent.len();
         self.batches -= 1;
         self.in_flight.dec_by(gauge_value(size));
@@ -442,4 +499,81 @@ fn unix_millis() -> i64 {
 
 fn gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use weida_engine::engine::RouteSettings;
+    use weida_engine::{Envelope, MemoryRouteTable, RouteTable, Template, Topic};
+
+    use super::*;
+    use crate::topic::KAFKA;
+
+    fn set_unavailable(outbox: &mut Outbox, partitions: &[i32]) {
+        let outage = |index: &i32| (*index, Reason::new("no leader"));
+        let layout = Layout {
+            id: [1; 16],
+            partitions: 2,
+            limits: None,
+            unavailable: partitions.iter().map(outage).collect(),
+        };
+        outbox.set_layout("t".into(), Ok(layout)).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unavailable_partition_holds_back_only_its_own_keys() {
+        let routes = MemoryRouteTable::new();
+        let settings = RouteSettings {
+            max_in_flight: 2,
+            refuses_in_order: true,
+            ..RouteSettings::default()
+        };
+        routes.add_route("r", settings);
+        let route = Route::new("r".into(), Template::identity(&KAFKA));
+        let mut source = routes.source(&route.id).unwrap();
+        let mut sink = routes.sink(&route.id).unwrap();
+        let mut outbox = Outbox::new(
+            sink.completer(),
+            &route,
+            Partitioning::ByKey,
+            Gauge::default(),
+        );
+        for (tag, partition) in (0..).zip([0, 0, 0, 1]) {
+            let mut keys = ('a'..='z').map(String::from);
+            let key = keys.find(|key| java_partition(key.as_bytes(), 2) == partition);
+            let topic = Topic::new(&KAFKA, key.unwrap().as_str());
+            source.push(
+                Some(tag),
+                Envelope::new(topic, format!("{tag}").into(), Instant::now()),
+            );
+        }
+        source.acks(&mut Vec::new()).now_or_never();
+        let mut next_payloads = |outbox: &mut Outbox| {
+            let mut deliveries = Vec::new();
+            while sink.recv_many(&mut deliveries, 1).now_or_never().is_some() {
+                outbox.push("t", deliveries.remove(0));
+            }
+            let records = outbox
+                .next_batch()
+                .into_iter()
+                .flat_map(|batch| batch.records);
+            Vec::from_iter(records.flat_map(|record| record.value.unwrap()))
+        };
+        set_unavailable(&mut outbox, &[]);
+        assert_eq!(next_payloads(&mut outbox), b"01");
+        assert_eq!(next_payloads(&mut outbox), b"", "the window is full");
+
+        set_unavailable(&mut outbox, &[0]);
+        assert_eq!(next_payloads(&mut outbox), b"3");
+
+        set_unavailable(&mut outbox, &[]);
+        assert_eq!(next_payloads(&mut outbox), b"", "the first batch is open");
+        outbox.finish(BatchResult {
+            topic: "t".into(),
+            partition: 0,
+            errors: Vec::new(),
+        });
+        assert_eq!(next_payloads(&mut outbox), b"2");
+    }
 }
