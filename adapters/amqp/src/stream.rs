@@ -43,6 +43,12 @@ use crate::arguments::StreamOffset;
 /// first offset.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
 
+/// The words with which RabbitMQ refuses to serve a stream at a node. Its error codes are general.
+pub(crate) const NO_LOCAL_REPLICA: &str = "does not have a running replica on the local node";
+/// The remedy for [`NO_LOCAL_REPLICA`].
+pub(crate) const LIST_A_REPLICA: &str =
+    "Add a running node that has a replica of the stream to `url`.";
+
 /// How long a consumer waits for a message that the stream should have.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces [`CHECK_TIMEOUT`] at Event Hubs, which delays a consumer that it throttles.

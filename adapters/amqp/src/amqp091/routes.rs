@@ -122,7 +122,7 @@ fn failure_state(action: &str, error: &ClientError) -> ConnectionState {
     let reason = error.to_reason(action);
     match error.code() {
         // Access refused, not found, or declared with other properties: an operator has to act.
-        Some(403 | 404 | 406) => ConnectionState::Failed(reason),
+        Some(403 | 404 | 406) if !error.lacks_replica() => ConnectionState::Failed(reason),
         Some(_) | None => ConnectionState::Reconnecting(reason),
     }
 }

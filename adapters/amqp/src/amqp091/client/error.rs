@@ -4,6 +4,8 @@ use lapin::ErrorKind;
 use weida_engine::{Reason, remedy};
 use weida_net::{Disconnect, DisconnectKind};
 
+use crate::stream::{LIST_A_REPLICA, NO_LOCAL_REPLICA};
+
 /// The failure of an operation at the broker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ClientError {
@@ -36,6 +38,11 @@ impl ClientError {
             Self::Exception { code, .. } => Some(*code),
             Self::Lost | Self::Timeout | Self::Unencodable | Self::NoChannel => None,
         }
+    }
+
+    /// Returns whether only another node can serve the stream.
+    pub(crate) fn lacks_replica(&self) -> bool {
+        matches!(self, Self::Exception { text, .. } if text.contains(NO_LOCAL_REPLICA))
     }
 
     /// Describes the failure of `action`, which names the queue or exchange.
@@ -85,6 +92,7 @@ impl ClientError {
             406 | 503 if text.contains("exchange type") => {
                 "Correct `declare.type`, or enable its plugin at the broker."
             }
+            406 if self.lacks_replica() => LIST_A_REPLICA,
             506 => remedy::FREE_SPACE,
             541 if text.contains("transient_nonexcl_queues") => "Set `declare.durable = true`.",
             _ => return None,

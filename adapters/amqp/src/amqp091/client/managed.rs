@@ -69,6 +69,19 @@ pub(crate) struct ManagedConnection {
 }
 
 impl ManagedConnection {
+    /// Returns another connection, which uses only the address `url` of the broker.
+    pub(crate) fn at(&self, url: &BrokerUrl) -> Self {
+        let mut broker = Broker::clone(&self.broker);
+        broker.urls = vec![url.clone()];
+        Self {
+            broker: Arc::new(broker),
+            metrics: Arc::clone(&self.metrics),
+            state: watch::Sender::new(ConnectionSnapshot::INITIAL),
+            purpose: self.purpose,
+            pace: self.pace,
+        }
+    }
+
     /// Resets the connection state and returns a receiver for it. Call this before each run.
     pub(crate) fn subscribe(&self) -> watch::Receiver<ConnectionSnapshot> {
         self.state.send_replace(ConnectionSnapshot::INITIAL);

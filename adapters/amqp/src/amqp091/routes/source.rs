@@ -5,7 +5,8 @@
 //! return against the message's delivery limit, so the source returns messages as rarely as it can.
 //!
 //! A source whose message is too large for the line moves to a dedicated connection at
-//! [`Pace::Slow`], until such messages have stopped.
+//! [`Pace::Slow`], until such messages have stopped. A source whose stream has no replica at the node
+//! in use also opens its own connection, so that the other routes can stay.
 
 mod acks;
 mod history;
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
@@ -75,6 +76,8 @@ pub(crate) struct QueueConsumer {
     history: watch::Sender<QueueHistory>,
     /// Whether the last connection has ended in a download that needs [`Pace::Slow`].
     needs_slow_pace: bool,
+    /// Whether the node of the last connection has no replica of the stream.
+    lacks_replica: bool,
     /// Whether the channel holds a message that is [too large to read](crate::unread).
     holds_unread: Arc<AtomicBool>,
     /// Whether the broker was asked for the type of `from.exchange`.
@@ -116,6 +119,7 @@ impl QueueConsumer {
             had_own_queue: None,
             history: watch::Sender::default(),
             needs_slow_pace: false,
+            lacks_replica: false,
             holds_unread: Arc::default(),
             has_checked_exchange: false,
             config,
@@ -172,7 +176,9 @@ impl QueueConsumer {
             }
             let mut flow = self.serve(connection, &stop, drain).await;
             if flow.is_continue() && self.needs_slow_pace {
-                flow = Box::pin(self.serve_slowly(&slow, &stop, drain)).await;
+                flow = Box::pin(self.serve_dedicated(&slow, &stop, drain)).await;
+            } else if flow.is_continue() && self.lacks_replica {
+                flow = Box::pin(self.seek_replica(&slow, &stop, drain)).await;
             }
             if flow.is_break() {
                 break;
@@ -187,25 +193,53 @@ impl QueueConsumer {
         self.connection.next(stop, report).await
     }
 
-    /// Consumes on one channel of a dedicated connection, unless that does not open in time.
-    async fn serve_slowly(
+    /// Consumes at each address in turn, for as long as its node serves the stream.
+    async fn seek_replica(
+        &mut self,
+        slow: &ManagedConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        for url in &slow.broker.urls {
+            let managed = ManagedConnection {
+                purpose: "reads a stream",
+                pace: Pace::Normal,
+                ..slow.at(url)
+            };
+            self.serve_dedicated(&managed, stop, drain).await?;
+            if self.needs_slow_pace {
+                self.serve_dedicated(&slow.at(url), stop, drain).await?;
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Consumes on one channel of a dedicated connection, unless the attempt to open that fails.
+    async fn serve_dedicated(
         &mut self,
         managed: &ManagedConnection,
         stop: &CancellationToken,
         drain: Duration,
     ) -> ControlFlow<()> {
-        info!(route = %self.config.route.name, "opening a connection for a long download");
+        if managed.pace == Pace::Slow {
+            info!(route = %self.config.route.name, "opening a connection for a long download");
+        }
         let dedicated = SharedConnection::new(managed.subscribe());
         let shared = std::mem::replace(&mut self.connection, dedicated);
         // Each of the two connections counts its own generations.
         self.found_in_generation = 0;
         let consume = async {
-            let limit = managed.broker.connect_timeout();
-            match timeout(limit, self.next_connection(stop)).await {
-                Ok(Some(connection)) => self.serve(connection, stop, drain).await,
-                Ok(None) => ControlFlow::Break(()),
-                Err(_elapsed) => ControlFlow::Continue(()),
+            let attempt = self.connection.snapshot.changed();
+            if stop.run_until_cancelled(attempt).await.is_none() {
+                return ControlFlow::Break(());
             }
+            let snapshot = self.connection.snapshot.borrow_and_update().clone();
+            let Some(connection) = snapshot.connection else {
+                self.handle.set_state(snapshot.state);
+                return ControlFlow::Continue(());
+            };
+            self.connection.generation = snapshot.generation;
+            self.serve(connection, stop, drain).await
         };
         let flow = Box::pin(managed.run_during(consume)).await;
         self.connection = shared;
@@ -236,6 +270,7 @@ impl QueueConsumer {
             () = downloads_ended, if connection.pace() == Pace::Slow => Ok(SessionEnd::Released),
         };
         drop(connection);
+        self.lacks_replica = end.as_ref().is_err_and(ClientError::lacks_replica);
         match end {
             Ok(SessionEnd::Stopped) => return ControlFlow::Break(()),
             Ok(SessionEnd::Released) | Err(ClientError::Lost) => {}

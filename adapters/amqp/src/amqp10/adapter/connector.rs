@@ -123,6 +123,7 @@ impl Connector {
             let stop = routes.token().clone();
             let mut dialer = Dialer {
                 broker,
+                pool: pool.clone(),
                 endpoint,
                 drain,
                 own_id,

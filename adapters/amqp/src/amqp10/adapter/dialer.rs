@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use weida_engine::ConnectionState;
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry};
+use weida_net::{
+    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry, ServerPool,
+};
 
 use crate::amqp10::client::connection::{BrokerConnection, ClientError, Product};
 use crate::amqp10::config::broker::Broker;
@@ -32,6 +34,8 @@ impl RouteEndpoint {
 /// The connection of one route, which reconnects when it is lost.
 pub(crate) struct Dialer {
     pub(crate) broker: Broker,
+    /// The pool of this route alone.
+    pub(crate) pool: ServerPool,
     pub(crate) endpoint: RouteEndpoint,
     /// How long messages in flight may take to finish on shutdown.
     pub(crate) drain: Duration,
@@ -128,6 +132,9 @@ impl weida_net::Connector for Dialer {
             connection.end_sessions().await;
         }
         connection.close().await;
+        if result.as_ref().is_err_and(ClientError::lacks_replica) {
+            self.pool.fail_over(link.url, Duration::ZERO);
+        }
         match result {
             Ok(ServeEnd::Stopped) => Disconnect::SHUTDOWN,
             Ok(ServeEnd::Halted) => {

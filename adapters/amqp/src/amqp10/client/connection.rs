@@ -20,6 +20,7 @@ use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::routes::client::rabbitmq_queue_address;
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
 use crate::broker::{Mechanism, vhost};
+use crate::stream::{LIST_A_REPLICA, NO_LOCAL_REPLICA};
 
 /// How long to wait for the broker while ending sessions or closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,6 +88,12 @@ impl ClientError {
         self.error().is_some_and(|error| error.is(condition))
     }
 
+    /// Returns whether only another node can serve the stream.
+    pub(crate) fn lacks_replica(&self) -> bool {
+        let text = self.error().and_then(|error| error.description.as_deref());
+        text.is_some_and(|text| text.contains(NO_LOCAL_REPLICA))
+    }
+
     /// Returns what an operator can do about the error of an open connection.
     pub(crate) fn remedy(&self) -> Option<&'static str> {
         match self {
@@ -99,6 +106,7 @@ impl ClientError {
             Self::Unsuitable(_) => {
                 Some("Use a filter that the broker supports for this kind of address.")
             }
+            _ if self.lacks_replica() => Some(LIST_A_REPLICA),
             _ => self.error().and_then(super::remedy::for_error),
         }
     }

@@ -92,7 +92,7 @@ impl Harness {
         broker: &broker::Broker,
         sources: Vec<NodeSource>,
         sinks: Vec<NodeSink>,
-        configure: fn(&mut Broker),
+        configure: impl FnOnce(&mut Broker),
     ) -> Self {
         let context = route_table.context();
         Self::start_on(route_table, context, broker, (sources, sinks), configure)
@@ -104,7 +104,7 @@ impl Harness {
         context: ComponentContext,
         broker: &broker::Broker,
         (sources, sinks): (Vec<NodeSource>, Vec<NodeSink>),
-        configure: fn(&mut Broker),
+        configure: impl FnOnce(&mut Broker),
     ) -> Self {
         let mut hub = Broker::new("hub", broker.addr());
         hub.amqp.attach_timeout = Time::new(3_600_000);

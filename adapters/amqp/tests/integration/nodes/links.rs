@@ -193,3 +193,25 @@ async fn route_that_names_a_queue_asks_for_one_and_refuses_a_topic() {
         assert!(has_state(ConnectionState::Connected).await);
     }
 }
+
+#[tokio::test]
+async fn stream_is_sought_at_the_next_address() {
+    let route_table = MemoryRouteTable::new();
+    let _probe = route_table.add_ingress("in", Outcome::Receipt);
+    let first = Broker::start().await;
+    let second = Broker::start().await;
+    let sources = vec![source(Pattern::Push)];
+    let harness = Harness::start_with(route_table, &first, sources, vec![], |broker| {
+        broker.urls.push(second.addr())
+    });
+    let mut peer = first.accept().await;
+    let (link, _) = peer.next_attach().await;
+    let text = "queue 'orders' in vhost '/' does not have a running replica on the local node";
+    peer.refuse(link, ErrorBody::new(Condition::InternalError, text))
+        .await;
+    tokio::select! {
+        _ = first.accept_tcp() => panic!("the route has stayed at the node"),
+        mut peer = second.accept() => drop(peer.accept_next_link().await),
+    }
+    harness.stop().await;
+}

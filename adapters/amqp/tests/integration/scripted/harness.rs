@@ -97,7 +97,7 @@ fn add_retrying_route(route_table: &MemoryRouteTable, name: &str) {
 }
 
 impl Harness {
-    pub(crate) async fn consuming(configure: fn(&mut Broker)) -> (Self, IngressProbe) {
+    pub(crate) async fn consuming(configure: impl FnOnce(&mut Broker)) -> (Self, IngressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress("r", Outcome::Accepted);
         (
@@ -188,7 +188,7 @@ impl Harness {
     async fn start(
         route_table: MemoryRouteTable,
         config: Endpoints,
-        configure: fn(&mut Broker),
+        configure: impl FnOnce(&mut Broker),
     ) -> Self {
         Self::start_on(
             route_table.clone(),
@@ -203,7 +203,7 @@ impl Harness {
         route_table: MemoryRouteTable,
         cx: ComponentContext,
         (sources, sinks): Endpoints,
-        configure: fn(&mut Broker),
+        configure: impl FnOnce(&mut Broker),
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("amqp://{}", listener.local_addr().unwrap());

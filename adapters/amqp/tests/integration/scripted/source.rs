@@ -1,16 +1,21 @@
 //! Tests of the AMQP 0-9-1 queue source, in front of a route that retries and stores dead letters.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use weida_amqp::URLS;
 use weida_amqp::amqp091::{Declarations, Queue, Topology};
 use weida_engine::{
     ConnectionState, Delivery, DeliveryClass, DropCause, Envelope, Outcome, SinkHandle,
 };
-use weida_testkit::{eventually, skip_time};
+use weida_testkit::{eventually, free_address, skip_time};
 
 use crate::scripted::broker::{
-    ACK, CANCEL, CHANNEL_CLOSE, CONSUME, Method, NACK, Peer, Settlement,
+    ACK, CANCEL, CHANNEL_CLOSE, CONSUME, Method, NACK, Peer, Settlement, serve,
 };
 use crate::scripted::harness::{Harness, QUIET_PERIOD, TIMEOUT, push_all};
 
@@ -288,4 +293,28 @@ async fn typed_headers_and_via_are_forwarded_from_queue_to_exchange() {
         let mut windows = published.windows(header.len());
         assert!(windows.any(|bytes| bytes == header), "{header:?}");
     }
+}
+
+#[tokio::test]
+async fn stream_is_sought_at_the_other_addresses() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stopped_node = free_address();
+    let others = [stopped_node, listener.local_addr().unwrap()];
+    let others = others.map(|address| URLS.parse(&format!("amqp://{address}")).unwrap());
+    let (ready, mut at_replica) = mpsc::channel(1);
+    let mut replica = JoinSet::new();
+    replica.spawn(serve(listener, ready, Arc::default()));
+    let (mut harness, _probe) = Harness::consuming(|broker| broker.urls.extend(others)).await;
+    let text = "queue 'orders' in vhost '/' does not have a running replica on the local node";
+    let mut shared = harness.next_peer().await;
+    shared.close_with(CHANNEL_CLOSE, 406, text).await;
+    let mut dedicated = harness.next_peer().await;
+    dedicated.close_with(CHANNEL_CLOSE, 406, text).await;
+    timeout(TIMEOUT, dedicated.read_until(&[])).await.unwrap();
+
+    let mut peer = timeout(TIMEOUT, at_replica.recv()).await.unwrap().unwrap();
+    peer.deliver(1, &[]).await;
+    assert_eq!(peer.next_settlement().await, Settlement::Ack(1));
+    drop(shared);
+    harness.shutdown(peer).await;
 }
