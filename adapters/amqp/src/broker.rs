@@ -34,6 +34,12 @@ const REJECTED_DELAY: Duration = Duration::from_secs(5);
 /// A broker may sync its disk before it confirms a message.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const NOT_CONNECTED: &str = "the broker was not reached yet";
+
+/// The end of a connection to a node that hangs. Other nodes are then dialed first.
+pub(crate) const SILENT: Disconnect = Disconnect::new(
+    DisconnectKind::PingTimeout,
+    "the broker stopped sending heartbeats",
+);
 const BAD_LOGIN: &str = "the broker rejected the credentials";
 const BAD_VHOST: &str = "the broker denied access to the virtual host";
 const CONNECTION_LIMIT: &str = "the broker's connection limit is reached";

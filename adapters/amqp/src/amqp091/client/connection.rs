@@ -61,6 +61,11 @@ impl Connection {
         self.heartbeat.pace
     }
 
+    /// Returns whether the broker has stopped sending heartbeats.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.heartbeat.is_silent()
+    }
+
     /// Records a consumer. If all queues outlast the connection, it ends as soon as a download needs
     /// [`Pace::Slow`].
     pub(crate) fn add_consumer(&self, is_queue_kept: bool) {

@@ -103,6 +103,11 @@ impl HeartbeatMonitor {
         state.download = Some(Download::new(body, state.last_read));
     }
 
+    /// Returns whether a heartbeat is overdue, whether this monitor or `lapin` has noticed it first.
+    pub(super) fn is_silent(&self) -> bool {
+        self.pace == Pace::Normal && self.state.lock().last_read.elapsed() >= self.timeout * 3 / 4
+    }
+
     /// Returns whether a body is arriving on `channel`, and has moved within `time`.
     pub(super) fn is_downloading(&self, channel: u16, time: Duration) -> bool {
         let state = self.state.lock();

@@ -20,6 +20,7 @@ use weida_net::{BrokerUrl, Disconnect, ExpectedServer, keep_connected};
 
 use super::{Connection, ConnectionEvent, Pace, open};
 use crate::amqp091::config::Broker;
+use crate::broker::SILENT;
 use crate::metrics::BrokerMetrics;
 
 /// How long closing the connections may take.
@@ -172,6 +173,9 @@ impl weida_net::Connector for &ManagedConnection {
                 }
                 ConnectionEvent::Closed(error) => {
                     self.metrics.set_blocked(false, Instant::now());
+                    if connection.is_silent() {
+                        return SILENT.with_progress(true);
+                    }
                     return error.to_disconnect().with_progress(true);
                 }
             }

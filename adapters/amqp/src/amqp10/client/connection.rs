@@ -19,7 +19,7 @@ use crate::amqp10::config::listener::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
 use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::routes::client::rabbitmq_queue_address;
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
-use crate::broker::{Mechanism, vhost};
+use crate::broker::{Mechanism, SILENT, vhost};
 use crate::stream::{LIST_A_REPLICA, NO_LOCAL_REPLICA};
 
 /// How long to wait for the broker while ending sessions or closing.
@@ -122,7 +122,8 @@ impl ClientError {
             Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
             Self::Unsuitable(_) => (DisconnectKind::Refused, "the link does not suit the route"),
             Self::Requested => return Disconnect::REQUESTED,
-            Self::Lost | Self::Timeout | Self::Silent | Self::Protocol(_) => (
+            Self::Silent => return SILENT.with_detail(self),
+            Self::Lost | Self::Timeout | Self::Protocol(_) => (
                 DisconnectKind::Lost,
                 "the connection to the broker was lost",
             ),

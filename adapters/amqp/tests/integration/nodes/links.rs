@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode, Target};
 use weida_amqp::amqp10::state::Event;
 use weida_engine::adapter::status::BrokerState;
+use weida_engine::config::Time;
 use weida_engine::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
 use weida_testkit::{SteppedClock, eventually};
 
@@ -213,5 +214,26 @@ async fn stream_is_sought_at_the_next_address() {
         _ = first.accept_tcp() => panic!("the route has stayed at the node"),
         mut peer = second.accept() => drop(peer.accept_next_link().await),
     }
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn hung_node_is_left_as_silent_by_a_source_and_by_a_sink() {
+    let _clock = SteppedClock::start();
+    let route_table = MemoryRouteTable::new();
+    let _ingress = route_table.add_ingress("in", Outcome::Receipt);
+    let _egress = route_table.add_egress("out", 1);
+    let broker = Broker::start().await;
+    let sources = vec![source(Pattern::Push)];
+    let sinks = vec![sink(Pattern::Push)];
+    let harness = Harness::start_with(route_table, &broker, sources, sinks, |broker| {
+        broker.amqp.idle_timeout = Time::new(2000);
+    });
+    let mut peers = [broker.accept().await, broker.accept().await];
+    for peer in &mut peers {
+        peer.accept_next_link().await;
+    }
+    let have_left = || harness.metrics.status.disconnects("silent").get() >= 2;
+    assert!(eventually(have_left, TIMEOUT).await);
     harness.stop().await;
 }

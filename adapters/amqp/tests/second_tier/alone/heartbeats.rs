@@ -18,7 +18,7 @@ async fn idle_consumer_detects_a_silent_broker() {
     let (mut harness, _probe) = Harness::consuming(short_heartbeat).await;
     let _silent = harness.next_peer().await;
     let peer = harness.next_peer().await;
-    assert!(harness.metrics.status.disconnects("lost").get() >= 1);
+    assert!(harness.metrics.status.disconnects("silent").get() >= 1);
     harness.shutdown(peer).await;
 }
 
