@@ -75,14 +75,14 @@ pub fn client_config(
     finish_client(builder, config, alpn)
 }
 
-/// Builds the configuration of a broker connection, which also applies `pin`, `server_name` and
-/// `alpn`. `protocol_alpn` is offered if `alpn` is `true`.
+/// Builds the configuration of a broker connection, which also applies `pin` and `alpn`.
+/// `protocol_alpn` is offered if `alpn` is `true`. The caller applies `server_name`.
 ///
 /// Pass a failed handshake to [`Disconnect::from_tls_error`](crate::Disconnect::from_tls_error).
 ///
 /// # Errors
 ///
-/// Fails if a file is unreadable or invalid, or if a pin or `server_name` is invalid.
+/// Fails if a file is unreadable or invalid, or if a pin is invalid.
 pub fn broker_config(
     config: Option<&ClientTlsConfig>,
     protocol_alpn: &[&[u8]],

@@ -31,7 +31,6 @@ use async_nats::{
 };
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use weida_engine::remedy;
@@ -74,15 +73,10 @@ impl Connect for LibraryConnection {
     ) -> Result<Self, Disconnect> {
         let (sender, notices) = mpsc::channel(NOTICE_CAPACITY);
         let options = options(broker, addr, sender, Arc::clone(metrics))?;
-        // `connect` returns after the first PONG, so the login has succeeded. It runs in its own
-        // task because the library panics on some malformed `INFO` lines.
+        // `connect` returns after the first PONG, so the login has succeeded.
         let query = addr.websocket.as_ref().map_or("", WebSocketTarget::query);
         let address = format!("{addr}{query}");
-        let mut connect_task = JoinSet::new();
-        connect_task.spawn(async move { options.connect(address).await });
-        let Some(Ok(connected)) = connect_task.join_next().await else {
-            return Err(reason::NOT_NATS);
-        };
+        let connected = Box::pin(options.connect(address)).await;
         let client = connected.map_err(connect_error)?;
         // Replace the server pool, so that the library's single reconnect attempt fails and ends
         // all pending calls.
@@ -181,7 +175,6 @@ fn options(
         .client_capacity(CLIENT_CAPACITY)
         // Subjects are validated and escaped before they reach the library.
         .skip_subject_validation(true)
-        .require_tls(addr.tls)
         .ignore_discovered_servers()
         .retain_servers_order()
         .max_reconnects(1)
@@ -197,22 +190,22 @@ fn options(
             }))
         })
         .event_callback(on_event);
-    if broker.nats.tls_first {
+    // Over WebSocket, only the scheme decides. The library rejects `ws://` with any TLS option.
+    let is_tls_first = broker.nats.tls_first && addr.websocket.is_none();
+    if is_tls_first {
         options = options.tls_first();
     }
     // The library also starts TLS if the server requires it.
-    if addr.tls || broker.nats.tls_first || broker.tls.is_some() {
+    if addr.tls || is_tls_first {
         let alpn: &[u8] = if addr.websocket.is_some() {
             b"http/1.1"
         } else {
             b"nats"
         };
-        let mut tls = broker.tls.clone().unwrap_or_default();
-        if tls.server_name.is_none() {
-            // The library would verify the host that it dials.
-            tls.server_name = addr.configured_host.as_deref().map(String::from);
-        }
-        let config = broker_config(Some(&tls), &[alpn]);
+        let tls = broker.tls.as_ref();
+        let name = tls.and_then(|tls| tls.server_name.as_deref());
+        options = options.tls_server_name(name.unwrap_or_else(|| addr.certificate_name()));
+        let config = broker_config(tls, &[alpn]);
         let config = config.map_err(|error| Disconnect::BAD_TLS_FILES.with_detail(error))?;
         options = options.tls_client_config(config);
     }
@@ -235,7 +228,7 @@ fn options(
 fn connect_error(error: async_nats::ConnectError) -> Disconnect {
     let source = std::error::Error::source(&error);
     let detail = source.map_or_else(String::new, ToString::to_string);
-    // Over WebSocket, the I/O error is wrapped once more.
+    // The library wraps some I/O errors once more.
     let mut causes = std::iter::successors(source, |cause| cause.source());
     let io_error = causes.find_map(|cause| cause.downcast_ref::<io::Error>());
     if let Some(failure) = io_error.and_then(Disconnect::if_tls_error) {

@@ -331,6 +331,18 @@ async fn invalid_greeting_fails_only_that_attempt() {
     fixture.stop().await;
 }
 
+/// A broker without routes connects through async-nats.
+#[tokio::test]
+async fn invalid_greeting_does_not_panic_the_library() {
+    let server = ScriptedServer::bind().await;
+    let fixture = start(&server, &MemoryRouteTable::new(), Vec::new(), Vec::new());
+    for line in ["-ERR\r\n", &format!("MSG a 1 {}\r\n", usize::MAX)] {
+        server.write_and_close(line.as_bytes()).await;
+    }
+    server.accept(INFO).await;
+    fixture.stop().await;
+}
+
 /// If the connection ends before the server's `PONG`, the outcome is indeterminate.
 #[tokio::test]
 async fn publish_completes_when_the_server_has_read_it() {

@@ -42,21 +42,16 @@ pub(crate) struct BrokerVerifier {
     /// The certificates of `ca_file`.
     listed: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
-    /// The name to verify in place of the dialed host.
-    name: Option<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl BrokerVerifier {
     pub(crate) fn new(config: &ClientTlsConfig) -> Result<Self, TlsError> {
         let pins = config.pin.iter().map(|text| text.parse());
-        let name = config.server_name.clone().map(ServerName::try_from);
-        let name = name.transpose();
         let mut verifier = Self {
             pins: pins.collect::<Result<_, _>>()?,
             listed: Vec::new(),
             roots: RootCertStore::empty(),
-            name: name.map_err(|error| rustls::Error::General(error.to_string()))?,
             algorithms: provider().signature_verification_algorithms,
         };
         match &config.ca_file {
@@ -94,7 +89,7 @@ impl BrokerVerifier {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let all = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
-        verify_server_name(&parsed, self.name.as_ref().unwrap_or(name))
+        verify_server_name(&parsed, name)
     }
 }
 

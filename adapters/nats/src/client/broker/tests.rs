@@ -40,6 +40,7 @@ impl Server {
         let info = json!({
             "server_id": "S",
             "headers": true,
+            "tls_required": true,
             "max_payload": 1024,
             "connect_urls": urls,
         });
