@@ -248,7 +248,9 @@ async fn drive<T>(
     let interruption = async {
         loop {
             match connection.events.next().await {
-                ConnectionEvent::Closed => return "the connection to NATS was lost".to_owned(),
+                ConnectionEvent::Closed | ConnectionEvent::Silent => {
+                    return "the connection to NATS was lost".to_owned();
+                }
                 ConnectionEvent::Notice(ServerNotice::PublishDenied(subject)) => {
                     return format!("no permission to publish to {subject}");
                 }

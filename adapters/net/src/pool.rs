@@ -145,7 +145,7 @@ impl ServerPool {
         self.state.send_modify(|state| state.redirect = None);
     }
 
-    /// Prefers other servers to `url` for two minutes, because it is shutting down.
+    /// Prefers other servers to `url` for two minutes, because it hangs or is shutting down.
     pub fn avoid(&self, url: &BrokerUrl) {
         self.state.send_modify(|state| {
             if let Some(server) = state.servers.iter_mut().find(|server| server.url == *url) {
@@ -238,6 +238,9 @@ impl Attempt {
         self.pool.state.send_modify(|state| {
             state.preferred = broker.preferred_address();
             state.is_reachable = true;
+            if let Some(index) = state.position(&self.url) {
+                state.servers[index].avoid_until = None;
+            }
             state.retry_at = Instant::now();
             state.start_pass();
             state.last_failure = None;
@@ -339,7 +342,8 @@ impl PoolState {
         first.map_or(self.retry_at, |first| first.max(self.retry_at))
     }
 
-    /// Returns the server to dial. An avoided server is used only if the others have failed.
+    /// Returns the server to dial. An avoided server is used only if the others have failed, or
+    /// were avoided after it.
     fn select_server(&mut self) -> BrokerUrl {
         if let Some(redirect) = &self.redirect {
             return redirect.url.clone();
@@ -352,7 +356,7 @@ impl PoolState {
             (
                 server.not_before > now,
                 server.has_failed,
-                server.is_avoided(),
+                server.avoid_until.filter(|until| *until > now),
             )
         });
         self.current = preferred.unwrap_or(self.current);

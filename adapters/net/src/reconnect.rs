@@ -146,6 +146,9 @@ pub async fn keep_connected<C: Connector>(
                     delays = RetryDelays::new(pool.settings());
                 }
                 delay = delays.after_connection(&disconnect, lifetime);
+                if has_server_failed(&disconnect) {
+                    pool.avoid(&url);
+                }
                 short_connections = if suggests_failover(&disconnect, lifetime) {
                     short_connections + 1
                 } else {
@@ -167,6 +170,22 @@ pub async fn keep_connected<C: Connector>(
     }
     let label = DisconnectKind::Shutdown.as_str();
     status.broker().count_disconnect(label);
+}
+
+/// Returns whether the server hangs or is shutting down, so that dialing it again could take all of
+/// `connect_timeout`.
+///
+/// A server that has only closed the connection is dialed again: if it is down, that fails at once,
+/// and otherwise it may be the only one that has the session.
+fn has_server_failed(disconnect: &Disconnect) -> bool {
+    use DisconnectKind::{LameDuck, PingTimeout, Stalled, Unreachable};
+
+    let may_be_one_message = matches!(disconnect.retry, Retry::AtMost(_));
+    matches!(
+        disconnect.kind,
+        PingTimeout | Stalled | Unreachable | LameDuck
+    ) && !disconnect.is_route_only
+        && !may_be_one_message
 }
 
 /// Returns whether another server may do better than one that ended a connection like this.

@@ -97,9 +97,6 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
             self.disconnected(open.url, &disconnect);
         }
         self.handler.disconnected(&disconnect, &self.route.context);
-        if let DisconnectKind::LameDuck | DisconnectKind::PingTimeout = disconnect.kind {
-            self.route.broker.pool.avoid(open.url);
-        }
         disconnect.with_progress(opened.elapsed() >= STABLE_AFTER)
     }
 

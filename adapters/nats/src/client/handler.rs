@@ -128,6 +128,7 @@ impl ConnectionContext {
     ) -> Result<ConnectionEvent, Disconnect> {
         match &event {
             ConnectionEvent::Closed => return Err(reason::LOST),
+            ConnectionEvent::Silent => return Err(reason::SILENT),
             ConnectionEvent::Echo | ConnectionEvent::EchoDenied => {}
             ConnectionEvent::Notice(notice) => {
                 self.record(notice)?;
@@ -160,7 +161,9 @@ impl ConnectionContext {
                     ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. }) => {
                         return Err(subscribe_denied(&subject));
                     }
-                    ConnectionEvent::Notice(_) | ConnectionEvent::Closed => {}
+                    ConnectionEvent::Notice(_)
+                    | ConnectionEvent::Closed
+                    | ConnectionEvent::Silent => {}
                 }
             }
         });

@@ -140,6 +140,7 @@ impl LibraryConnection {
                 }
                 ConnectionEvent::Notice(notice) => debug!(?notice, "server notice during connect"),
                 ConnectionEvent::Closed => return Err(reason::LOST),
+                ConnectionEvent::Silent => return Err(reason::SILENT),
             }
         }
     }
@@ -285,8 +286,10 @@ pub(crate) enum ConnectionEvent {
     Echo,
     /// The server denied the publish of the echo message.
     EchoDenied,
-    /// The connection has closed, or the server no longer responds.
+    /// The connection has closed.
     Closed,
+    /// The server no longer responds.
+    Silent,
 }
 
 impl EventReceiver {
@@ -306,7 +309,7 @@ impl EventReceiver {
                 Some(_) => ConnectionEvent::Echo,
                 None => ConnectionEvent::Closed,
             },
-            () = self.keepalive.expired() => ConnectionEvent::Closed,
+            () = self.keepalive.expired() => ConnectionEvent::Silent,
         }
     }
 }

@@ -37,7 +37,7 @@ impl Connector for ScriptedConnector {
         self.attempts.lock().expect("not poisoned").push(attempt);
         let failure = Disconnect::new(DisconnectKind::Unreachable, "down");
         match &*url.host {
-            "up" | "flapping" => Ok(()),
+            "up" | "flapping" | "resets" | "hangs" | "hangs-too" => Ok(()),
             "denied" => Err(failure.broken().with_retry(Retry::Slow)),
             _ => Err(failure),
         }
@@ -47,7 +47,15 @@ impl Connector for ScriptedConnector {
         if &*context.url.host == "flapping" {
             return Disconnect::new(DisconnectKind::Lost, "lost").with_progress(true);
         }
+        let kind = if context.url.host.starts_with("hangs") {
+            DisconnectKind::PingTimeout
+        } else {
+            DisconnectKind::Lost
+        };
         tokio::select! {
+            () = sleep_millis(2000), if &*context.url.host != "up" => {
+                Disconnect::new(kind, "ended").with_progress(true)
+            }
             () = context.shutdown.cancelled() => Disconnect::SHUTDOWN,
             () = context.status.reconnect_requested() => Disconnect::REQUESTED,
         }
@@ -206,4 +214,18 @@ async fn temporary_redirect_ends_when_it_fails() {
     pool.redirect(url("a"), false);
     let attempts = attempts(&pool, 1, async |_| sleep_millis(300).await).await;
     assert_eq!(attempts, ["a@0", "up@200"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_hung_last_is_dialed_last() {
+    let pool = pool(&["hangs", "hangs-too"]);
+    let attempts = attempts(&pool, 1, async |_| sleep_millis(5000).await).await;
+    assert_eq!(attempts, ["hangs@0", "hangs-too@2000", "hangs@4000"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_that_closed_a_connection_is_dialed_again() {
+    let pool = pool(&["resets", "up"]);
+    let attempts = attempts(&pool, 1, async |_| sleep_millis(3000).await).await;
+    assert_eq!(attempts, ["resets@0", "resets@2000"]);
 }
