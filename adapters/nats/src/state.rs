@@ -7,9 +7,11 @@
 //! | `ack` | acknowledgement subjects and payloads |
 //! | `pending` | tracks a consumer's messages until their acknowledgement is confirmed |
 //! | `recovery` | waits for messages that an earlier connection left unacknowledged |
+//! | `hang` | detects a server that no longer reads what is published |
 //! | `window` | decides when publishes to a stream can be pipelined without risking their order |
 
 mod ack;
+mod hang;
 mod pending;
 mod pull;
 mod recovery;
@@ -17,6 +19,7 @@ mod room;
 mod window;
 
 pub(crate) use ack::{AckKind, AckSubject};
+pub(crate) use hang::HangDetector;
 pub(crate) use pending::PendingAcks;
 pub(crate) use pull::{PullOptions, PullRequest, PullTracker, StatusAction};
 pub(crate) use recovery::{ConsumerState, Recovery};

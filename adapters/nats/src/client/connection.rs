@@ -28,6 +28,7 @@ use crate::codec::{
     ClientOp, ControlOp, MessageHead, MessageRef, PublishRef, QueueGroup, Subject, Violation,
 };
 use crate::metrics::BrokerMetrics;
+use crate::state::HangDetector;
 
 /// The read buffer starts at `MIN_READ` bytes and doubles up to `MAX_READ` while reads fill it.
 const MIN_READ: usize = 2 << 10;
@@ -60,6 +61,9 @@ pub(crate) struct Connection {
     pongs: u64,
     keepalive: Interval,
     silent_intervals: u32,
+    hang: HangDetector,
+    /// The ticks of `hang`. `None` at a single server, because leaving it early gains nothing.
+    hang_ticks: Option<Interval>,
     /// The ping that measures the round-trip time, and when it was sent.
     timed_ping: (u64, Instant),
     /// The server's last error, which explains why it closed the connection.
@@ -78,11 +82,13 @@ pub(crate) enum Event<'a> {
 impl Connection {
     fn new(stream: Stream, info: ServerInfo, broker: &Broker, metrics: Arc<BrokerMetrics>) -> Self {
         let now = Instant::now();
-        let mut keepalive = interval_at(
-            now + broker.nats.ping_interval.get(),
-            broker.nats.ping_interval.get(),
-        );
-        keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let ticks = |period| {
+            let mut ticks = interval_at(now + period, period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks
+        };
+        let hang_tick = broker.nats.answer_timeout.get() / 2;
+        let has_other_servers = broker.pool.urls().len() > 1 || info.connect_urls.len() > 1;
         Self {
             stream,
             max_payload: info.max_payload,
@@ -98,8 +104,10 @@ impl Connection {
             write_blocked: false,
             pings: 0,
             pongs: 0,
-            keepalive,
+            keepalive: ticks(broker.nats.ping_interval.get()),
             silent_intervals: 0,
+            hang: HangDetector::new(hang_tick),
+            hang_ticks: has_other_servers.then(|| ticks(hang_tick)),
             timed_ping: (1, now),
             last_error: None,
         }
@@ -110,7 +118,9 @@ impl Connection {
         if publish.size() > self.max_payload {
             return Err(RequestError::TooLarge);
         }
+        let before = self.write.len();
         publish.encode(&mut self.write);
+        self.hang.on_publish(self.write.len() - before);
         Ok(())
     }
 
@@ -133,6 +143,10 @@ impl Connection {
     pub(crate) fn ping(&mut self) -> u64 {
         ClientOp::Ping.encode(&mut self.write);
         self.pings += 1;
+        // The first ping belongs to the login, which has `connect_timeout`.
+        if self.pings > 1 {
+            self.hang.on_ping(self.pings);
+        }
         self.pings
     }
 
@@ -179,6 +193,7 @@ impl Connection {
             }
             self.timed_ping = (self.ping(), Instant::now());
         }
+        self.check_for_hang(cx)?;
         let flushed = if self.write.is_empty() {
             Poll::Pending
         } else {
@@ -197,6 +212,23 @@ impl Connection {
         }))
     }
 
+    fn check_for_hang(&mut self, cx: &mut Context<'_>) -> Result<(), Disconnect> {
+        let Some(ticks) = &mut self.hang_ticks else {
+            return Ok(());
+        };
+        let mut needs_ping = self.hang.needs_ping();
+        while self.hang.needs_ticks() && ticks.poll_tick(cx).is_ready() {
+            needs_ping |= self.hang.on_tick();
+        }
+        if self.hang.is_hung() {
+            return Err(reason::SILENT);
+        }
+        if needs_ping {
+            self.ping();
+        }
+        Ok(())
+    }
+
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.write.len() {
             let unwritten = &self.write[self.written..];
@@ -211,6 +243,7 @@ impl Connection {
             // On a slow link, pings wait behind the data that the server is still reading.
             if std::mem::take(&mut self.write_blocked) {
                 self.silent_intervals = 0;
+                self.hang.on_progress();
             }
         }
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
@@ -241,6 +274,7 @@ impl Connection {
             self.read_size = MAX_READ.min(self.read_size * 2);
         }
         self.silent_intervals = 0;
+        self.hang.on_progress();
         Poll::Ready(Ok(()))
     }
 
@@ -263,6 +297,7 @@ impl Connection {
                 ControlOp::Ping => ClientOp::Pong.encode(&mut self.write),
                 ControlOp::Pong if self.pongs < self.pings => {
                     self.pongs += 1;
+                    self.hang.on_pong(self.pongs);
                     if self.pongs == self.timed_ping.0 {
                         self.metrics.status.set_rtt(self.timed_ping.1.elapsed());
                     }

@@ -19,7 +19,7 @@ pub(crate) const INFO: &str =
 
 pub(crate) struct ScriptedServer {
     listener: TcpListener,
-    _clock: SteppedClock,
+    _clock: Option<SteppedClock>,
 }
 
 impl ScriptedServer {
@@ -27,7 +27,15 @@ impl ScriptedServer {
     pub(crate) async fn bind() -> Self {
         Self {
             listener: TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            _clock: SteppedClock::start(),
+            _clock: Some(SteppedClock::start()),
+        }
+    }
+
+    /// Starts a further server of a test.
+    pub(crate) async fn bind_another() -> Self {
+        Self {
+            listener: TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            _clock: None,
         }
     }
 

@@ -170,6 +170,24 @@ async fn hanging_server_gets_one_copy_per_connection_and_message_is_not_dead_let
 }
 
 #[tokio::test]
+async fn hanging_server_is_left_for_another_before_the_keepalive_expires() {
+    let first = ScriptedServer::bind().await;
+    let second = ScriptedServer::bind_another().await;
+    let urls = format!("url = {:?}", [first.url(), second.url()]);
+    let (fixture, route_table, mut source) = start(&first, &["a"], &urls);
+    source.acks(&mut Vec::new()).await;
+    let mut peer = first.accept(INFO).await;
+    next_publish(&mut peer, UNLIMITED_INFO).await;
+    let closed = timeout(Duration::from_secs(14), peer.read_to_end());
+    closed.await.unwrap();
+    let mut peer = second.accept(INFO).await;
+    let publish = next_publish(&mut peer, UNLIMITED_INFO).await;
+    peer.reply(&publish, STORED_ACK).await;
+    wait_until_delivered(&route_table, 1).await;
+    fixture.stop().await;
+}
+
+#[tokio::test]
 async fn restarted_server_gets_the_unacknowledged_messages_in_order() {
     let server = ScriptedServer::bind().await;
     let (fixture, route_table, mut source) = start(&server, &["a"; 4], "");
