@@ -194,6 +194,11 @@ impl PullTracker {
         self.subtract(1, None);
     }
 
+    /// Records deliveries that will never arrive, so that the open requests do not wait for them.
+    pub(crate) fn on_lost(&mut self, messages: u64) {
+        self.subtract(u32::try_from(messages).unwrap_or(u32::MAX), None);
+    }
+
     /// Records that a part of a message has arrived. Heartbeats and statuses wait behind it.
     pub(crate) fn on_progress(&mut self, now: Instant) {
         let elapsed = now - self.last_activity;

@@ -1,10 +1,11 @@
 //! Preserves stream order when a consumer has unacknowledged messages that this process never
 //! received or lost in a restart. These are called missing messages.
 //!
-//! After a crash or a lost connection, the server would send new messages at once and the missing
-//! ones only after `ack_wait`. During a recovery the source buffers what it receives, and passes it
-//! to the route in stream order once nothing is missing. Another client may hold the missing
-//! messages. The recovery therefore also ends if they do not arrive although `ack_wait` has passed.
+//! After a crash, a lost connection or a change of the consumer's leader, the server would send new
+//! messages at once and the missing ones only after `ack_wait`. During a recovery the source buffers
+//! what it receives, and passes it to the route in stream order once nothing is missing. Another
+//! client may hold the missing messages. The recovery therefore also ends if they do not arrive
+//! although `ack_wait` has passed.
 
 #[cfg(test)]
 mod simulation;

@@ -22,6 +22,8 @@ with_both! {
     killed_gateways_messages_are_redelivered_before_newer_ones;
     exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill;
     paused_route_leaves_its_messages_to_another_gateway;
+    lost_delivery_of_a_default_consumer_is_not_overtaken;
+    delivery_to_another_client_of_a_named_consumer_is_left_to_it;
     pauses_do_not_use_up_max_deliver;
     half_open_connection_loses_no_messages;
     second_gateway_continues_a_total_order;
@@ -65,9 +67,8 @@ async fn start_stalled(server: &Server, endpoint: &TestEndpoint) -> (Fixture, In
     let fixture = Fixture::reading(server, route_table, sources);
     let client = connect_client(server).await;
     let is_full = || async {
-        let info = client
-            .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
-            .await;
+        let list = client.try_api("CONSUMER.LIST.ORDERS", json!({})).await;
+        let info = &list["consumers"][0];
         (info["num_ack_pending"] == endpoint.spec.settings.max_in_flight).then_some(())
     };
     assert!(eventually_some(is_full, TIMEOUT).await.is_some());
@@ -100,6 +101,41 @@ async fn exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill(version: Ver
         source(orders().with(LONG_ACK_WAIT), Ordering::PerKey),
     )
     .await;
+}
+
+/// Takes one delivery away from a running gateway, as a change of the consumer's leader does.
+/// Returns its number.
+async fn take_delivery(client: &TestClient) -> u64 {
+    let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;
+    let name = names["consumers"][0].as_str().unwrap();
+    let subject = format!("$JS.API.CONSUMER.MSG.NEXT.ORDERS.{name}");
+    // A delivery has the stream's subject, so the client's shared inbox would not recognize it.
+    let request = async_nats::Request::new().inbox(client.0.new_inbox());
+    let message = client.0.send_request(subject, request).await.unwrap();
+    str::from_utf8(&message.payload).unwrap().parse().unwrap()
+}
+
+async fn lost_delivery_of_a_default_consumer_is_not_overtaken(version: Version) {
+    let (server, client) = server_with_backlog(version).await;
+    let from = Table::new("stream = 'ORDERS'").with(LONG_ACK_WAIT);
+    let (fixture, probe) = start_stalled(&server, &stream_source("in", from)).await;
+    take_delivery(&client).await;
+    probe.resume();
+    assert_arrive_in_order(&probe).await;
+    fixture.stop().await;
+    assert_eq!(probe.seen(), MESSAGES);
+}
+
+async fn delivery_to_another_client_of_a_named_consumer_is_left_to_it(version: Version) {
+    let (server, client) = server_with_backlog(version).await;
+    let endpoint = stream_source("in", orders().with(LONG_ACK_WAIT));
+    let (fixture, probe) = start_stalled(&server, &endpoint).await;
+    let taken = take_delivery(&client).await;
+    probe.resume();
+    for number in (0..MESSAGES).filter(|number| *number != taken) {
+        assert_eq!(next(&probe).await.payload, number.to_string());
+    }
+    fixture.stop().await;
 }
 
 async fn paused_route_leaves_its_messages_to_another_gateway(version: Version) {

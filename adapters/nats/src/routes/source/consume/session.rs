@@ -63,24 +63,20 @@ struct Pulling {
     reader: SubscriptionReader,
     pull: PullTracker,
     recovery: Option<Recovery>,
-    /// The consumer sequence of the last delivery. A gap shows that another client also reads the
-    /// consumer.
-    last_consumer_seq: Option<u64>,
+    /// The consumer sequence of the last delivery.
+    last_consumer_seq: u64,
+    /// The deliveries that the consumer sequence has skipped since the last pull.
+    skipped: u64,
     /// The last message whose [redelivery was delayed](delay_redelivery) since the last pull.
     late: Option<Subject>,
 }
 
 impl Pulling {
-    fn on_delivery(
-        &mut self,
-        ack_subject: &AckSubject,
-        is_new: bool,
-        is_shared: &mut Option<bool>,
-    ) {
-        let last = self.last_consumer_seq.replace(ack_subject.consumer_seq);
-        if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
-            *is_shared = Some(true);
-        }
+    fn on_delivery(&mut self, ack_subject: &AckSubject, is_new: bool) {
+        let expected = self.last_consumer_seq.saturating_add(1);
+        let skipped = ack_subject.consumer_seq.saturating_sub(expected);
+        self.skipped = self.skipped.saturating_add(skipped);
+        self.last_consumer_seq = ack_subject.consumer_seq;
         if let Some(recovery) = &mut self.recovery {
             recovery.on_message(ack_subject.stream_seq, is_new);
         }
@@ -439,11 +435,7 @@ impl<'a> ConsumerSession<'a> {
             .get_or_insert_with(|| self.client.new_inbox());
         let reader = self.fetcher.subscribe(&self.client, inbox.clone()).await?;
         let state = self.find_position().await?;
-        let ack_wait = match state.redelivered {
-            0 => self.bound.ack_wait,
-            _ => self.bound.longest_wait,
-        };
-        let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
+        let recovery = self.start_recovery(&state);
         let is_sole_reader = std::mem::take(&mut self.is_sole_reader);
         if recovery.is_some() && is_sole_reader && state.waiting_pulls == 0 {
             self.request_redelivery(&state).await?;
@@ -456,9 +448,41 @@ impl<'a> ConsumerSession<'a> {
                 Instant::now(),
             ),
             recovery,
-            last_consumer_seq: None,
+            last_consumer_seq: state.last_consumer_seq,
+            skipped: 0,
             late: None,
         }))
+    }
+
+    fn start_recovery(&self, state: &ConsumerState) -> Option<Recovery> {
+        let ack_wait = match state.redelivered {
+            0 => self.bound.ack_wait,
+            _ => self.bound.longest_wait,
+        };
+        Recovery::start(state, &self.consumer.pending, ack_wait, Instant::now())
+    }
+
+    /// Recovers the deliveries that never arrived, as happens when the consumer's leader changes.
+    async fn recover_skipped(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
+        let skipped = std::mem::take(&mut pulling.skipped);
+        if skipped == 0 {
+            return Ok(());
+        }
+        // Another client may have received them.
+        if self.consumer.spec.config.consumer.is_some() {
+            self.consumer.is_shared = Some(true);
+            return Ok(());
+        }
+        debug!(skipped, "deliveries were lost, requesting them again");
+        pulling.pull.on_lost(skipped);
+        let state = self.state().await?;
+        self.request_redelivery(&state).await?;
+        // The open pull requests have brought new messages meanwhile. With the earlier state, the
+        // recovery would conclude from them that the server has nothing to redeliver.
+        let state = self.state().await?;
+        pulling.recovery = self.start_recovery(&state);
+        self.consumer.set_connected(&self.bound);
+        Ok(())
     }
 
     /// Fetches the consumer's state, and reports what the stream has discarded since the consumer's
@@ -505,6 +529,7 @@ impl<'a> ConsumerSession<'a> {
 
     /// Passes received messages to the route, and pulls as many as it has capacity for.
     async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
+        self.recover_skipped(pulling).await?;
         let mut limit = self.consumer.spec.in_flight;
         if self.consumer.source.is_suspended() {
             limit = 0;
@@ -624,8 +649,7 @@ impl<'a> ConsumerSession<'a> {
                 pulling.pull.on_bytes(message.size);
                 self.fetcher.on_message(&mut pulling.pull, now);
                 if let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) {
-                    let is_shared = &mut self.consumer.is_shared;
-                    pulling.on_delivery(&ack_subject, is_new, is_shared);
+                    pulling.on_delivery(&ack_subject, is_new);
                     jumps.extend(self.consumer.gaps.on_delivery(&ack_subject));
                     if is_late {
                         // Its `ack_wait` may have ended in transit.
