@@ -163,6 +163,7 @@ impl Adapter for KafkaAdapter {
         cx: ComponentContext,
     ) -> Result<(KafkaHandle, Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
+        broker.pool.inherit_discovered(&broker.name, &cx);
         let mut ends = Vec::new();
         for endpoint in &spec.sources {
             let route = &endpoint.spec.route.name;

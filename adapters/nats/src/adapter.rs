@@ -222,6 +222,9 @@ impl Adapter for NatsAdapter {
         cx: ComponentContext,
     ) -> Result<((), Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
+        if broker.nats.discover {
+            broker.pool.inherit_discovered(&broker.name, &cx);
+        }
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
             let route = endpoint.spec.route.name.clone();

@@ -1,13 +1,14 @@
 //! Chooses the server for the next connection attempt, and the time of that attempt.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
-use weida_engine::Reconnect;
 use weida_engine::adapter::status::BrokerStatus;
+use weida_engine::{ComponentContext, Reconnect};
 
 use crate::diagnosis::Diagnoses;
 use crate::retry_delay::RetryDelays;
@@ -31,6 +32,17 @@ const AVOID_FOR: Duration = Duration::from_secs(120);
 pub struct ServerPool {
     state: Arc<watch::Sender<PoolState>>,
     pub(crate) diagnoses: Arc<Diagnoses>,
+}
+
+/// The pools that pass their discovered servers on. It is a
+/// [shared value](ComponentContext::shared).
+#[derive(Default)]
+struct DiscoveringPools(Mutex<Vec<DiscoveringPool>>);
+
+struct DiscoveringPool {
+    broker: Box<str>,
+    configured: Vec<BrokerUrl>,
+    state: Weak<watch::Sender<PoolState>>,
 }
 
 #[derive(Debug)]
@@ -117,13 +129,43 @@ impl ServerPool {
     pub fn discover(&self, urls: impl IntoIterator<Item = BrokerUrl>) {
         self.state.send_modify(|state| {
             for url in urls {
-                let mut known = state.servers.iter().map(|server| &server.url);
-                let is_known = known.any(|known| known.host == url.host && known.port == url.port);
-                if !is_known && state.servers.len() < MAX_SERVERS {
+                let mut known = state.servers.iter_mut().map(|server| &mut server.url);
+                let known = known.find(|known| known.host == url.host && known.port == url.port);
+                if let Some(known) = known {
+                    // An inherited server may now be announced inside TLS.
+                    if url.configured_host.is_none() {
+                        known.configured_host = None;
+                    }
+                } else if state.servers.len() < MAX_SERVERS {
                     debug!(%url, "discovered cluster server");
                     state.servers.push(Server::new(url));
                 }
             }
+        });
+    }
+
+    /// Makes the discovered servers of `broker` outlast the reloads that keep its URLs.
+    ///
+    /// Call this on a new pool. It takes the servers of the pool that it replaces, which still
+    /// exists while a reload is prepared.
+    pub fn inherit_discovered(&self, broker: &str, cx: &ComponentContext) {
+        let configured = self.urls();
+        let pools = cx.shared::<DiscoveringPools>();
+        let mut pools = pools.0.lock();
+        pools.retain(|pool| pool.state.strong_count() > 0);
+        for pool in pools.iter() {
+            if *pool.broker == *broker
+                && pool.configured == configured
+                && let Some(state) = pool.state.upgrade()
+            {
+                let servers = &state.borrow().servers;
+                self.discover(servers.iter().map(|server| server.url.clone()));
+            }
+        }
+        pools.push(DiscoveringPool {
+            broker: broker.into(),
+            configured,
+            state: Arc::downgrade(&self.state),
         });
     }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use weida_engine::Reconnect;
 use weida_engine::adapter::status::{BrokerState, BrokerStatus};
+use weida_engine::{MemoryRouteTable, Reconnect};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, Retry, ServerPool, UrlSyntax,
     keep_connected,
@@ -228,4 +228,21 @@ async fn server_that_closed_a_connection_is_dialed_again() {
     let pool = pool(&["resets", "up"]);
     let attempts = attempts(&pool, 1, async |_| sleep_millis(3000).await).await;
     assert_eq!(attempts, ["resets@0", "resets@2000"]);
+}
+
+#[tokio::test]
+async fn discovered_servers_pass_to_a_pool_of_the_same_broker_and_urls() {
+    let cx = MemoryRouteTable::new().context();
+    let active = pool(&["a"]);
+    active.inherit_discovered("plant", &cx);
+    active.discover([url("b")]);
+    for (broker, host, expected) in [
+        ("other", "a", vec![url("a")]),
+        ("plant", "c", vec![url("c")]),
+        ("plant", "a", vec![url("a"), url("b")]),
+    ] {
+        let next = pool(&[host]);
+        next.inherit_discovered(broker, &cx);
+        assert_eq!(next.urls(), expected);
+    }
 }
