@@ -6,13 +6,14 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weida_engine::adapter::{
-    ComponentError, DeadLetterOverflow, GraphNode, Instance, NativeDeadLetters, ReadAhead,
-    SinkCaps, SourceCaps,
+    ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, GraphNode, Instance,
+    NativeDeadLetters, ReadAhead, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
-use weida_engine::{Adapter, Component, Level, LossDescription, SessionRef, remedy, report};
+use weida_engine::{Adapter, Level, LossDescription, SessionRef, remedy, report};
 use weida_net::{
-    BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry, ServerPool, UrlSyntax,
+    BrokerClient, BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry,
+    RouteConnections, ServerPool, UrlSyntax,
 };
 
 use crate::AMQP;
@@ -29,6 +30,8 @@ pub const URLS: UrlSyntax = UrlSyntax {
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that channels and connections get to close after `drain_timeout`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest delay after a rejected login, so that the broker does not lock the account.
 const REJECTED_DELAY: Duration = Duration::from_secs(5);
 /// A broker may sync its disk before it confirms a message.
@@ -283,13 +286,31 @@ pub(crate) fn transient_loss() -> LossDescription {
     LossDescription::new("transient", detail)
 }
 
-/// The handle to a running broker client. Any configuration change restarts the client.
-#[derive(Debug)]
-pub struct BrokerHandle(pub(crate) Arc<BrokerMetrics>);
+/// The state that the connectors of one broker share.
+pub(crate) struct AmqpClient {
+    pub(crate) metrics: Arc<BrokerMetrics>,
+}
 
-impl<A: Adapter> Component<A> for BrokerHandle {
-    fn refresh_metrics(&self) {
-        self.0.refresh(tokio::time::Instant::now());
+impl AmqpClient {
+    /// Builds the component of a broker.
+    pub(crate) fn build<A: Adapter>(
+        spec: &ComponentSpec<A>,
+        cx: &ComponentContext,
+    ) -> Result<(RouteConnections<A>, Task), ComponentError>
+    where
+        Self: BrokerClient<A>,
+    {
+        let metrics = Arc::new(BrokerMetrics::new(&spec.instance().name, cx));
+        let client = Self {
+            metrics: Arc::clone(&metrics),
+        };
+        let close_timeout = spec.settings.drain_timeout + CLOSE_TIMEOUT;
+        let (component, task) = RouteConnections::build(client, spec, cx, close_timeout)?;
+        let task = Task::new(move |shutdown| {
+            metrics.reset_gauges();
+            task.run(shutdown)
+        });
+        Ok((component, task))
     }
 }
 

@@ -38,7 +38,7 @@ use weida_engine::adapter::AnyAdapter;
 #[doc(hidden)]
 pub use arguments::{Argument, StreamOffset};
 #[doc(hidden)]
-pub use broker::{Broker, BrokerHandle, Durability, URLS};
+pub use broker::{Broker, Durability, URLS};
 #[doc(hidden)]
 pub use error::RunError;
 pub use import::IMPORTER;

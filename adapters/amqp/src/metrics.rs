@@ -116,6 +116,11 @@ impl BrokerMetrics {
         self.problems.lock().get(route).cloned()
     }
 
+    /// Forgets the errors of all routes, so that those of removed ones do not accumulate.
+    pub(crate) fn clear_problems(&self) {
+        self.problems.lock().clear();
+    }
+
     /// Records why a route does not run. Returns whether that has changed, so it is logged once.
     pub(crate) fn set_problem(&self, route: &RouteId, problem: Option<&str>) -> bool {
         let mut problems = self.problems.lock();

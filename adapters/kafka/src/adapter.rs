@@ -5,19 +5,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
-use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
-    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec,
-    DeadLetterOverflow, Deletions, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
-    Place, ProbeResult, ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
+    Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow,
+    Deletions, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps, Place, ProbeResult,
+    ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
-use weida_engine::{Level, RouteId, TaskScope, report};
+use weida_engine::{Level, report};
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, ExpectedServer, OpenConnection, Retry, keep_connected,
+    BrokerClient, BrokerUrl, Connector, Disconnect, ExpectedServer, OpenConnection, Retry,
+    RouteConnections, ServerPool, connection_task,
 };
 
 use crate::client::topics::Topics;
@@ -36,16 +34,8 @@ pub fn adapters() -> Vec<AnyAdapter> {
 }
 
 /// Connects routes to a Kafka cluster, each with a client of its own.
-///
-/// A reload that changes the broker or one of its routes restarts all of its clients.
 #[derive(Debug)]
 pub(crate) struct KafkaAdapter;
-
-/// The handle to the running clients of one broker.
-#[derive(Debug)]
-pub(crate) struct KafkaHandle;
-
-impl Component<KafkaAdapter> for KafkaHandle {}
 
 impl Adapter for KafkaAdapter {
     const PROTOCOL: &'static str = "kafka";
@@ -60,7 +50,7 @@ impl Adapter for KafkaAdapter {
     type Options = BrokerOptions;
     type Source = SourceConfig;
     type Sink = SinkConfig;
-    type Component = KafkaHandle;
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         instance: &mut Instance<Self>,
@@ -161,24 +151,11 @@ impl Adapter for KafkaAdapter {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<(KafkaHandle, Task), ComponentError> {
+    ) -> Result<(Self::Component, Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
         broker.pool.inherit_discovered(&broker.name, &cx);
-        let mut ends = Vec::new();
-        for endpoint in &spec.sources {
-            let route = &endpoint.spec.route.name;
-            let source = Source::new(&cx, &broker, endpoint)?;
-            ends.push((Some(route.clone()), End::Source(Box::new(source))));
-        }
-        for endpoint in &spec.sinks {
-            let sink = Box::new(Sink::new(&cx, &broker, endpoint)?);
-            ends.push((Some(endpoint.spec.route.name.clone()), End::Sink(sink)));
-        }
-        if ends.is_empty() {
-            ends.push((None, End::Idle));
-        }
-        let task = Task::new(move |shutdown| run(broker, ends, cx.status, shutdown));
-        Ok((KafkaHandle, task))
+        let close_timeout = broker.close_timeout * 2;
+        RouteConnections::build(broker, spec, &cx, close_timeout)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
@@ -247,31 +224,29 @@ impl Connector for RouteConnector {
     }
 }
 
-/// Keeps each client connected until `shutdown`.
-async fn run(
-    broker: Arc<Broker>,
-    ends: Vec<(Option<RouteId>, End)>,
-    status: BrokerStatus,
-    shutdown: CancellationToken,
-) -> Result<(), ComponentError> {
-    let mut scope = TaskScope::new(&shutdown, broker.close_timeout * 2);
-    for (route, end) in ends {
-        let route = route.as_ref().map(field::display);
-        let span = error_span!("broker", broker = %broker.name, route);
-        let broker = Arc::clone(&broker);
-        let status = status.connection();
-        let stop = scope.token().clone();
-        let connection = async move {
-            let pool = broker.pool.clone();
-            keep_connected(&mut RouteConnector { broker, end }, &pool, status, &stop).await;
+impl BrokerClient<KafkaAdapter> for Arc<Broker> {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<KafkaAdapter>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let end = if let Some(end) = spec.sources.first() {
+            End::Source(Box::new(Source::new(cx, self, end)?))
+        } else if let Some(end) = spec.sinks.first() {
+            End::Sink(Box::new(Sink::new(cx, self, end)?))
+        } else {
+            End::Idle
         };
-        scope.spawn(connection.instrument(span));
+        let broker = Self::clone(self);
+        Ok(connection_task(
+            RouteConnector { broker, end },
+            &self.pool,
+            cx,
+        ))
     }
-    // A task ends before the shutdown only if it has panicked.
-    shutdown.run_until_cancelled(scope.join_next()).await;
-    match scope.finish().await.panicked {
-        0 => Ok(()),
-        _ => Err(ComponentError::new("the task of a Kafka client panicked")),
+
+    fn pool(&self) -> Option<&ServerPool> {
+        Some(&self.pool)
     }
 }
 

@@ -5,8 +5,6 @@ mod probe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, error, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
@@ -15,7 +13,8 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
-use weida_engine::{Level, LossDescription, RouteId, TaskScope, report};
+use weida_engine::{Level, LossDescription, report};
+use weida_net::{BrokerClient, RouteConnections, ServerPool};
 
 use crate::NATS;
 use crate::client::{Broker, RouteConnector, RouteHandler};
@@ -34,8 +33,6 @@ const NOT_CONNECTED: &str = "the broker was not reached yet";
 const NOT_STORED: &str = "core NATS does not store or acknowledge messages";
 
 /// Connects routes to a NATS server or cluster, each over a connection of its own.
-///
-/// A reload that changes the broker or one of its routes restarts all of its connections.
 #[derive(Debug)]
 pub struct NatsAdapter;
 
@@ -52,7 +49,7 @@ impl Adapter for NatsAdapter {
     type Options = BrokerOptions;
     type Source = SourceConfig;
     type Sink = SinkConfig;
-    type Component = ();
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         instance: &mut Instance<Self>,
@@ -200,7 +197,8 @@ impl Adapter for NatsAdapter {
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
-        for spec in &*specs {
+        for spec in specs {
+            mark_two_way_buckets(spec);
             check_sources(&spec.sources, out);
             for route in spec.sinks.iter().map(|sink| &sink.spec) {
                 if route.checks_message_size && route.route.max_message_bytes > MAX_PAYLOAD {
@@ -220,31 +218,15 @@ impl Adapter for NatsAdapter {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<((), Task), ComponentError> {
+    ) -> Result<(Self::Component, Task), ComponentError> {
         let broker = Arc::new(broker(spec)?);
         if broker.nats.discover {
             broker.pool.inherit_discovered(&broker.name, &cx);
         }
-        let mut connections = Vec::new();
-        for endpoint in &spec.sources {
-            let route = endpoint.spec.route.name.clone();
-            let target = describe_source(&endpoint.config);
-            connections.push((Some(route), target, routes::source(&cx, &broker, endpoint)?));
-        }
-        for endpoint in &spec.sinks {
-            let route = endpoint.spec.route.name.clone();
-            let target = describe_sink(&endpoint.config);
-            connections.push((Some(route), target, routes::sink(&cx, &broker, endpoint)?));
-        }
-        if connections.is_empty() {
-            // A broker without routes still reports whether it can be reached.
-            connections.push((None, String::new(), Box::new(IdleHandler)));
-        }
-        let drain = spec.settings.drain_timeout;
-        let metrics =
-            BrokerMetrics::new(&cx.metrics.with_label("broker", &*broker.name), cx.status);
-        let task = Task::new(move |shutdown| run(broker, connections, metrics, drain, shutdown));
-        Ok(((), task))
+        let scope = cx.metrics.with_label("broker", &*broker.name);
+        let metrics = BrokerMetrics::new(&scope, cx.status.clone());
+        let close_timeout = spec.settings.drain_timeout + CLOSE_TIMEOUT;
+        RouteConnections::build(NatsClient { broker, metrics }, spec, &cx, close_timeout)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
@@ -263,15 +245,20 @@ impl Adapter for NatsAdapter {
 /// Builds the state that the connections of a component share.
 fn broker(spec: &ComponentSpec<NatsAdapter>) -> Result<Broker, ComponentError> {
     let instance = spec.instance();
-    let is_written = |bucket: &String| {
-        let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
-        sinks.any(|sink| sink.bucket.as_ref() == Some(bucket) && sink.kv == KvOperation::Put)
-    };
-    let sources = spec.sources.iter();
-    let watched = sources.filter_map(|source| source.config.bucket.clone());
-    let mut broker = Broker::new(&instance.name, &instance.common, &instance.options)?;
-    broker.two_way_buckets = watched.filter(is_written).collect();
-    Ok(broker)
+    Broker::new(&instance.name, &instance.common, &instance.options)
+}
+
+/// Marks the ends of each bucket that one route watches and another writes to.
+fn mark_two_way_buckets(spec: &mut ComponentSpec<NatsAdapter>) {
+    let sources = spec.sources.iter_mut().map(|source| &mut source.config);
+    for source in sources.filter(|source| source.bucket.is_some()) {
+        for sink in spec.sinks.iter_mut().map(|sink| &mut sink.config) {
+            if sink.bucket == source.bucket && sink.kv == KvOperation::Put {
+                source.is_two_way = true;
+                sink.is_two_way = true;
+            }
+        }
+    }
 }
 
 /// Describes what a route from or to a core subject can lose.
@@ -284,40 +271,44 @@ fn core_loss() -> LossDescription {
     LossDescription::new("core-subject", detail)
 }
 
-/// Keeps each connection open until `shutdown`, and then drains it.
-async fn run(
+struct NatsClient {
     broker: Arc<Broker>,
-    connections: Vec<(Option<RouteId>, String, Box<dyn RouteHandler>)>,
     metrics: BrokerMetrics,
-    drain: Duration,
-    shutdown: CancellationToken,
-) -> Result<(), ComponentError> {
-    let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
-    for (route, description, handler) in connections {
-        let route = route.as_ref().map(field::display);
-        let span = error_span!("broker", broker = %broker.name, route);
-        let target = format!("broker {:?}{description}", broker.name);
-        let broker = Arc::clone(&broker);
-        let metrics = metrics.clone();
-        let stop = scope.token().clone();
-        let connector = RouteConnector::new(broker, target, metrics, drain, stop);
-        scope.spawn(handler.run(connector).instrument(span));
+}
+
+impl BrokerClient<NatsAdapter> for NatsClient {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<NatsAdapter>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let broker = Arc::clone(&self.broker);
+        let (object, handler) = if let Some(end) = spec.sources.first() {
+            (
+                describe_source(&end.config),
+                routes::source(cx, &broker, end)?,
+            )
+        } else if let Some(end) = spec.sinks.first() {
+            (describe_sink(&end.config), routes::sink(cx, &broker, end)?)
+        } else {
+            (
+                String::new(),
+                Box::new(IdleHandler) as Box<dyn RouteHandler>,
+            )
+        };
+        let target = format!("broker {:?}{object}", broker.name);
+        let metrics = self.metrics.clone();
+        let drain = spec.settings.drain_timeout;
+        Ok(Task::new(move |stop| async move {
+            let connector = RouteConnector::new(broker, target, metrics, drain, stop);
+            handler.run(connector).await;
+            Ok(())
+        }))
     }
-    // A connection also ends when a reload closes its route, which is not a failure.
-    let mut panicked = false;
-    while !shutdown.is_cancelled() && !panicked {
-        tokio::select! {
-            biased;
-            () = shutdown.cancelled() => {}
-            Some(result) = scope.join_next() => panicked = result.is_err(),
-        }
+
+    fn pool(&self) -> Option<&ServerPool> {
+        Some(&self.broker.pool)
     }
-    if scope.finish().await.panicked > 0 || panicked {
-        error!(code = "NAT001", broker = %broker.name, "NATS connector stopped unexpectedly");
-        let message = "the task of a NATS connection panicked";
-        return Err(ComponentError::new(message));
-    }
-    Ok(())
 }
 
 /// Names what a source reads, for its route's status.

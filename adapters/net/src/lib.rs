@@ -5,6 +5,7 @@
 //! | Parse a broker URL | [`UrlSyntax`] |
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
+//! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
@@ -30,6 +31,7 @@ mod progress;
 mod proxy;
 mod reconnect;
 mod retry_delay;
+mod route_connections;
 mod server;
 mod slow_start;
 mod socket;
@@ -48,7 +50,8 @@ pub use pin::InvalidPin;
 pub use pool::ServerPool;
 pub use progress::Progress;
 pub use proxy::{CHECK_PROXY, Proxy};
-pub use reconnect::{Connector, OpenConnection, keep_connected};
+pub use reconnect::{Connector, OpenConnection, connection_task, keep_connected};
+pub use route_connections::{BrokerClient, RemovedRoutes, RouteConnections, RouteGroup};
 pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
 pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};
 pub use socket::Socket;

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, field, info, warn};
 use weida_engine::Untrusted;
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
+use weida_engine::adapter::{ComponentContext, Task};
 
 use crate::pool::{Attempt, DialPermission};
 use crate::retry_delay::{RetryDelays, was_healthy};
@@ -78,6 +79,20 @@ pub struct OpenConnection<'a> {
     pub status: &'a ConnectionStatus,
     /// Cancelled when the component stops.
     pub shutdown: &'a CancellationToken,
+}
+
+/// Returns a task that runs [`keep_connected`] as one connection of the broker of `cx`.
+pub fn connection_task(
+    mut connector: impl Connector + 'static,
+    pool: &ServerPool,
+    cx: &ComponentContext,
+) -> Task {
+    let pool = pool.clone();
+    let status = cx.status.clone();
+    Task::new(move |stop| async move {
+        keep_connected(&mut connector, &pool, status.connection(), &stop).await;
+        Ok(())
+    })
 }
 
 /// Connects, serves and reconnects until `shutdown` is cancelled.

@@ -2,20 +2,19 @@
 
 mod probe;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::{
-    Adapter, AnyAdapter, Component, ComponentContext, ComponentError, ComponentSpec, Deletions,
-    EndContext, GatewaySettings, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult,
-    SinkCaps, SourceCaps, Support, Task,
+    Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext,
+    GatewaySettings, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult, SinkCaps,
+    SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::message::names::TEXT;
-use weida_engine::{Level, TaskScope, report};
-use weida_net::{ServerPool, keep_connected};
+use weida_engine::{Level, RouteId, report};
+use weida_net::{BrokerClient, RouteConnections, ServerPool, connection_task};
 
 use crate::client::connect::Server;
 use crate::codec::row::RowPreview;
@@ -36,22 +35,48 @@ pub fn adapters() -> Vec<AnyAdapter> {
 #[derive(Debug)]
 struct PostgresAdapter;
 
-/// The handle to the running routes of one server.
-#[derive(Debug)]
-struct PostgresHandle {
-    /// The name of each route, and its duplicates.
-    routes: Vec<(Arc<str>, Arc<Mutex<DuplicateShare>>)>,
+/// The state that the routes to one server share.
+struct PostgresClient {
+    server: Arc<Server>,
+    pool: ServerPool,
+    /// The name of each route, and its duplicates while it runs.
+    routes: Mutex<Vec<(RouteId, Weak<Mutex<DuplicateShare>>)>>,
 }
 
-impl Component<PostgresAdapter> for PostgresHandle {
+impl BrokerClient<PostgresAdapter> for PostgresClient {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<PostgresAdapter>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let mut connector = RouteConnector {
+            server: Arc::clone(&self.server),
+            writer: None,
+        };
+        if let Some(end) = spec.sinks.first() {
+            let route = &end.spec.route;
+            let writer = Writer::new(cx.sink(&route.id)?, end);
+            let mut routes = self.routes.lock();
+            routes.retain(|(_, duplicates)| duplicates.strong_count() > 0);
+            routes.push((route.name.clone(), Arc::downgrade(&writer.duplicates)));
+            connector.writer = Some(writer);
+        }
+        Ok(connection_task(connector, &self.pool, cx))
+    }
+
+    fn pool(&self) -> Option<&ServerPool> {
+        Some(&self.pool)
+    }
+
     fn incidents(&self) -> Vec<Incident> {
-        let incidents = self.routes.iter().filter_map(|(route, duplicates)| {
+        let routes = self.routes.lock();
+        let incidents = routes.iter().filter_map(|(route, duplicates)| {
             Some(Incident {
                 kind: IncidentKind::RowsSkipped,
-                subject: Arc::clone(route),
+                subject: route.as_str().into(),
                 message: "a unique index of the table skips most rows of the route as duplicates"
                     .into(),
-                count: duplicates.lock().alarming_total()?,
+                count: duplicates.upgrade()?.lock().alarming_total()?,
             })
         });
         incidents.collect()
@@ -70,7 +95,7 @@ impl Adapter for PostgresAdapter {
     type Options = Empty;
     type Source = Empty;
     type Sink = SinkConfig;
-    type Component = PostgresHandle;
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         broker: &mut Instance<Self>,
@@ -123,50 +148,15 @@ impl Adapter for PostgresAdapter {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<(PostgresHandle, Task), ComponentError> {
+    ) -> Result<(Self::Component, Task), ComponentError> {
         let broker = spec.instance();
         let server = Arc::new(Server::new(&broker.common)?);
-        let mut routes = Vec::new();
-        let mut writers = Vec::new();
-        for end in &spec.sinks {
-            let route = &end.spec.route;
-            let writer = Writer::new(cx.sink(&route.id)?, end);
-            routes.push((route.name.as_str().into(), Arc::clone(&writer.duplicates)));
-            writers.push((Some(route.name.clone()), Some(writer)));
-        }
-        if writers.is_empty() {
-            writers.push((None, None));
-        }
-        let pool = ServerPool::new(server.urls(), broker.common.reconnect.into());
-        let name = Arc::clone(&broker.name);
-        let drain = spec.settings.drain_timeout;
-        let task = Task::new(move |shutdown| async move {
-            let mut tasks = TaskScope::new(&shutdown, drain);
-            for (route, writer) in writers {
-                let span = error_span!("broker", broker = %name, route = route.map(field::display));
-                let server = Arc::clone(&server);
-                let mut connector = RouteConnector { server, writer };
-                let pool = pool.clone();
-                let status = cx.status.connection();
-                let stop = tasks.token().clone();
-                let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };
-                tasks.spawn(run.instrument(span));
-            }
-            // A task also ends when a reload closes its route, which is not a failure.
-            loop {
-                tokio::select! {
-                    () = shutdown.cancelled() => break,
-                    Some(result) = tasks.join_next() => result?,
-                }
-            }
-            match tasks.finish().await.panicked {
-                0 => Ok(()),
-                _ => Err(ComponentError::new(
-                    "the task of a PostgreSQL route panicked",
-                )),
-            }
-        });
-        Ok((PostgresHandle { routes }, task))
+        let client = PostgresClient {
+            pool: ServerPool::new(server.urls(), broker.common.reconnect.into()),
+            server,
+            routes: Mutex::default(),
+        };
+        RouteConnections::build(client, spec, &cx, spec.settings.drain_timeout)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {

@@ -29,6 +29,7 @@ use weida_engine::engine::{Rate, RateLimiter};
 use weida_engine::{
     Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
 };
+use weida_net::RemovedRoutes;
 
 use super::{RouteHandle, RouteShared};
 use crate::config::{Config, DEAD_LETTER_SUFFIX, RouteConfig};
@@ -278,6 +279,10 @@ impl RouteRegistry {
                 drained,
             });
         }
+        let tokens = draining
+            .iter()
+            .map(|old| (old.route.id().clone(), old.drained.clone()));
+        self.process.shared::<RemovedRoutes>().set(tokens.collect());
         DrainingRoutes(draining)
     }
 

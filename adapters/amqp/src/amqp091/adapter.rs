@@ -5,6 +5,7 @@ mod probe;
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::source_state::default_name;
@@ -17,6 +18,7 @@ use weida_engine::config::{
 };
 use weida_engine::engine::Unroutable;
 use weida_engine::{Adapter, ComponentContext, LossDescription, report};
+use weida_net::{BrokerClient, RouteConnections, RouteGroup, ServerPool};
 
 use super::client::binding::binding_keys;
 use super::config::{
@@ -24,9 +26,9 @@ use super::config::{
 };
 use super::endpoints::{ExchangeSink, QueueSource};
 use crate::broker::Mechanism as Sasl;
-use crate::broker::{self, BrokerHandle};
+use crate::broker::{self, AmqpClient};
 use crate::{check, reserved_routing_keys};
-use connector::{Connector, ConnectorConfig};
+use connector::{Connector, ConnectorConfig, MAX_CONSUMING_CONNECTIONS};
 
 /// The largest message that RabbitMQ 3 accepts by default.
 const MAX_MESSAGE_BYTES: u64 = 128 * MIB;
@@ -49,7 +51,7 @@ impl Adapter for Amqp091Broker {
     type Options = BrokerOptions;
     type Source = SourceConfig;
     type Sink = SinkConfig;
-    type Component = BrokerHandle;
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         instance: &mut Instance<Self>,
@@ -227,15 +229,8 @@ impl Adapter for Amqp091Broker {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<(BrokerHandle, Task), ComponentError> {
-        let connector = Connector::new(connector_config(spec, Some(&cx)), &cx)?;
-        let handle = BrokerHandle(Arc::clone(connector.metrics()));
-        let task = Task::new(|shutdown| async move {
-            Ok(connector.run(shutdown).await.inspect_err(|error| {
-                error!(code = "AMQ001", err = %error, "AMQP 0-9-1 connector stopped unexpectedly");
-            })?)
-        });
-        Ok((handle, task))
+    ) -> Result<(Self::Component, Task), ComponentError> {
+        AmqpClient::build(spec, &cx)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
@@ -245,6 +240,51 @@ impl Adapter for Amqp091Broker {
             source.queue = end.section.text("queue").unwrap_or_default().into();
         }
         Box::pin(config.probe()).await
+    }
+}
+
+impl BrokerClient<Amqp091Broker> for AmqpClient {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<Amqp091Broker>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let config = connector_config(spec, Some(cx));
+        let connector = Connector::with_metrics(config, cx, Arc::clone(&self.metrics))?;
+        Ok(Task::new(|stop| async move {
+            Ok(connector.run(stop).await.inspect_err(|error| {
+                error!(code = "AMQ001", err = %error, "AMQP 0-9-1 connector stopped unexpectedly");
+            })?)
+        }))
+    }
+
+    /// All routes that publish share a connection, and so do the sources if there are many.
+    fn groups(&self, spec: &ComponentSpec<Amqp091Broker>) -> Vec<RouteGroup> {
+        let sinks = spec.sinks.iter().map(|end| end.spec.route.id.clone());
+        let mut shared = RouteGroup {
+            sources: Vec::new(),
+            sinks: sinks.collect(),
+        };
+        let mut groups = Vec::new();
+        for route in spec.sources.iter().map(|end| &end.spec.route) {
+            if route.is_request || spec.sources.len() > MAX_CONSUMING_CONNECTIONS {
+                shared.sources.push(route.id.clone());
+            } else {
+                groups.push(RouteGroup::source(&route.id));
+            }
+        }
+        if shared != RouteGroup::default() {
+            groups.push(shared);
+        }
+        groups
+    }
+
+    fn pool(&self) -> Option<&ServerPool> {
+        None
+    }
+
+    fn refresh_metrics(&self) {
+        self.metrics.refresh(Instant::now());
     }
 }
 

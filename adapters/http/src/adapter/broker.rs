@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{Instrument, error_span, field};
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext, Exchange,
@@ -18,8 +17,8 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Location, is_secret};
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
-use weida_engine::{Level, TaskScope, report};
-use weida_net::{ServerPool, keep_connected};
+use weida_engine::{Level, report};
+use weida_net::{BrokerClient, RouteConnections, ServerPool, connection_task};
 
 use super::probe::probe;
 use crate::client::connection::ClientMetrics;
@@ -49,7 +48,7 @@ impl Adapter for HttpBroker {
     type Options = BrokerOptions;
     type Source = Empty;
     type Sink = SinkConfig;
-    type Component = ();
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         broker: &mut Instance<Self>,
@@ -140,57 +139,55 @@ impl Adapter for HttpBroker {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<((), Task), ComponentError> {
+    ) -> Result<(Self::Component, Task), ComponentError> {
         let broker = spec.instance();
         let server = Arc::new(Server::new(&broker.common, &broker.options)?);
         let scope = cx.metrics.with_label("broker", &*broker.name);
         let metrics = Arc::new(ClientMetrics::new(&scope));
-        let mut routes = Vec::new();
-        for end in &spec.sinks {
-            let route = end.spec.sink_route();
-            let handle = cx.sink(&route.id)?;
-            let encoder = RequestEncoder::new(&server, &end.config, route);
-            let sink = RouteSink::new(handle, encoder, &end.config, end.spec.settings.ordering);
-            routes.push((Some(end.spec.route.name.clone()), Some(sink)));
-        }
-        if routes.is_empty() {
-            // A broker without routes still reports whether it can be reached.
-            routes.push((None, None));
-        }
         let pool = ServerPool::new(server.urls.clone(), broker.common.reconnect.into());
-        let name = Arc::clone(&broker.name);
-        let drain = spec.settings.drain_timeout;
-        let task = Task::new(move |shutdown| async move {
-            let mut tasks = TaskScope::new(&shutdown, drain);
-            for (route, sink) in routes {
-                let span = error_span!("broker", broker = %name, route = route.map(field::display));
-                let server = Arc::clone(&server);
-                let metrics = Arc::clone(&metrics);
-                let mut connector = RouteConnector::new(server, pool.clone(), metrics, sink);
-                let pool = pool.clone();
-                let status = cx.status.connection();
-                let stop = tasks.token().clone();
-                let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };
-                tasks.spawn(run.instrument(span));
-            }
-            // A task also ends when a reload closes its route, which is not a failure.
-            loop {
-                tokio::select! {
-                    () = shutdown.cancelled() => break,
-                    Some(result) = tasks.join_next() => result?,
-                }
-            }
-            match tasks.finish().await.panicked {
-                0 => Ok(()),
-                _ => Err(ComponentError::new("the task of an HTTP route panicked")),
-            }
-        });
-        Ok(((), task))
+        let client = ServerClient {
+            server,
+            pool,
+            metrics,
+        };
+        RouteConnections::build(client, spec, &cx, spec.settings.drain_timeout)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
         let broker = spec.instance();
         Box::pin(probe(&broker.common, &broker.options, &spec.sinks)).await
+    }
+}
+
+/// The state that the routes to one server share.
+struct ServerClient {
+    server: Arc<Server>,
+    pool: ServerPool,
+    metrics: Arc<ClientMetrics>,
+}
+
+impl BrokerClient<HttpBroker> for ServerClient {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<HttpBroker>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let server = Arc::clone(&self.server);
+        let mut sink = None;
+        if let Some(end) = spec.sinks.first() {
+            let route = end.spec.sink_route();
+            let handle = cx.sink(&route.id)?;
+            let encoder = RequestEncoder::new(&server, &end.config, route);
+            let ordering = end.spec.settings.ordering;
+            sink = Some(RouteSink::new(handle, encoder, &end.config, ordering));
+        }
+        let metrics = Arc::clone(&self.metrics);
+        let connector = RouteConnector::new(server, self.pool.clone(), metrics, sink);
+        Ok(connection_task(connector, &self.pool, cx))
+    }
+
+    fn pool(&self) -> Option<&ServerPool> {
+        Some(&self.pool)
     }
 }
 

@@ -176,7 +176,7 @@ impl Webhook {
         table.add_route("r", settings);
         let cx = table.context();
         let source = cx.source(&"r".into()).unwrap();
-        let ((), mut tasks) = start(&spec, cx).await;
+        let (_connections, mut tasks) = start(&spec, cx).await;
         let (sender, requests) = mpsc::channel(1024);
         tasks.spawn(async move {
             let mut connections = JoinSet::new();

@@ -24,8 +24,6 @@ pub(crate) struct Broker {
     /// The configured servers. The pool also has the discovered ones.
     pub(crate) urls: Vec<BrokerUrl>,
     pub(crate) nats: NatsOptions,
-    /// The buckets that one route watches and another writes to.
-    pub(crate) two_way_buckets: Vec<String>,
     pub(crate) pool: ServerPool,
     pub(super) login: Login,
     pub(super) tls: Option<ClientTlsConfig>,
@@ -44,7 +42,6 @@ impl Broker {
         Ok(Self {
             name: Arc::clone(name),
             nats: options.nats.clone(),
-            two_way_buckets: Vec::new(),
             pool: ServerPool::new(urls.clone(), common.reconnect.into()),
             urls,
             login: Login::new(common, options),

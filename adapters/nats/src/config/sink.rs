@@ -40,6 +40,9 @@ pub struct SinkConfig {
     /// The `Nats-` headers with which senders may command the server, such as `Nats-TTL`. With
     /// `Nats-Msg-Id`, a stream deduplicates by the sender's `message-id`.
     pub allow_nats_headers: Vec<String>,
+    /// Whether another route watches the bucket.
+    #[serde(skip)]
+    pub is_two_way: bool,
 }
 
 /// The operation on a key of a bucket.

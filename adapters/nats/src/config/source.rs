@@ -73,6 +73,9 @@ pub struct SourceConfig {
     pub batch: Count<1, 2048>,
     /// Without `stream`: allows subjects that match `$SYS.>`, `$JS.>` or reply inboxes.
     pub allow_system: bool,
+    /// Whether another route writes to the bucket.
+    #[serde(skip)]
+    pub is_two_way: bool,
 }
 
 /// Whether the gateway manages a consumer.

@@ -39,6 +39,8 @@ struct SinkSettings {
     needs_subscriber: bool,
     /// Whether the route sets `ordering`.
     is_ordered: bool,
+    /// Whether another route watches the bucket.
+    is_two_way: bool,
     /// Maximum number of requests that await a reply.
     max_pending: usize,
 }
@@ -60,6 +62,7 @@ pub(crate) fn sink(
             && !spec.route.is_request
             && !spec.carries_dead_letters(),
         is_ordered: spec.settings.ordering != Ordering::None,
+        is_two_way: endpoint.config.is_two_way,
         max_pending: spec.max_pending_replies.max(spec.settings.max_in_flight),
     };
     let sink = cx.sink(&config.route.id)?;

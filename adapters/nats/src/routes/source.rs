@@ -45,7 +45,7 @@ pub(crate) fn source(
     let recorder = StateRecorder::new(cx, &route, &broker.name, &broker.urls);
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        let is_two_way = broker.two_way_buckets.contains(bucket);
+        let is_two_way = config.is_two_way;
         // The route that writes to a two-way bucket restores its vanished keys.
         let forwarded = if is_two_way {
             ForwardedKeys::disabled()

@@ -343,6 +343,38 @@ pub(crate) async fn reload_keeps_the_address(peer: &dyn Peer) {
     assert_eq!(first.accepted(), [""; 0]);
 }
 
+/// Another route is added, changed and removed.
+pub(crate) async fn reload_keeps_other_connections(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    gateway.send(&["c1"]);
+    server.expect(&gateway, &["c1"], 0).await;
+    let config = gateway.config();
+    let route = Arc::clone(&gateway.state.routes()[0]);
+    let connects = |gateway: &InProcessGateway| gateway.state.brokers()[0].connects;
+    let mut expected = connects(&gateway);
+    let keys = peer.route_keys(&peer.url(&server.address.to_string(), false));
+    for topic in ["added", "changed"] {
+        gateway.set_config(&format!(
+            "{config}
+            [[route]]
+            name = 'second'
+            from = {{ listener = 'devices', topic = '{topic}' }}
+            {keys}"
+        ));
+        gateway.reload().await;
+        expected += 1;
+        let has_connected = || connects(&gateway) == expected;
+        gateway.wait_for("one new connection", has_connected).await;
+    }
+    gateway.set_config(&config);
+    let result = gateway.reload().await;
+    assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+    gateway.send(&MESSAGES);
+    server.expect(&gateway, &MESSAGES, 0).await;
+    assert!(Arc::ptr_eq(&route, &gateway.state.routes()[0]));
+    assert_eq!(connects(&gateway), expected);
+}
+
 pub(crate) async fn restart_keeps_the_address(peer: &dyn Peer) {
     let (first, second, gateway) = start_at_second_address(peer).await;
     let mut gateway = gateway.restart().await;

@@ -56,6 +56,12 @@ contract! {
         zmq: ALL_URLS,
         weida: ONE_URL,
     }.
+    reload_keeps_other_connections: amqp10, nats, postgres, kafka, http; except {
+        mqtt: "the routes share a session",
+        amqp091: "the routes that publish share a connection",
+        zmq: "the routes share a socket",
+        weida: "a weida peer has no broker whose connections are counted",
+    }.
     restart_keeps_the_address: mqtt, amqp091, amqp10, nats, postgres, kafka, http; except {
         zmq: ALL_URLS,
         weida: ONE_URL,

@@ -21,7 +21,7 @@ use crate::stream::PositionStore;
 const MIN_CHANNELS: usize = 64;
 /// The most connections for the sources of a broker. `lapin` runs a thread for each, for which the
 /// allocator keeps up to 2 MiB after large messages.
-const MAX_CONSUMING_CONNECTIONS: usize = 8;
+pub(super) const MAX_CONSUMING_CONNECTIONS: usize = 8;
 
 /// A broker and its routes.
 #[derive(Debug, Clone)]
@@ -72,9 +72,16 @@ impl Connector {
     /// # Errors
     ///
     /// Fails if `cx` lacks the source or sink of a configured route.
-    pub fn new(
+    pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
+        let metrics = Arc::new(BrokerMetrics::new(&config.broker.name, cx));
+        Self::with_metrics(config, cx, metrics)
+    }
+
+    /// Creates one of several connectors of a broker.
+    pub(crate) fn with_metrics(
         mut config: ConnectorConfig,
         cx: &ComponentContext,
+        metrics: Arc<BrokerMetrics>,
     ) -> Result<Self, RouteTableError> {
         let publishers = config.publisher_count();
         // A route may have a second channel open while it declares a queue.
@@ -85,7 +92,6 @@ impl Connector {
             .channel_max
             .get_or_insert_with(|| Count::new(channels as u64));
         let broker = Arc::new(config.broker);
-        let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let new_connection = |purpose| ManagedConnection {
             broker: Arc::clone(&broker),
             metrics: Arc::clone(&metrics),
@@ -160,7 +166,7 @@ impl Connector {
             metrics,
             drain,
         } = self;
-        metrics.reset_gauges();
+        metrics.clear_problems();
         // The connections outlive the routes, which need them for their last acknowledgements.
         let mut connection_tasks = TaskScope::new(&CancellationToken::new(), CLOSE_TIMEOUT);
         let statuses: Vec<_> = connections

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
@@ -11,6 +12,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
 use weida_engine::{Adapter, ComponentContext, Level, LossDescription, report};
+use weida_net::{BrokerClient, RouteConnections, ServerPool};
 
 use super::connector::{Connector, ConnectorConfig};
 use crate::amqp10::config::broker::{
@@ -19,7 +21,7 @@ use crate::amqp10::config::broker::{
 use crate::amqp10::config::listener::{default_topic, removed_headers};
 use crate::amqp10::routes::client::{is_exchange, may_be_topic, rabbitmq_queue_address};
 use crate::amqp10::routes::wildcard::Wildcard;
-use crate::broker::{self, BrokerHandle, Mechanism};
+use crate::broker::{self, AmqpClient, Mechanism};
 use crate::check;
 
 const MAX_ADDRESS: usize = 512;
@@ -47,7 +49,7 @@ impl Adapter for Amqp10Broker {
     type Options = BrokerOptions;
     type Source = SourceConfig;
     type Sink = SinkConfig;
-    type Component = BrokerHandle;
+    type Component = RouteConnections<Self>;
 
     fn check_instance(
         instance: &mut Instance<Self>,
@@ -164,18 +166,8 @@ impl Adapter for Amqp10Broker {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<(BrokerHandle, Task), ComponentError> {
-        let mut config = connector_config(spec);
-        let unique = || format!("weida-{}", cx.process.gateway_id);
-        config.broker.amqp.container_id.get_or_insert_with(unique);
-        let connector = Connector::new(config, &cx)?;
-        let handle = BrokerHandle(Arc::clone(connector.metrics()));
-        let task = Task::new(|shutdown| async move {
-            Ok(connector.run(shutdown).await.inspect_err(|error| {
-                error!(code = "AMQ003", err = %error, "AMQP 1.0 connector stopped unexpectedly");
-            })?)
-        });
-        Ok((handle, task))
+    ) -> Result<(Self::Component, Task), ComponentError> {
+        AmqpClient::build(spec, &cx)
     }
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
@@ -184,6 +176,32 @@ impl Adapter for Amqp10Broker {
         // gateway.
         config.broker.amqp.container_id = Some(format!("{}-check", spec.settings.name));
         Box::pin(config.probe()).await
+    }
+}
+
+impl BrokerClient<Amqp10Broker> for AmqpClient {
+    fn attach(
+        &self,
+        spec: &ComponentSpec<Amqp10Broker>,
+        cx: &ComponentContext,
+    ) -> Result<Task, ComponentError> {
+        let mut config = connector_config(spec);
+        let unique = || format!("weida-{}", cx.process.gateway_id);
+        config.broker.amqp.container_id.get_or_insert_with(unique);
+        let connector = Connector::with_metrics(config, cx, Arc::clone(&self.metrics))?;
+        Ok(Task::new(|stop| async move {
+            Ok(connector.run(stop).await.inspect_err(|error| {
+                error!(code = "AMQ003", err = %error, "AMQP 1.0 connector stopped unexpectedly");
+            })?)
+        }))
+    }
+
+    fn pool(&self) -> Option<&ServerPool> {
+        None
+    }
+
+    fn refresh_metrics(&self) {
+        self.metrics.refresh(Instant::now());
     }
 }
 

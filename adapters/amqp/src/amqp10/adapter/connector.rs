@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, error_span};
+use tracing::Instrument;
 use weida_engine::{ComponentContext, ConnectionState, RouteTableError, TaskScope};
 use weida_net::{Disconnect, keep_connected};
 
@@ -50,8 +50,17 @@ impl Connector {
     ///
     /// Fails if `cx` lacks the source or sink of a configured route.
     pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
+        let metrics = Arc::new(BrokerMetrics::new(&config.broker.name, cx));
+        Self::with_metrics(config, cx, metrics)
+    }
+
+    /// Creates one of several connectors of a broker.
+    pub(crate) fn with_metrics(
+        config: ConnectorConfig,
+        cx: &ComponentContext,
+        metrics: Arc<BrokerMetrics>,
+    ) -> Result<Self, RouteTableError> {
         let broker = config.broker;
-        let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let container_id = broker.container_id();
         let origin = broker.session_ref();
         let mut endpoints = Vec::new();
@@ -104,20 +113,17 @@ impl Connector {
             metrics,
             drain,
         } = self;
-        metrics.reset_gauges();
+        metrics.clear_problems();
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
         let statuses: Vec<_> = endpoints
             .iter()
             .map(|_| metrics.status.connection())
             .collect();
-        for (number, ((mut endpoint, own_id, positions), status)) in
-            endpoints.into_iter().zip(statuses).enumerate()
-        {
+        for ((mut endpoint, own_id, positions), status) in endpoints.into_iter().zip(statuses) {
             let broker = Broker::clone(&broker);
             if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions) {
                 routes.spawn(positions.restore(source.position()).await.run());
             }
-            let span = error_span!("broker", broker = %broker.name, number);
             // A broker's connection limit may reject one route, which must not delay the others.
             let pool = broker.pool();
             let stop = routes.token().clone();
@@ -138,7 +144,7 @@ impl Connector {
                     .endpoint
                     .set_state(reconnecting(Disconnect::SHUTDOWN.reason));
             };
-            routes.spawn(task.instrument(span));
+            routes.spawn(task.in_current_span());
         }
         let mut panicked = stop
             .run_until_cancelled(task_panicked(&mut routes))

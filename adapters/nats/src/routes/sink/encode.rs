@@ -192,6 +192,7 @@ mod tests {
             allow_headers: HeaderNames::default(),
             needs_subscriber: false,
             is_ordered: false,
+            is_two_way: false,
             max_pending: 1,
         };
         let mut encoder = MessageEncoder::new(&NatsOptions::default(), &sink);

@@ -50,7 +50,7 @@ impl Publisher {
     pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         Self {
             outbox: Outbox::new(broker, config, sink),
-            stream: StreamOptions::new(broker, &config.to, config.is_ordered),
+            stream: StreamOptions::new(broker, config),
             needs_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
             inbox_prefix: config
                 .needs_subscriber

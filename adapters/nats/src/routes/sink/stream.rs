@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
+use super::SinkSettings;
 use super::bucket::BucketMonitor;
 use super::inbox;
 use super::lookup::Lookups;
@@ -64,8 +65,9 @@ pub(super) struct StreamOptions {
 }
 
 impl StreamOptions {
-    /// Returns `None` unless `target` is a stream or a bucket to write to.
-    pub(super) fn new(broker: &Broker, target: &Target, is_ordered: bool) -> Option<Self> {
+    /// Returns `None` unless the target is a stream or a bucket to write to.
+    pub(super) fn new(broker: &Broker, config: &SinkSettings) -> Option<Self> {
+        let target = &config.to;
         let stream = match target {
             Target::Stream { stream, .. } => stream.clone(),
             Target::Put { bucket } => format!("KV_{bucket}"),
@@ -74,16 +76,16 @@ impl StreamOptions {
         let api = broker.nats.api_prefix();
         Some(Self {
             lookups: match target {
-                Target::Put { bucket } => Some(Lookups::new(
+                Target::Put { .. } => Some(Lookups::new(
                     format!("{api}.STREAM.MSG.GET.{stream}").parse().ok(),
-                    broker.two_way_buckets.contains(bucket),
+                    config.is_two_way,
                 )),
                 _ => None,
             },
             name: format!("stream {stream}"),
             info_subject: format!("{api}.STREAM.INFO.{stream}").parse().ok(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
-            is_ordered,
+            is_ordered: config.is_ordered,
         })
     }
 }
