@@ -1,13 +1,13 @@
 //! Compares an active/standby cluster with nats-server's own MQTT listener, on three servers with
 //! three replicas. Then prints the costs of a device, a reading and a command with 1, 2 and 4
-//! independent gateways behind HAProxy.
+//! independent gateways behind HAProxy, and the rate of 1 to 8 workers that share a source.
 //!
 //! ```text
 //! compat-tests/bench cluster [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--case costs` prints only the costs. `--operations N` sets the number of idle clients. The
-//! fleet has half as many devices.
+//! `--case costs` and `--case workers` print only that table. `--operations N` sets the number of
+//! idle clients. The fleet has half as many devices.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -18,6 +18,9 @@ mod client;
 #[path = "../shared/harness.rs"]
 mod harness;
 #[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/mosquitto.rs"]
+mod mosquitto;
+#[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../routes/nats.rs"]
 mod nats;
 
@@ -26,6 +29,7 @@ mod costs;
 mod devices;
 mod plan;
 mod traffic;
+mod workers;
 
 use harness::{BenchResult, Options};
 
@@ -37,7 +41,7 @@ async fn main() -> BenchResult {
     let sizes = plan::Sizes::new(&options);
     let case = options.case.as_deref();
     let compare = Box::pin(async {
-        if case == Some("costs") {
+        if matches!(case, Some("costs" | "workers")) {
             return Ok(());
         }
         let mut sampler = plan::Sampler::new(sizes);
@@ -52,10 +56,17 @@ async fn main() -> BenchResult {
             Some(_) => Ok(()),
         }
     });
+    let workers = Box::pin(async {
+        match case {
+            None | Some("workers") => workers::print(sizes).await,
+            Some(_) => Ok(()),
+        }
+    });
     // A smoke run mostly waits for the servers to elect leaders.
     if options.is_smoke {
-        return tokio::try_join!(compare, costs).map(drop);
+        return tokio::try_join!(compare, costs, workers).map(drop);
     }
     compare.await?;
-    costs.await
+    costs.await?;
+    workers.await
 }
