@@ -25,7 +25,7 @@ use weida_engine::adapter::{DeniedPeer, Incident, IncidentKind, SiteHealth, Site
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
-use weida_engine::store::{Batch, record};
+use weida_engine::store::{Batch, Table, record};
 use weida_engine::{Envelope, Store};
 
 use self::metrics::SiteMetrics;
@@ -47,7 +47,7 @@ const UNHEALTHY_AFTER: Duration = Duration::from_secs(5);
 const MAX_DENIALS: usize = 16;
 const DENIAL_LIFETIME: Duration = Duration::from_mins(2);
 
-const KEY: Bytes = Bytes::from_static(b"!sites");
+const KEY: Bytes = Table::Gateway.fixed(b"!sites");
 const VERSION: u8 = 3;
 
 /// The least time between two writes to the store, and the most while a site is online.

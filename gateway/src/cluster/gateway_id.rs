@@ -1,12 +1,12 @@
 //! The row with the [`GatewayId`] that all gateways of a cluster use while they are active.
 
 use bytes::Bytes;
-use weida_engine::store::Batch;
+use weida_engine::store::{Batch, Table};
 use weida_engine::{GatewayId, Store};
 
 use crate::process::{RunError, storage_failure};
 
-const KEY: Bytes = Bytes::from_static(b"!id");
+const KEY: Bytes = Table::Gateway.fixed(b"!id");
 
 /// Returns the ID in a store, or `None` if no cluster has used the store.
 pub(super) async fn read(store: &dyn Store) -> Result<Option<GatewayId>, RunError> {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tracing::warn;
 use utoipa::ToSchema;
 use weida_engine::access::auth::{Ban, ClientSelector, Security};
-use weida_engine::store::Batch;
+use weida_engine::store::{Batch, Table};
 use weida_engine::{Store, StoreError};
 
 /// The most bans. Each login is compared with all of them.
@@ -33,7 +33,7 @@ const REMOVED: Option<u64> = Some(0);
 const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The key of the row, whose value is a JSON list of [`BanRecord`].
-pub(crate) const BANS_KEY: Bytes = Bytes::from_static(b"!bans");
+pub(crate) const BANS_KEY: Bytes = Table::Gateway.fixed(b"!bans");
 
 /// A ban.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]

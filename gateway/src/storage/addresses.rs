@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_engine::store::{Batch, record};
+use weida_engine::store::{Batch, Table, record};
 use weida_engine::{Store, StoreError};
 
-const KEY: Bytes = Bytes::from_static(b"Mbroker-addresses");
+const KEY: Bytes = Table::Meta.fixed(b"Mbroker-addresses");
 const VERSION: u8 = 1;
 
 /// How often the addresses are compared with the stored ones.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_engine::store::{Batch, ClockReading, FirstStep, StoreClock, record};
+use weida_engine::store::{Batch, ClockReading, FirstStep, StoreClock, Table, record};
 use weida_engine::{Envelope, Store, StoreError};
 
-const KEY: Bytes = Bytes::from_static(b"Mroute-clock");
+const KEY: Bytes = Table::Meta.fixed(b"Mroute-clock");
 const VERSION: u8 = 1;
 
 /// How often the system clock is checked.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use weida_engine::store::{Batch, record};
+use weida_engine::store::{Batch, Table, record};
 use weida_engine::{Store, StoreError};
 
 /// The key of the row, whose value is [`Targets`].
-const KEY: Bytes = Bytes::from_static(b"!moves");
+const KEY: Bytes = Table::Gateway.fixed(b"!moves");
 const VERSION: u8 = 2;
 
 /// The target of each move, by the ID that has the messages.

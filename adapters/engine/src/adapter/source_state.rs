@@ -23,7 +23,7 @@ use crate::message::route_id::RouteId;
 use crate::store::{Batch, KeyRange, Store, StoreError, Table, key_hash, record};
 
 /// The key of the row that holds the [`SourceStates`].
-const KEY: Bytes = Bytes::from_static(b"!sources");
+const KEY: Bytes = Table::Gateway.fixed(b"!sources");
 const VERSION: u8 = 1;
 /// Maximum number of entries per route. An edit of `from` can add one, which replaces the oldest.
 const MAX_ENTRIES: usize = 16;

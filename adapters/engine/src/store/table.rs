@@ -72,6 +72,16 @@ tables! {
 }
 
 impl Table {
+    /// Returns the key of a row with a fixed name, for a constant.
+    ///
+    /// # Panics
+    /// Panics if `key` belongs to another table. In a constant, that is a compile error.
+    #[must_use]
+    pub const fn fixed(self, key: &'static [u8]) -> Bytes {
+        assert!(key[0] == self as u8, "the key belongs to another table");
+        Bytes::from_static(key)
+    }
+
     /// Returns the key range of the whole table.
     #[must_use]
     pub fn all(self) -> KeyRange {

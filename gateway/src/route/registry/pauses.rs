@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use weida_engine::adapter::Process;
-use weida_engine::store::Batch;
+use weida_engine::store::{Batch, Table};
 use weida_engine::{Engine, RouteId, StoreError};
 
 use super::{RouteRegistry, RouteSet};
 
 /// The key of the row, whose value is [`Pauses::since`] as JSON.
-const KEY: Bytes = Bytes::from_static(b"!paused");
+const KEY: Bytes = Table::Gateway.fixed(b"!paused");
 /// How long a route may be paused without an alarm.
 const REMINDER_DELAY: Duration = Duration::from_hours(1);
 /// The time between attempts to write the row.

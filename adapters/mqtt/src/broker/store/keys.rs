@@ -28,8 +28,8 @@ pub fn session(session: StoredKey) -> Bytes {
 /// Returns the key of the spare copy, if `key` is that of a session or subscription.
 #[must_use]
 pub fn spare_of(key: &[u8]) -> Option<Bytes> {
-    let (&table, rest) = key.split_first()?;
-    let has_spare = table == Table::Session as u8 || table == Table::Filter as u8;
+    let rest = key.get(1..)?;
+    let has_spare = [Table::Session, Table::Filter].contains(&Table::of(key)?);
     if !has_spare || owner_of(key).is_none() {
         return None;
     }

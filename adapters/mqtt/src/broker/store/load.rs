@@ -293,7 +293,7 @@ impl StoreScanner<'_> {
             range = range.after(last);
             for (spare, record) in spares {
                 let key = keys::original_of(&spare);
-                if key[0] != table as u8 {
+                if Table::of(&key) != Some(table) {
                     continue;
                 }
                 let Ok(row) = decode_row(&key, &record) else {
