@@ -38,9 +38,10 @@ const REFUSED_FOR: Duration = Duration::from_mins(1);
 /// Something that logins hold, and that has a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Bytes of sessions, subscriptions and wills, and of the indexes of stored queues.
+    /// Bytes of sessions, subscriptions and wills, of the indexes of stored queues, and of the buffers
+    /// of other protocols than MQTT.
     Memory,
-    /// Bytes of queued messages and buffers.
+    /// Bytes of queued MQTT messages and buffers.
     Buffers,
     /// The part of `Buffers` that belongs to packets that are still being received.
     Uploads,
@@ -263,6 +264,28 @@ impl Account {
         amount <= room
     }
 
+    /// Like [`admit`](Self::admit), for `bytes` of [`Resource::Memory`].
+    pub fn admit_memory(&self, bytes: usize, priority: Priority) -> bool {
+        self.admit(Resource::Memory, bytes, self.memory_room(priority))
+    }
+
+    /// Returns a charge of `amount`, even above the login's share.
+    pub fn charge(self: &Arc<Self>, resource: Resource, amount: usize) -> Charge {
+        self.resize(resource, 0, amount);
+        Charge {
+            account: Arc::clone(self),
+            resource,
+            amount,
+        }
+    }
+
+    /// Charges the memory of a new connection. Returns `None` and records the refusal if the login
+    /// has no room for it.
+    pub fn charge_connection(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        let has_room = self.admit_memory(bytes, Priority::Essential);
+        has_room.then(|| self.charge(Resource::Memory, bytes))
+    }
+
     /// Asks the stored sessions of removed and banned logins to give way. This never waits.
     pub fn report_shortage(&self, resource: Resource) {
         if let Some(mut short) = self.accounts.short.try_lock()
@@ -287,6 +310,41 @@ impl Drop for Account {
         if by_login.get(&self.key).is_some_and(is_dropped) {
             by_login.remove(&self.key);
         }
+    }
+}
+
+/// One holder's part of an [`Account`], refunded on drop.
+#[derive(Debug)]
+#[must_use = "dropping this refunds the amount"]
+pub struct Charge {
+    account: Arc<Account>,
+    resource: Resource,
+    amount: usize,
+}
+
+impl Charge {
+    /// Returns the account that is charged.
+    #[must_use]
+    pub const fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// Returns the charged amount.
+    #[must_use]
+    pub const fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Changes the amount, even above the login's share.
+    pub fn set(&mut self, amount: usize) {
+        self.account.resize(self.resource, self.amount, amount);
+        self.amount = amount;
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 

@@ -90,9 +90,8 @@ impl QueueReservation {
         priority: Priority,
     ) -> bool {
         let account = self.account();
-        let in_memory = account.memory_room(priority);
         let in_store = account.store_room(|| journal.space(), priority);
-        account.admit(Resource::Memory, INDEX_ENTRY_BYTES, in_memory)
+        account.admit_memory(INDEX_ENTRY_BYTES, priority)
             && account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
     }
 

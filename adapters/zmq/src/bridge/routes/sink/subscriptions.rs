@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use weida_core::Filter;
-use weida_engine::access::account::{Account, Priority, Resource, room};
+use weida_engine::access::account::{Account, Charge, Priority, Resource, room};
 use weida_engine::config::Limits;
 use weida_engine::{Route, TopicSyntax, WEIDA};
 
@@ -24,9 +24,8 @@ const SUBSCRIPTION_BYTES: usize = 512;
 /// The subscriptions of one connection, as its login is charged for them.
 #[derive(Debug)]
 struct Charges {
-    account: Arc<Account>,
-    subscriptions: usize,
-    bytes: usize,
+    subscriptions: Charge,
+    memory: Charge,
 }
 
 impl Charges {
@@ -36,9 +35,8 @@ impl Charges {
 
     /// Returns whether the login may add a subscription to the socket's `total`.
     fn admit(&self, prefix: &[u8], total: usize, max: usize) -> bool {
-        let account = &self.account;
+        let account = self.memory.account();
         let own = account.held(Resource::Subscriptions).min(total);
-        let memory = account.memory_room(Priority::Normal);
         // A socket with anonymous peers has no other login.
         let count = if account.login().is_anonymous() {
             usize::MAX
@@ -46,21 +44,17 @@ impl Charges {
             room(own, total, max, Priority::Normal)
         };
         account.admit(Resource::Subscriptions, 1, count)
-            && account.admit(Resource::Memory, Self::cost(prefix), memory)
+            && account.admit_memory(Self::cost(prefix), Priority::Normal)
     }
 
-    fn set(&mut self, subscriptions: usize, bytes: usize) {
-        self.account
-            .resize(Resource::Subscriptions, self.subscriptions, subscriptions);
-        self.account.resize(Resource::Memory, self.bytes, bytes);
-        self.subscriptions = subscriptions;
-        self.bytes = bytes;
+    fn add(&mut self, prefix: &[u8]) {
+        self.subscriptions.set(self.subscriptions.amount() + 1);
+        self.memory.set(self.memory.amount() + Self::cost(prefix));
     }
-}
 
-impl Drop for Charges {
-    fn drop(&mut self) {
-        self.set(0, 0);
+    fn remove(&mut self, prefix: &[u8]) {
+        self.subscriptions.set(self.subscriptions.amount() - 1);
+        self.memory.set(self.memory.amount() - Self::cost(prefix));
     }
 }
 
@@ -118,10 +112,12 @@ impl SubscriptionTable {
 
     /// Charges the connection's next subscription, and all while it has any, to `account`.
     pub(crate) fn open(&mut self, connection: u64, account: impl FnOnce() -> Arc<Account>) {
-        self.charges.entry(connection).or_insert_with(|| Charges {
-            account: account(),
-            subscriptions: 0,
-            bytes: 0,
+        self.charges.entry(connection).or_insert_with(|| {
+            let account = account();
+            Charges {
+                subscriptions: account.charge(Resource::Subscriptions, 0),
+                memory: account.charge(Resource::Memory, 0),
+            }
         });
     }
 
@@ -154,10 +150,7 @@ impl SubscriptionTable {
             .insert(prefix.clone());
         self.total += 1;
         if let Some(charges) = self.charges.get_mut(&connection) {
-            charges.set(
-                charges.subscriptions + 1,
-                charges.bytes + Charges::cost(prefix),
-            );
+            charges.add(prefix);
         }
         Ok(added)
     }
@@ -198,10 +191,7 @@ impl SubscriptionTable {
             self.by_connection.remove(&connection);
             self.charges.remove(&connection);
         } else if let Some(charges) = self.charges.get_mut(&connection) {
-            charges.set(
-                charges.subscriptions - 1,
-                charges.bytes - Charges::cost(prefix),
-            );
+            charges.remove(prefix);
         }
         self.total -= 1;
         let was_last = match self.prefixes.get_mut(prefix) {
