@@ -185,10 +185,11 @@ impl ListenerState {
             return None;
         }
         let settings = self.settings();
-        let limits = SessionLimits {
-            total: max_sessions(&settings.config),
-            per_principal: self.admission.max_per_principal(),
-        };
+        let limits = SessionLimits::new(
+            max_sessions(&settings.config),
+            self.admission.max_per_principal(),
+            &settings.config.auth,
+        );
         let permit = self
             .sessions
             .acquire(principal, limits)

@@ -462,6 +462,18 @@ async fn session_limit_counts_only_connections_that_have_logged_in() {
 }
 
 #[tokio::test]
+async fn anonymous_clients_leave_sessions_for_logins() {
+    let listener = TestListener::start("auth = ['password', 'anonymous']\nmax_sessions = 4").await;
+    let mut clients = Vec::new();
+    for status in [202, 202, 202, 503] {
+        let mut client = listener.connect().await;
+        assert_eq!(client.post("/in/a", "").await, status);
+        clients.push(client);
+    }
+    assert_eq!(listener.post("/in/ann/a", ANN).await, 202);
+}
+
+#[tokio::test]
 async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
     let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '30MiB'").await;
     listener.route.hold();

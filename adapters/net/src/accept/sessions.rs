@@ -7,16 +7,39 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weida_engine::Principal;
-use weida_engine::access::auth::LimitReached;
+use weida_engine::access::auth::{LimitReached, default_share};
+use weida_engine::config::AuthMethod;
 
 /// The limits for a new session.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionLimits {
     /// The most sessions.
     pub total: usize,
-    /// The most sessions of one principal. It does not apply to anonymous clients, which are not
-    /// one party.
+    /// The most sessions of one principal that is not anonymous.
     pub per_principal: usize,
+    /// The most sessions of all anonymous clients.
+    pub anonymous: usize,
+}
+
+impl SessionLimits {
+    /// Returns the limits of a listener with these login methods. Anonymous clients get the default
+    /// share of one login, or all sessions if no other client can log in.
+    #[must_use]
+    pub fn new(total: usize, per_principal: usize, methods: &[AuthMethod]) -> Self {
+        let has_logins = methods
+            .iter()
+            .any(|method| *method != AuthMethod::Anonymous);
+        let anonymous = if has_logins {
+            default_share(total)
+        } else {
+            total
+        };
+        Self {
+            total,
+            per_principal,
+            anonymous,
+        }
+    }
 }
 
 /// A count of open sessions. The sessions of one principal share a `T`.
@@ -39,7 +62,7 @@ struct Shared<T> {
 #[derive(Debug, Default)]
 struct Counts<T> {
     total: usize,
-    /// Has no entry for anonymous clients, and none with a count of zero.
+    /// Has no entry with a count of zero.
     by_principal: HashMap<Principal, (usize, T)>,
 }
 
@@ -58,13 +81,16 @@ impl<T: Default> SessionCounter<T> {
         if counts.total >= limits.total {
             return Err(LimitReached::Sessions);
         }
-        if !principal.is_anonymous() {
-            let (own, _) = counts.by_principal.entry(principal.clone()).or_default();
-            if *own >= limits.per_principal.max(1) {
-                return Err(LimitReached::Principal);
-            }
-            *own += 1;
+        let (max, limit) = if principal.is_anonymous() {
+            (limits.anonymous, LimitReached::Anonymous)
+        } else {
+            (limits.per_principal, LimitReached::Principal)
+        };
+        let (own, _) = counts.by_principal.entry(principal.clone()).or_default();
+        if *own >= max.max(1) {
+            return Err(limit);
         }
+        *own += 1;
         counts.total += 1;
         Ok(SessionPermit {
             shared: Arc::clone(&self.0),
@@ -104,6 +130,9 @@ impl<T: Clone> SessionPermit<T> {
     /// Returns the value that the principal's sessions share, or `None` for an anonymous client.
     #[must_use]
     pub fn shared_value(&self) -> Option<T> {
+        if self.principal.is_anonymous() {
+            return None;
+        }
         let counts = self.shared.counts.lock();
         let (_, value) = counts.by_principal.get(&self.principal)?;
         Some(value.clone())

@@ -49,10 +49,11 @@ impl ListenerShared {
     /// Counts a session, unless the listener or the principal is at its limit.
     pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit<UploadSlots>> {
         let own_limit = self.config.options.amqp.max_connections_per_principal;
-        let limits = SessionLimits {
-            total: self.config.max_sessions(),
-            per_principal: own_limit.map_or_else(|| self.admission.max_per_principal(), Count::get),
-        };
+        let limits = SessionLimits::new(
+            self.config.max_sessions(),
+            own_limit.map_or_else(|| self.admission.max_per_principal(), Count::get),
+            &self.config.common.auth,
+        );
         let limit = match self.sessions.acquire(principal, limits) {
             Ok(permit) => return Some(permit),
             Err(LimitReached::Principal) if own_limit.is_some() => {

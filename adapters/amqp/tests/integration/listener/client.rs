@@ -26,10 +26,15 @@ pub(crate) struct Client {
 impl Client {
     /// Connects without SASL, and begins one session.
     pub(crate) async fn connect(addr: SocketAddr) -> Self {
+        Self::try_connect(addr).await.unwrap()
+    }
+
+    /// Like [`connect`](Self::connect), but returns the condition of a refusal.
+    pub(crate) async fn try_connect(addr: SocketAddr) -> Result<Self, Box<str>> {
         let mut client = Self::dial(addr).await;
         client.write(ProtocolHeader::Amqp.as_bytes()).await;
-        client.open().await.unwrap();
-        client
+        client.open().await?;
+        Ok(client)
     }
 
     /// Like [`connect`](Self::connect), but with a small receive buffer.

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, Performative};
-use weida_engine::config::{Count, Size};
+use weida_engine::config::{AuthMethod, Count, Size};
 use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually_some;
 
 use crate::listener::access::password_config;
 use crate::listener::client::{Client, message};
 use crate::listener::harness::{Harness, TIMEOUT, config};
+
+const OVER_LIMIT: Option<&str> = Some("amqp:resource-limit-exceeded");
 
 pub(crate) fn route_table() -> MemoryRouteTable {
     let route_table = MemoryRouteTable::new();
@@ -93,15 +95,27 @@ async fn connections_are_limited_per_principal() {
     let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
     let first = ann().await.unwrap();
     let _second = ann().await.unwrap();
-    assert_eq!(
-        ann().await.err().as_deref(),
-        Some("amqp:resource-limit-exceeded")
-    );
+    assert_eq!(ann().await.err().as_deref(), OVER_LIMIT);
     drop(first);
     assert!(
         eventually_some(|| async { ann().await.ok() }, TIMEOUT)
             .await
             .is_some()
     );
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn anonymous_connections_leave_room_for_logins() {
+    let mut config = password_config();
+    config.listener.common.auth.push(AuthMethod::Anonymous);
+    config.listener.common.max_sessions = Some(Count::new(2));
+    let harness = Harness::start(route_table(), config).await;
+    let _first = Client::connect(harness.addr).await;
+    let refusal = Client::try_connect(harness.addr).await.err();
+    assert_eq!(refusal.as_deref(), OVER_LIMIT);
+    Client::connect_as(harness.addr, b"\0ann\0pw")
+        .await
+        .unwrap();
     harness.stop().await;
 }

@@ -37,6 +37,12 @@ pub enum LimitReached {
          three quarters of the listener's `max_sessions` by default)"
     )]
     Principal,
+    /// The sessions of anonymous clients, at a listener that also has logins.
+    #[error(
+        "anonymous clients have three quarters of the sessions (raise the listener's \
+         `max_sessions`)"
+    )]
+    Anonymous,
     /// The connections that have not logged in yet.
     #[error(
         "too many connections have not logged in yet (unless this is an attack, raise \

@@ -66,6 +66,8 @@ impl SessionSlots {
         let limits = |per_principal| SessionLimits {
             total: usize::MAX,
             per_principal,
+            // A login evicts an anonymous session instead.
+            anonymous: usize::MAX,
         };
         let permit = self.sessions.acquire(principal, limits(max.in_total))?;
         let mut by_listener = self.by_listener.lock();
