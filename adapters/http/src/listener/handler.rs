@@ -308,9 +308,7 @@ impl Connection {
         memory: &mut Option<BodyReservation<'a>>,
     ) -> Result<(), RequestError> {
         let memory = memory.get_or_insert_with(|| {
-            let principal = session.client.reference.principal.clone();
-            let principal = principal.unwrap_or_else(Principal::anonymous);
-            (self.listener.body_memory).reserve(principal, self.address.ip())
+            (self.listener.body_memory).reserve(session.slot.account(), self.address.ip())
         });
         (memory.grow(bytes, Instant::now())).ok_or(RequestError::NoMemory)
     }

@@ -46,6 +46,7 @@ pub(crate) fn parse_credentials(field: &HeaderValue) -> Option<(String, Vec<u8>)
 pub(super) struct Session {
     pub(super) permissions: Permissions<Filter>,
     pub(super) client: Arc<HttpClient>,
+    pub(super) slot: SessionSlot,
     /// The field and the configuration that the login is valid for.
     authorization: Option<Box<[u8]>>,
     settings: Weak<Settings>,
@@ -53,7 +54,6 @@ pub(super) struct Session {
 }
 
 struct SessionGuards {
-    _slot: SessionSlot,
     _revocation: Registration,
     _listing: ClientRegistration,
 }
@@ -236,8 +236,8 @@ impl Connection {
             client,
             authorization: field.map(|field| field.as_bytes().into()),
             settings: Arc::downgrade(settings),
+            slot,
             _guards: SessionGuards {
-                _slot: slot,
                 _revocation: revocation,
                 _listing: listener.process.client_registry.register(listed),
             },

@@ -1,16 +1,19 @@
 //! Divides a listener's memory for bodies among its clients.
 //!
 //! One client may use most of it, but not all. When it is short, an upload gives way if it has
-//! stalled, or if its client has more than the client that needs the memory.
+//! stalled, or if its client has more than the client that needs the memory. Bodies also count
+//! against the account of their login, which all listeners share.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_engine::Principal;
+use weida_engine::access::account::{Account, Charge, Priority, Resource};
 use weida_engine::access::auth::address_group;
 
 /// The time without a byte after which an upload gives way to any other.
@@ -40,7 +43,7 @@ struct State {
 #[derive(Debug)]
 struct Body {
     owner: Owner,
-    bytes: usize,
+    bytes: Charge,
     /// When the last bytes arrived, or `None` once the body is complete.
     progress: Option<Instant>,
     evicted: CancellationToken,
@@ -66,7 +69,8 @@ impl BodyMemory {
     }
 
     /// Starts to count a body, with no bytes.
-    pub(super) fn reserve(&self, principal: Principal, address: IpAddr) -> BodyReservation<'_> {
+    pub(super) fn reserve(&self, account: &Arc<Account>, address: IpAddr) -> BodyReservation<'_> {
+        let principal = account.login().clone();
         let address = (principal.is_anonymous()).then(|| address_group(Some(address)));
         let mut state = self.state.lock();
         let evicted = CancellationToken::new();
@@ -74,7 +78,7 @@ impl BodyMemory {
         let number = state.next;
         let body = Body {
             owner: (principal, address),
-            bytes: 0,
+            bytes: account.charge(Resource::Memory, 0),
             progress: None,
             evicted: evicted.clone(),
         };
@@ -95,7 +99,12 @@ impl BodyReservation<'_> {
         let owner = state.bodies.get(&self.number)?.owner.clone();
         loop {
             let needed = state.used_by(&owner) + bytes;
-            let exceeds_share = needed > memory.share;
+            let charge = &state.bodies.get(&self.number)?.bytes;
+            // A single body must be able to reach the listener's `max_message_bytes`.
+            let is_only_body = state.used_by(&owner) == charge.amount();
+            let fits_account =
+                is_only_body || charge.account().admit_memory(bytes, Priority::Normal);
+            let exceeds_share = needed > memory.share || !fits_account;
             if !exceeds_share && state.used + bytes <= memory.limit {
                 break;
             }
@@ -109,7 +118,7 @@ impl BodyReservation<'_> {
             state.remove(victim)?.evicted.cancel();
         }
         let body = state.bodies.get_mut(&self.number)?;
-        body.bytes += bytes;
+        body.bytes.set(body.bytes.amount() + bytes);
         body.progress = Some(now);
         state.used += bytes;
         *state.by_owner.entry(owner).or_default() += bytes;
@@ -137,9 +146,10 @@ impl State {
 
     fn remove(&mut self, number: u64) -> Option<Body> {
         let body = self.bodies.remove(&number)?;
-        self.used -= body.bytes;
+        let bytes = body.bytes.amount();
+        self.used -= bytes;
         match self.by_owner.get_mut(&body.owner) {
-            Some(used) if *used > body.bytes => *used -= body.bytes,
+            Some(used) if *used > bytes => *used -= bytes,
             _ => drop(self.by_owner.remove(&body.owner)),
         }
         Some(body)
@@ -148,14 +158,37 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use weida_engine::access::account::Accounts;
+
     use super::*;
+
+    #[test]
+    fn bodies_of_one_login_share_its_account_across_listeners() {
+        const MIB: usize = 1 << 20;
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_max_memory(16 * MIB);
+        let listeners = [(); 2].map(|()| BodyMemory::new(64 * MIB, MIB));
+        let now = Instant::now();
+        let fill = |user| {
+            let account = accounts.get(None, &Principal::user(user));
+            Vec::from_iter(listeners.iter().cycle().map_while(|memory| {
+                let body = memory.reserve(&account, [192, 0, 2, 1].into());
+                body.grow(MIB, now).map(|()| body)
+            }))
+        };
+        let ann = fill("ann");
+        assert_eq!((ann.len(), fill("bob").len()), (12, 3));
+        drop(ann);
+        assert_eq!(fill("bob").len(), 12);
+    }
 
     #[test]
     fn largest_client_and_stalled_uploads_give_way_but_complete_bodies_do_not() {
         let memory = BodyMemory::new(100, 25);
         let now = Instant::now();
         let upload = |user, now| {
-            let body = memory.reserve(Principal::user(user), [192, 0, 2, 1].into());
+            let account = Arc::<Accounts>::default().get(None, &Principal::user(user));
+            let body = memory.reserve(&account, [192, 0, 2, 1].into());
             body.grow(25, now).map(|()| body)
         };
         let ann = [(); 3].map(|()| upload("ann", now).unwrap());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use weida_engine::access::account::Resource;
+use weida_engine::access::account::{Account, Charge, Resource};
 use weida_engine::access::acl::ParsedAclRule;
 use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS, LimitReached};
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
@@ -25,6 +25,8 @@ pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
 /// The part of each body that does not count toward the [`BodyMemory`], so that large
 /// uploads cannot block small messages.
 pub(crate) const FREE_BODY_BYTES: usize = 16 << 10;
+/// What a connection takes from the account of its login: its task, its buffers and a small body.
+const SESSION_BYTES: usize = 32 << 10;
 /// The least memory for the remainders of all bodies.
 const BODY_MEMORY: usize = 64 << 20;
 
@@ -126,7 +128,14 @@ pub(crate) struct ListenerState {
 #[derive(Debug)]
 pub(crate) struct SessionSlot {
     gauge: Gauge,
+    memory: Charge,
     _permit: SessionPermit,
+}
+
+impl SessionSlot {
+    pub(super) const fn account(&self) -> &Arc<Account> {
+        self.memory.account()
+    }
 }
 
 impl Drop for SessionSlot {
@@ -185,6 +194,9 @@ impl ListenerState {
             return None;
         }
         let settings = self.settings();
+        let tenant = settings.config.tenant.as_deref().map(Arc::from);
+        let account = self.process.security.accounts().get(tenant, principal);
+        let memory = account.charge_connection(SESSION_BYTES)?;
         let limits = SessionLimits::new(
             max_sessions(&settings.config),
             self.admission.max_per_principal(),
@@ -196,14 +208,14 @@ impl ListenerState {
             .inspect_err(|limit| {
                 self.admission.record_refusal(*limit);
                 if *limit == LimitReached::Principal {
-                    let accounts = self.process.security.accounts();
-                    accounts.record_refusal(principal, Resource::Sessions);
+                    account.record_refusal(Resource::Sessions);
                 }
             })
             .ok()?;
         self.session_gauge.inc();
         Some(SessionSlot {
             gauge: self.session_gauge.clone(),
+            memory,
             _permit: permit,
         })
     }

@@ -474,6 +474,21 @@ async fn anonymous_clients_leave_sessions_for_logins() {
 }
 
 #[tokio::test]
+async fn connections_of_one_login_leave_memory_for_another() {
+    let listener = TestListener::start("auth = ['password', 'anonymous']").await;
+    let accounts = Arc::clone(listener.table.context().security().accounts());
+    accounts.set_max_memory(128 << 10);
+    let mut clients = Vec::new();
+    for status in [202, 202, 202, 503] {
+        let mut client = listener.connect().await;
+        assert_eq!(client.post("/in/ann/a", ANN).await, status);
+        clients.push(client);
+    }
+    assert_eq!(accounts.refusals()[0].0.as_str(), "user:ann");
+    assert_eq!(listener.post("/in/a", "").await, 202);
+}
+
+#[tokio::test]
 async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
     let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '30MiB'").await;
     listener.route.hold();
