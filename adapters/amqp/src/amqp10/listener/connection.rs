@@ -2,6 +2,7 @@
 
 mod admission;
 mod attaching;
+mod memory;
 mod unrouted;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_engine::BoxFuture;
+use weida_engine::access::account::{Charge, Priority};
 use weida_engine::access::auth::{self, Identity, Permit};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
@@ -70,6 +72,8 @@ pub(super) struct Driver<S> {
     permit: Arc<Permit>,
     /// Set while the client has a permission.
     session: Option<SessionPermit<UploadSlots>>,
+    /// The charge to the login's account, from the first permission on.
+    memory: Option<Charge>,
     /// The principal's upload slot that the connection holds, and whether it waits for one.
     upload: Option<OwnedSemaphorePermit>,
     awaits_upload: bool,
@@ -152,6 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             container_id: None,
             permit: Arc::new(permit),
             session: None,
+            memory: None,
             upload: None,
             awaits_upload: false,
             upload_progress: (0, Instant::now()),
@@ -187,6 +192,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.shared.metrics.sessions.inc();
             }
             self.receive();
+            self.limit_upload();
+            self.charge_account();
             self.connection.set_full(self.is_full());
             let pending_bytes = self.connection.output().len();
             if self.connection.is_closed() && pending_bytes == 0 && !unflushed {
@@ -351,9 +358,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             (None, None) => (READ_AHEAD_BYTES, UNPERMITTED_OUTPUT_BYTES),
             (None, Some(_)) => (SaslFrame::MAX_BYTES, UNPERMITTED_OUTPUT_BYTES),
         };
+        let buffered = self.buffered_bytes();
         pending_bytes < max_output
             && self.input.bytes.len() < max_input
-            && self.buffered_bytes() < MAX_BUFFERED_BYTES
+            && buffered < MAX_BUFFERED_BYTES
+            && (buffered < READ_AHEAD_BYTES || !self.is_account_full(Priority::Essential))
             && !self.connection.is_closed()
     }
 
@@ -370,6 +379,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let granted = self.connection.window_bytes(None);
         buffered >= CREDIT_PAUSE_BYTES
             || (buffered > 0 && buffered.saturating_add(granted) >= MAX_BUFFERED_BYTES)
+            || (buffered > 0 && self.is_account_full(Priority::Normal))
     }
 
     /// Returns the deadline for a client that holds an upload slot and sends nothing more of it.

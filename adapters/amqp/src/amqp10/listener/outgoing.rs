@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use tokio::time::{Instant, timeout};
+use weida_engine::access::account::Account;
 use weida_engine::adapter::clients::ClientLoad;
 use weida_engine::{BoxFuture, Outcome};
 
@@ -170,6 +171,11 @@ impl OutgoingLinks {
             client: NEXT.fetch_add(1, Relaxed),
             ..Self::default()
         }
+    }
+
+    /// Charges the copies and replies of the links that are attached from now on to `account`.
+    pub(super) fn set_account(&mut self, account: Arc<Account>) {
+        self.budget = Arc::new(ByteBudget::new(account));
     }
 
     fn insert(&mut self, link: LinkId, feed: LinkFeed) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weida_engine::access::account::Resource;
+use weida_engine::access::account::{Account, Resource};
 use weida_engine::access::acl::AclRule;
 use weida_engine::access::auth::{Admission, Identity, LimitReached};
 use weida_engine::config::{AuthMethod, Count};
@@ -46,6 +46,12 @@ pub(crate) struct ListenerShared {
 }
 
 impl ListenerShared {
+    /// Returns the account of a login of this listener's tenant.
+    pub(crate) fn account(&self, login: &Principal) -> Arc<Account> {
+        let tenant = self.config.common.tenant.as_deref().map(Arc::from);
+        self.cx.security().accounts().get(tenant, login)
+    }
+
     /// Counts a session, unless the listener or the principal is at its limit.
     pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit<UploadSlots>> {
         let own_limit = self.config.options.amqp.max_connections_per_principal;

@@ -1,12 +1,14 @@
 //! Tests of the listener's limits.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{Condition, DeliveryState, Performative};
+use weida_engine::access::account::Resource;
 use weida_engine::config::{AuthMethod, Count, Size};
-use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern};
+use weida_engine::{DropCause, MemoryRouteTable, Outcome, Pattern, Principal};
 use weida_testkit::eventually_some;
 
 use crate::listener::access::password_config;
@@ -118,4 +120,37 @@ async fn anonymous_connections_leave_room_for_logins() {
         .await
         .unwrap();
     harness.stop().await;
+}
+
+#[tokio::test]
+async fn links_and_uploads_of_one_login_leave_memory_for_another() {
+    let mut config = password_config();
+    config.listener.common.auth.push(AuthMethod::Anonymous);
+    let harness = Harness::start(route_table(), config).await;
+    let accounts = Arc::clone(harness.security.accounts());
+    accounts.set_max_memory(128 << 10);
+    let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
+    let mut first = ann().await.unwrap();
+    for handle in 0..20 {
+        first.sender(handle, "in").await.unwrap();
+    }
+    let mut second = ann().await.unwrap();
+    second.sender(20, "in").await.unwrap();
+    assert_eq!(second.sender(21, "in").await.err().as_deref(), OVER_LIMIT);
+    let _third = ann().await.unwrap();
+    assert_eq!(ann().await.err().as_deref(), OVER_LIMIT);
+    let login = Principal::user("ann");
+    assert_eq!(accounts.refusals(), [(login.clone(), Resource::Memory)]);
+
+    let mut other = Client::connect(harness.addr).await;
+    other.sender(0, "in").await.unwrap();
+    let id = other.send(0, &message("a", "1")).await;
+    assert_eq!(other.outcome(id).await, DeliveryState::Accepted);
+
+    accounts.set_max_memory(64 << 10);
+    second.send_large(20, 12).await;
+    assert!(second.wait_for_disconnect().await);
+    let account = accounts.get(None, &login);
+    harness.stop().await;
+    assert_eq!(account.held(Resource::Memory), 0);
 }

@@ -166,7 +166,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.session = None;
         } else if self.session.is_none() {
             self.session = self.shared.open_session(client.principal());
-            if self.session.is_none() {
+            if self.session.is_none() || !self.open_account() {
                 return self.reject_over_limit("too many connections for this user or listener");
             }
         }
@@ -198,7 +198,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     /// Closes the connection with `resource-limit-exceeded`, so that the client may retry later.
-    fn reject_over_limit(&mut self, description: &'static str) {
+    pub(super) fn reject_over_limit(&mut self, description: &'static str) {
         self.record_rejection(RefusedCause::Limit);
         let error = ErrorBody::new(Condition::ResourceLimitExceeded, description);
         self.connection.close(Some(error));

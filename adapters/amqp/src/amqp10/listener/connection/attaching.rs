@@ -21,6 +21,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             let error = ErrorBody::new(Condition::DetachForced, "the gateway is shutting down");
             return self.connection.refuse(link, error);
         }
+        if !self.admit_link() {
+            let rejection = AttachRejection::over_limit("too many links for this user");
+            return self.reject_attach(link, &attach, rejection);
+        }
         let Some(identity) = &self.identity else {
             return;
         };

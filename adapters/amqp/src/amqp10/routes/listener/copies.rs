@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use tokio::sync::mpsc;
+use weida_engine::access::account::{Account, Priority, Resource};
 
 use super::unsettled::UnsettledDelivery;
 use crate::amqp10::Permissions;
@@ -22,12 +23,36 @@ const OVERHEAD: usize = 256;
 
 /// The bytes that wait for credit on all links of one client.
 #[derive(Debug, Default)]
-pub(crate) struct ByteBudget(AtomicUsize);
+pub(crate) struct ByteBudget {
+    used: AtomicUsize,
+    account: Option<Arc<Account>>,
+}
 
 impl ByteBudget {
-    /// Reserves `bytes` if they fit. An empty budget admits a message of any size.
+    /// Creates a budget whose bytes also count against a login.
+    pub(crate) const fn new(account: Arc<Account>) -> Self {
+        Self {
+            used: AtomicUsize::new(0),
+            account: Some(account),
+        }
+    }
+
+    /// Reserves `bytes` if they fit. An empty budget admits any message that its login has room for.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
-        self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES)
+        let Some(account) = &self.account else {
+            return self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
+        };
+        let priority = if self.used.load(Relaxed) == 0 {
+            Priority::Essential
+        } else {
+            Priority::Normal
+        };
+        let fits = account.admit_memory(bytes, priority)
+            && self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
+        if fits {
+            account.resize(Resource::Memory, 0, bytes);
+        }
+        fits
     }
 
     fn try_reserve_up_to(&self, bytes: usize, limit: usize) -> bool {
@@ -35,11 +60,21 @@ impl ByteBudget {
             let fits = used == 0 || used.saturating_add(bytes) <= limit;
             fits.then_some(used.saturating_add(bytes))
         };
-        self.0.fetch_update(Relaxed, Relaxed, add).is_ok()
+        self.used.fetch_update(Relaxed, Relaxed, add).is_ok()
     }
 
     pub(crate) fn release(&self, bytes: usize) {
-        self.0.fetch_sub(bytes, Relaxed);
+        self.used.fetch_sub(bytes, Relaxed);
+        if let Some(account) = &self.account {
+            account.resize(Resource::Memory, bytes, 0);
+        }
+    }
+}
+
+impl Drop for ByteBudget {
+    fn drop(&mut self) {
+        // A copy that is queued while its link detaches is never released.
+        self.release(self.used.load(Relaxed));
     }
 }
 
@@ -170,7 +205,22 @@ fn charged_bytes(message: &UnsettledDelivery) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use weida_engine::Principal;
+    use weida_engine::access::account::Accounts;
+
     use super::*;
+
+    #[test]
+    fn stalled_clients_of_one_login_share_its_account() {
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_max_memory(4 << 20);
+        let account = accounts.get(None, &Principal::user("ann"));
+        let clients = [(); 3].map(|()| ByteBudget::new(Arc::clone(&account)));
+        let fill = |client: &ByteBudget| (0..9).filter(|_| client.try_reserve(256 << 10)).count();
+        assert_eq!(clients.each_ref().map(fill), [8, 4, 1]);
+        drop(clients);
+        assert_eq!(account.held(Resource::Memory), 0);
+    }
 
     #[test]
     fn stalled_link_does_not_exhaust_its_clients_budget() {
