@@ -275,6 +275,12 @@ impl Principal {
         Self(format!("uid:{uid}").into())
     }
 
+    /// Restores a principal from the result of [`as_str`](Self::as_str). Never pass a client's input.
+    #[must_use]
+    pub fn from_stored(text: &str) -> Self {
+        Self(text.into())
+    }
+
     /// Returns the text form used in ACL rules and logs.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -157,6 +157,7 @@ impl Server {
         let closed = CancellationToken::new();
         if let Some(termini) = self.termini {
             validate_durable_links(&shared, &termini);
+            termini.charge_links(&shared.config.name, |login| shared.account(login));
             for sink in shared
                 .outgoing
                 .iter()

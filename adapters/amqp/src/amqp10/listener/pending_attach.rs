@@ -285,7 +285,7 @@ impl AcquireRequest {
         let request = OpenRequest {
             key,
             listener,
-            principal: &self.principal,
+            account: shared.account(&self.principal),
             container_id: &self.container_id,
             name: &self.name,
             address: &durable_spec.address,

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_engine::access::account::Account;
 use weida_engine::store::{KeyRange, StoreClock};
 use weida_engine::{BoxFuture, Envelope, Principal, Store, StoreError};
 
@@ -96,7 +97,8 @@ pub struct DurableLinkInfo {
 pub(crate) struct OpenRequest<'a> {
     pub(crate) key: LinkKey,
     pub(crate) listener: &'a str,
-    pub(crate) principal: &'a Principal,
+    /// The account of the principal that owns the link.
+    pub(crate) account: Arc<Account>,
     pub(crate) container_id: &'a str,
     pub(crate) name: &'a str,
     pub(crate) address: &'a str,
@@ -261,6 +263,7 @@ impl TerminusRegistry {
         }
         let mut lease = LinkLease {
             registry: Arc::clone(self),
+            account: Arc::clone(&request.account),
             key: request.key,
             id: row.id,
             location: Arc::new((row.listener.clone(), row.address.clone())),
@@ -459,6 +462,20 @@ impl TerminusRegistry {
         });
     }
 
+    /// Charges the restored messages of a listener's links to their logins.
+    pub(crate) fn charge_links(
+        &self,
+        listener: &str,
+        account: impl Fn(&Principal) -> Arc<Account>,
+    ) {
+        for Terminus { row, .. } in self.state.lock().links.values() {
+            if *row.listener == *listener {
+                let login = Principal::from_stored(&row.principal);
+                self.storage.charge(row.id, &account(&login));
+            }
+        }
+    }
+
     /// Flushes queued writes and deletes expired links, until `stop` is cancelled.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         let mut is_settled = false;
@@ -547,7 +564,7 @@ impl RegistryState {
         self.remove(&request.key);
         let owned = self.links.values().filter(|terminus| {
             *terminus.row.listener == *request.listener
-                && *terminus.row.principal == *request.principal.as_str()
+                && *terminus.row.principal == *request.account.login().as_str()
         });
         if owned.count() >= request.max_links {
             return Err(OpenError::TooMany);
@@ -555,7 +572,7 @@ impl RegistryState {
         let row = TerminusRow {
             id: TerminusId::random(),
             listener: request.listener.into(),
-            principal: request.principal.as_str().into(),
+            principal: request.account.login().as_str().into(),
             container_id: request.container_id.into(),
             name: request.name.into(),
             address: request.address.into(),
@@ -633,6 +650,7 @@ impl Drop for OrphanCursor {
 #[derive(Debug)]
 pub(crate) struct LinkLease {
     registry: Arc<TerminusRegistry>,
+    account: Arc<Account>,
     key: LinkKey,
     id: TerminusId,
     location: Arc<AddressKey>,
@@ -654,7 +672,8 @@ impl LinkLease {
         let value = rows::encode_row(&key, &row);
         let storage = Arc::clone(&self.registry.storage);
         let location = Arc::clone(&self.location);
-        (number, Box::pin(storage.put(key, value, location)))
+        let account = Arc::clone(&self.account);
+        (number, Box::pin(storage.put(key, value, location, account)))
     }
 
     /// Deletes the link, because the client closed it.

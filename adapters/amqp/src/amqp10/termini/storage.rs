@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
+use weida_engine::access::account::{Account, Charge, Priority, Resource};
 use weida_engine::store::{Batch, Write};
 use weida_engine::{Store, StoreError};
 
@@ -34,14 +35,32 @@ struct StoreState {
     /// The keys of messages that are held in memory or await deletion. Scans skip them. Bounded by
     /// the number of rows.
     checked_out: BTreeSet<Bytes>,
-    /// The number of messages and bytes of each terminus.
-    counts: HashMap<TerminusId, (u64, u64)>,
+    /// Has an entry for each terminus with messages, even after its link was deleted.
+    counts: HashMap<TerminusId, Totals>,
     /// Messages that were released without being deleted.
     released: Vec<(Bytes, Arc<AddressKey>)>,
     /// The queued writes. `None` is a deletion, and the last write to a key wins.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// The callers that wait for a queued write.
     waiting: Vec<(Bytes, oneshot::Sender<Result<(), StoreError>>)>,
+}
+
+/// The stored messages of one terminus.
+#[derive(Debug, Default)]
+struct Totals {
+    messages: u64,
+    bytes: u64,
+    /// They count as memory too, because a link that resumes loads all of them.
+    charges: Option<[Charge; 2]>,
+}
+
+impl Totals {
+    fn set_bytes(&mut self, bytes: u64) {
+        self.bytes = bytes;
+        for charge in self.charges.iter_mut().flatten() {
+            charge.set(usize::try_from(bytes).unwrap_or(usize::MAX));
+        }
+    }
 }
 
 /// The result of a flush.
@@ -97,15 +116,33 @@ impl TerminusStore {
         }
     }
 
-    /// Stores a message. It is durable once the future resolves.
+    /// Stores a message. It is durable once the future resolves. A full `account` fails like a full
+    /// store.
     pub(super) async fn put(
         self: Arc<Self>,
         key: Bytes,
         value: Bytes,
         location: Arc<AddressKey>,
+        account: Arc<Account>,
     ) -> Result<StoredRow, StoreError> {
         let bytes = value.len() as u64;
+        let in_store = account.store_room(|| self.store.space(), Priority::Normal);
+        // Half of the login's memory stays free, so that its clients can connect and settle.
+        let in_memory = account.memory_room(Priority::Normal);
+        let in_memory = in_memory.saturating_sub(account.held(Resource::Memory));
+        for (resource, room) in [(Resource::Store, in_store), (Resource::Memory, in_memory)] {
+            if !account.admit(resource, value.len(), room) {
+                return Err(StoreError::Full {
+                    needed: bytes,
+                    bound: room as u64,
+                    unit: "bytes",
+                });
+            }
+        }
         self.add_to_totals(&key, bytes);
+        if let Some(id) = TerminusId::from_row(&key) {
+            self.charge(id, &account);
+        }
         let row = self.check_out(key.clone(), location, bytes);
         let written = match self.store.put(key, value).await {
             Ok(token) => token.await,
@@ -152,9 +189,20 @@ impl TerminusStore {
     pub(super) fn add_to_totals(&self, key: &[u8], bytes: u64) {
         if let Some(id) = TerminusId::from_row(key) {
             let mut state = self.state.lock();
-            let (messages, total_bytes) = state.counts.entry(id).or_default();
-            *messages += 1;
-            *total_bytes += bytes;
+            let totals = state.counts.entry(id).or_default();
+            totals.messages += 1;
+            totals.set_bytes(totals.bytes + bytes);
+        }
+    }
+
+    /// Charges the messages of a terminus to `account` until the last one is deleted.
+    pub(super) fn charge(&self, id: TerminusId, account: &Arc<Account>) {
+        if let Some(totals) = self.state.lock().counts.get_mut(&id)
+            && totals.charges.is_none()
+        {
+            let resources = [Resource::Store, Resource::Memory];
+            totals.charges = Some(resources.map(|resource| account.charge(resource, 0)));
+            totals.set_bytes(totals.bytes);
         }
     }
 
@@ -164,18 +212,17 @@ impl TerminusStore {
             .lock()
             .counts
             .get(&id)
-            .copied()
-            .unwrap_or_default()
+            .map_or((0, 0), |totals| (totals.messages, totals.bytes))
     }
 
     /// Queues the deletion of a message.
     pub(super) fn delete(&self, key: &Bytes, bytes: u64) {
         if let Some(id) = TerminusId::from_row(key) {
             let mut state = self.state.lock();
-            if let Some((messages, total_bytes)) = state.counts.get_mut(&id) {
-                *messages = messages.saturating_sub(1);
-                *total_bytes = total_bytes.saturating_sub(bytes);
-                if *messages == 0 {
+            if let Some(totals) = state.counts.get_mut(&id) {
+                totals.messages = totals.messages.saturating_sub(1);
+                totals.set_bytes(totals.bytes.saturating_sub(bytes));
+                if totals.messages == 0 {
                     state.counts.remove(&id);
                 }
             }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use weida_engine::access::account::Accounts;
 use weida_engine::store::{KeyRange, StoreClock};
 use weida_engine::{Envelope, MemoryStore, Principal, Store, Topic};
 
@@ -57,7 +58,7 @@ impl Harness {
         let request = OpenRequest {
             key: LinkKey::new("amqp", &principal, "c", name, Role::Receiver),
             listener: "amqp",
-            principal: &principal,
+            account: Arc::<Accounts>::default().get(None, &principal),
             container_id: "c",
             name,
             address: "out",

@@ -11,8 +11,11 @@ use weida_amqp::amqp10::codec::{
     Attach, Condition, DeliveryState, ExpiryPolicy, Performative, Role, Source, Target, Value,
 };
 use weida_amqp::amqp10::config::listener::DurableTerminus;
+use weida_engine::access::account::Resource;
 use weida_engine::adapter::memory::EgressProbe;
-use weida_engine::{DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Refusal, Store};
+use weida_engine::{
+    DropCause, MemoryRouteTable, MemoryStore, Outcome, Pattern, Principal, Refusal, Store,
+};
 use weida_testkit::{SteppedClock, eventually};
 
 use crate::listener::client::{Client, payload};
@@ -276,6 +279,39 @@ async fn full_store_does_not_stop_the_link() {
         }
     }
     harness.stop().await;
+}
+
+#[tokio::test]
+async fn durable_links_of_one_login_leave_room_also_after_a_restart() {
+    let login = Principal::anonymous();
+    let large = "x".repeat(50_000);
+    for (resource, memory, expected) in [
+        (Resource::Store, 1 << 30, 17),
+        (Resource::Memory, 1 << 20, 7),
+    ] {
+        let store = store();
+        for (name, expected) in [("first", expected), ("second", 0)] {
+            let (harness, out) = start_listener(&store).await;
+            let accounts = harness.security.accounts();
+            accounts.set_max_memory(memory);
+            let mut client = Client::connect(harness.addr).await;
+            client.attach(durable_attach(name, None)).await.unwrap();
+            client.grant_credit(0, 100).await;
+            for _ in 0..expected {
+                let settled = out.push(envelope(&large));
+                client.receive().await;
+                assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
+            }
+            // The route keeps the next message until the client settles it.
+            let settled = out.push(envelope(&large));
+            let (id, _) = client.receive().await;
+            client.settle(id, DeliveryState::Accepted).await;
+            assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
+            assert_eq!(accounts.refusals(), [(login.clone(), resource)]);
+            drop(client);
+            harness.stop().await;
+        }
+    }
 }
 
 /// The newer connection gets the link and its unsettled messages. Anonymous clients that use the
