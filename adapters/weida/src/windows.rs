@@ -1,7 +1,7 @@
 //! Divides the memory for unread input among the connections of one key.
 //!
 //! QUIC must keep whatever follows a gap in a stream, and cannot take a window back. So each
-//! connection gets at most half of what its key has left.
+//! connection gets at most half of what its key has left. Anonymous peers count as one key.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ pub(crate) struct KeyWindows(Mutex<State>);
 #[derive(Default)]
 struct State {
     memory_high: Option<u64>,
-    granted: HashMap<Fingerprint, u64>,
+    granted: HashMap<Option<Fingerprint>, u64>,
 }
 
 /// The window of one connection. Dropping it returns the bytes to its key.
 pub(crate) struct Window {
     pub(crate) bytes: u64,
-    key: Fingerprint,
+    key: Option<Fingerprint>,
     windows: Arc<KeyWindows>,
 }
 
@@ -37,7 +37,7 @@ impl KeyWindows {
         self.0.lock().memory_high = bytes;
     }
 
-    pub(crate) fn grant(self: &Arc<Self>, key: Fingerprint) -> Window {
+    pub(crate) fn grant(self: &Arc<Self>, key: Option<Fingerprint>) -> Window {
         let mut state = self.0.lock();
         let budget = state.memory_high.unwrap_or(u64::MAX) / BUDGET_DIVISOR;
         let granted = state.granted.entry(key).or_default();
@@ -74,11 +74,12 @@ mod tests {
     fn connections_of_one_key_share_a_budget() {
         let windows = Arc::<KeyWindows>::default();
         windows.set_memory_high(Some(64 << 20));
-        let [stolen, honest] = [1, 2].map(|byte| Fingerprint::from_bytes([byte; 32]));
-        let all = Vec::from_iter((0..64).map(|_| windows.grant(stolen)));
-        assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 48 << 20);
-        assert_eq!(windows.grant(honest).bytes, 8 << 20);
-        drop(all);
+        let [stolen, honest] = [1, 2].map(|byte| Some(Fingerprint::from_bytes([byte; 32])));
+        for key in [stolen, None] {
+            let all = Vec::from_iter((0..64).map(|_| windows.grant(key)));
+            assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 48 << 20);
+            assert_eq!(windows.grant(honest).bytes, 8 << 20);
+        }
         assert!(windows.0.lock().granted.is_empty());
     }
 }

@@ -114,7 +114,7 @@ impl Peer {
 /// A gateway that runs only the weida component. The test acts as the other adapters.
 pub(crate) struct TestTopology {
     topology: Topology,
-    process: Arc<Process>,
+    pub(crate) process: Arc<Process>,
     state: Arc<GatewayState>,
     pub(crate) key: Fingerprint,
     pub(crate) address: SocketAddr,

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
+use weida_engine::access::account::Charge;
 use weida_engine::access::auth::{
     Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, LimitReached, Permit, Revocation,
     Security,
@@ -33,6 +34,9 @@ use weida_net::accept::wait_for_turn;
 use crate::link;
 use crate::listener::acl::ListenerAcl;
 use crate::windows::KeyWindows;
+
+/// What an idle connection takes from the account of its peer.
+const CONNECTION_BYTES: usize = 32 << 10;
 
 /// The access policy of one listener.
 pub(crate) struct ListenerAccess {
@@ -138,6 +142,24 @@ impl ListenerAccess {
         })
     }
 
+    /// Charges a connection to the account of its peer, if that has a permission. Strangers can make
+    /// any number of keys, and must not take the room of logins.
+    fn charge(
+        &self,
+        connection: &AcceptedConnection,
+        principal: &Principal,
+    ) -> Result<Option<Charge>, Refusal> {
+        if !self.acl.has_permission(connection.peer()) {
+            return Ok(None);
+        }
+        let account = self.security.accounts().get(None, principal);
+        let memory = account.charge_connection(CONNECTION_BYTES);
+        memory.map(Some).ok_or_else(|| Refusal {
+            cause: RefusedCause::Limit,
+            reason: "this peer has used its share of the gateway's memory".to_owned(),
+        })
+    }
+
     /// Registers a connection and returns the future that supervises it, or else the reason for
     /// refusing it.
     fn admit(&self, connection: &AcceptedConnection) -> Result<BoxFuture<'static, ()>, Refusal> {
@@ -161,6 +183,7 @@ impl ListenerAccess {
         })?;
         let (permit, tunnel) = self.permit(connection)?;
         let tunnel_guard = tunnel.clone().drop_guard();
+        let memory = self.charge(connection, &principal)?;
         let listed = self.clients.register(Arc::new(PeerClient {
             session: SessionRef {
                 adapter: "weida",
@@ -176,10 +199,8 @@ impl ListenerAccess {
         }));
 
         let key = connection.peer().and_then(PeerIdentity::key);
-        let window = key.map(|key| self.windows.grant(key));
-        if let Some(window) = &window {
-            connection.set_receive_window(window.bytes);
-        }
+        let window = self.windows.grant(key);
+        connection.set_receive_window(window.bytes);
         let acl = self.acl.clone();
         let connection = connection.clone();
         let mut acl_changed = self.acl_changed.subscribe();
@@ -194,7 +215,7 @@ impl ListenerAccess {
         };
         authorize();
         Ok(Box::pin(async move {
-            let _guards = (registration, listed, tunnel_guard, window);
+            let _guards = (registration, listed, tunnel_guard, window, memory);
             let follow_acl = async {
                 while acl_changed.changed().await.is_ok() {
                     authorize();

@@ -163,6 +163,28 @@ publish = ["*"]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_of_one_peer_count_against_its_account() {
+    let gateway = TestTopology::start(&pull_route("")).await;
+    let accounts = gateway.process.security.accounts();
+    accounts.set_max_memory(100 << 10);
+    let stolen = Peer::new();
+    let url = gateway.url("/to-mqtt");
+    let mut connections = Vec::new();
+    for _ in 0..3 {
+        let runtime = Peer::new().runtime;
+        let pusher = runtime.pusher(stolen.client_tls(&gateway));
+        // The handshake may finish before the refusal arrives.
+        let _result = with_timeout("connect", pusher.connect(&url)).await;
+        connections.push((runtime, pusher));
+    }
+    wait_for("the refusal", || !accounts.refusals().is_empty()).await;
+    assert_eq!(
+        accounts.refusals()[0].0.as_str(),
+        format!("peer:{}", stolen.key())
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loop_markers_and_arrival_times_are_trusted_only_from_peers_with_a_key() {
     let anonymous = "[[acl]]\nprincipals = [\"anonymous\"]\nlistener = \"open\"\npublish = [\"*\"]\n\
         [[listener]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
