@@ -8,7 +8,8 @@
 //! [`FREE_BYTES`] from it instead, which keeps small messages away from the shared counters.
 //!
 //! All copies of a message share its payload, so a large payload is charged once and released with
-//! its last copy. Each copy adds a small fixed cost.
+//! its last copy. It counts against each login for as long as that login has a copy. Each copy adds
+//! a small fixed cost.
 //!
 //! Queues may use three quarters of the budget; the rest is reserved for reading and replying. A
 //! queue accepts a copy only while it references at most an eighth of the free space. A single slow
@@ -19,11 +20,12 @@
 //! is therefore read only while the others leave room for its whole size. The packet that grew last
 //! still has that room, so they do not wait for each other in a circle.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_engine::access::account::{Account, Resource};
+use weida_engine::access::account::{Account, Charge, Resource};
 use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 
 use crate::broker::quota::Quota;
@@ -117,7 +119,7 @@ impl MemoryBudget {
         SharedBudget::new(Quota::with_limit(max), Pressure::default()).for_login(account)
     }
 
-    pub(crate) fn account(&self) -> &Account {
+    pub(crate) const fn account(&self) -> &Arc<Account> {
         &self.account
     }
 
@@ -144,7 +146,7 @@ impl MemoryBudget {
     }
 
     /// Changes a charge from `old` to `new` bytes, even above the limit.
-    pub(super) fn resize(&self, old: usize, new: usize) {
+    fn resize(&self, old: usize, new: usize) {
         if new > old {
             self.shared.quota.add(new - old);
         } else if new < old {
@@ -164,22 +166,39 @@ impl MemoryBudget {
         (own, quota.login_room(own, used, limit))
     }
 
-    /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
-    pub(super) fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
-        let shared = &self.shared;
-        let max = shared.quota.limit();
-        let limit = match shared.pressure.level() {
+    /// Returns the part of the budget that queues may use.
+    pub(super) fn queue_limit(&self) -> usize {
+        let max = self.shared.quota.limit();
+        match self.shared.pressure.level() {
             PressureLevel::None => max - max / 4,
             PressureLevel::High => max / 2,
             PressureLevel::Full => 0,
-        };
+        }
+    }
+
+    /// Tries to reserve a copy for a queue that would then reference `referenced` bytes.
+    /// [`PayloadCharge::acquire`] charges the login for the payload.
+    pub(super) fn reserve(
+        &self,
+        overhead: usize,
+        payload: NewBytes,
+        referenced: usize,
+        is_only_message: bool,
+    ) -> bool {
+        let shared = &self.shared;
+        let limit = self.queue_limit();
+        let extra = overhead + payload.in_budget;
+        // A payload that another login holds too must not count twice.
+        let login_limit = limit + payload.in_account - payload.in_budget;
         // A login that holds next to nothing may take the largest message that fits the budget.
-        if let (own @ FREE_BYTES.., Some(room)) = self.login_room(limit) {
+        if let (own @ FREE_BYTES.., Some(room)) = self.login_room(login_limit) {
             if room < own / 4 {
                 self.account.report_shortage(Resource::Buffers);
             }
             // A sixth of the login's room is an eighth of the free space while it holds little.
-            if !self.account.admit(Resource::Buffers, extra, room)
+            if !self
+                .account
+                .admit(Resource::Buffers, overhead + payload.in_account, room)
                 || (!is_only_message && referenced > room / 6)
             {
                 return false;
@@ -193,7 +212,7 @@ impl MemoryBudget {
             extra <= free && (is_only_message || referenced <= free / 8)
         });
         if is_added {
-            self.account.resize(Resource::Buffers, 0, extra);
+            self.account.resize(Resource::Buffers, 0, overhead);
         }
         is_added
     }
@@ -376,53 +395,91 @@ impl Drop for Reservation {
 /// One copy's reference to the charge for its payload. Dropping the last one releases the charge.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PayloadReservation {
-    _content: Option<Arc<Charge>>,
+    _content: Option<Arc<LoginCharge>>,
 }
 
 /// The current charge for a message's payload, if any.
 #[derive(Debug, Default)]
-pub(crate) struct PayloadCharge(Mutex<Weak<Charge>>);
+pub(crate) struct PayloadCharge(Mutex<Weak<BudgetCharge>>);
 
+/// The bytes of a payload that are not charged yet.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NewBytes {
+    pub(super) in_budget: usize,
+    in_account: usize,
+}
+
+/// A payload in the budget. It lasts as long as any copy.
 #[derive(Debug)]
-struct Charge {
-    budget: Arc<MemoryBudget>,
+struct BudgetCharge {
+    quota: Arc<Quota>,
     bytes: usize,
+    /// By the address of the login's account.
+    logins: Mutex<BTreeMap<usize, Weak<LoginCharge>>>,
+}
+
+/// A payload in the account of one login. It lasts as long as that login's copies.
+#[derive(Debug)]
+struct LoginCharge {
+    _account: Charge,
+    _budget: Arc<BudgetCharge>,
 }
 
 impl PayloadCharge {
-    /// Returns a reference to the charge for `bytes`. Calls `reserve` with `bytes`, or with 0 if
-    /// the payload is already charged.
+    /// Returns a reference to the charge for `bytes`. `reserve` must add the new bytes to the budget,
+    /// or return `false`.
     pub(super) fn acquire(
         &self,
-        budget: &Arc<MemoryBudget>,
+        budget: &MemoryBudget,
         bytes: usize,
-        reserve: impl FnOnce(usize) -> bool,
+        reserve: impl FnOnce(NewBytes) -> bool,
     ) -> Option<PayloadReservation> {
         if bytes == 0 {
-            return reserve(0).then(PayloadReservation::default);
+            return reserve(NewBytes::default()).then(PayloadReservation::default);
         }
+        let login = Arc::as_ptr(&budget.account).addr();
         let mut charged = self.0.lock();
-        if let Some(charge) = charged.upgrade() {
-            return reserve(0).then_some(PayloadReservation {
-                _content: Some(charge),
+        let in_budget = charged.upgrade();
+        let in_account = in_budget
+            .as_ref()
+            .and_then(|charge| charge.logins.lock().get(&login)?.upgrade());
+        let new = NewBytes {
+            in_budget: if in_budget.is_some() { 0 } else { bytes },
+            in_account: if in_account.is_some() { 0 } else { bytes },
+        };
+        if !reserve(new) {
+            return None;
+        }
+        if in_account.is_some() {
+            return Some(PayloadReservation {
+                _content: in_account,
             });
         }
-        let charge = reserve(bytes).then(|| {
-            Arc::new(Charge {
-                budget: Arc::clone(budget),
+        let in_budget = in_budget.unwrap_or_else(|| {
+            Arc::new(BudgetCharge {
+                quota: Arc::clone(&budget.shared.quota),
                 bytes,
+                logins: Mutex::default(),
             })
-        })?;
-        *charged = Arc::downgrade(&charge);
+        });
+        *charged = Arc::downgrade(&in_budget);
+        let charge = Arc::new(LoginCharge {
+            _account: budget.account.charge(Resource::Buffers, bytes),
+            _budget: Arc::clone(&in_budget),
+        });
+        in_budget
+            .logins
+            .lock()
+            .insert(login, Arc::downgrade(&charge));
         Some(PayloadReservation {
             _content: Some(charge),
         })
     }
 }
 
-impl Drop for Charge {
+impl Drop for BudgetCharge {
     fn drop(&mut self) {
-        self.budget.resize(self.bytes, 0);
+        self.quota.sub(self.bytes);
     }
 }
 
@@ -531,6 +588,22 @@ mod tests {
         drop(queues);
         let held = [Resource::Memory, Resource::Buffers].map(|kind| thief.account.held(kind));
         assert_eq!(held, [0, 0]);
+    }
+
+    #[test]
+    fn stalled_subscriber_pays_for_payloads_that_another_login_received_first() {
+        let [thief, device] = two_logins();
+        let mut pinned = Vec::new();
+        for _ in 0..100 {
+            let message = message(100 * KIB);
+            let _delivered = device.queue_reservation().try_reserve(&message).unwrap();
+            pinned.extend(thief.queue_reservation().try_reserve(&message));
+        }
+        let held = || [&thief, &device].map(|login| login.account.held(Resource::Buffers));
+        assert_eq!(held(), [2300 * KIB, 0]);
+        assert_eq!(thief.shared.quota.used(), 2300 * KIB);
+        drop(pinned);
+        assert_eq!((held(), thief.shared.quota.used()), ([0, 0], 0));
     }
 
     #[test]

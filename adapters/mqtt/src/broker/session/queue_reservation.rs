@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use weida_engine::access::account::{Account, Priority, Resource};
 
 use super::budget::{
-    COPY_BYTES, LARGE_BYTES, MemoryBudget, PayloadReservation, Reservation, SMALL_BYTES,
+    COPY_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reservation, SMALL_BYTES,
     max_index_bytes,
 };
 use super::journal::Journal;
@@ -46,7 +46,7 @@ impl QueueReservation {
             let budget = &overhead.budget;
             let is_only_message = self.referenced == 0;
             let share = overhead.charge(self.referenced + message.cost().min(LARGE_BYTES));
-            let reserve = |content| budget.reserve(extra + content, share, is_only_message);
+            let reserve = |payload| budget.reserve(extra, payload, share, is_only_message);
             let Some(reserved) = message.charge.acquire(budget, content, reserve) else {
                 self.overhead.repay_if_small(self.referenced);
                 return None;
@@ -125,8 +125,8 @@ impl QueueReservation {
             return PayloadReservation::default();
         }
         let budget = &self.overhead.budget;
-        let reserve = |content| {
-            budget.resize(0, content);
+        let reserve = |payload: NewBytes| {
+            budget.shared.quota.add(payload.in_budget);
             true
         };
         let payload_reservation = message.charge.acquire(budget, content, reserve);
