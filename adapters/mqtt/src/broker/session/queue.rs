@@ -534,7 +534,7 @@ impl OutboundQueue {
             self.qos0.free_if_empty();
         }
         self.check_caught_up();
-        !self.is_loading && self.unsent.range_to_load().is_some()
+        self.needs_load()
     }
 
     /// Frees the parts of the queue that are empty.

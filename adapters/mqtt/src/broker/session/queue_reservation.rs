@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use weida_engine::access::account::{Account, Priority, Resource};
 
 use super::budget::{
-    COPY_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reservation, SMALL_BYTES,
-    max_index_bytes,
+    COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reservation,
+    SMALL_BYTES, max_index_bytes,
 };
 use super::journal::Journal;
 use super::message::Message;
@@ -66,6 +66,31 @@ impl QueueReservation {
         let quota = &budget.shared.quota;
         let is_spare = quota.used() + message.cost() <= quota.limit() / 2 && !budget.is_exhausted();
         is_spare.then(|| self.force_reserve(message))
+    }
+
+    /// Reserves memory for copies that are being read from the store, within the queue's fair share.
+    /// A read that `is_needed` for any progress waits only while the login has no room at all.
+    pub(super) fn try_reserve_read(&self, bytes: usize, is_needed: bool) -> Option<Reservation> {
+        let budget = &self.overhead.budget;
+        let account = budget.account();
+        let limit = budget.queue_limit();
+        let free = limit.saturating_sub(budget.shared.quota.used());
+        let room = budget.login_room(limit).1.unwrap_or(free);
+        let allowance = if account.has_spare_memory() {
+            FREE_BYTES
+        } else {
+            SMALL_BYTES
+        };
+        let fits = if is_needed {
+            bytes <= allowance || account.admit(Resource::Buffers, 1, room)
+        } else {
+            self.referenced + bytes <= allowance + room / 6
+        };
+        fits.then(|| {
+            let mut reservation = budget.reservation();
+            reservation.set(bytes);
+            reservation
+        })
     }
 
     pub(super) fn account(&self) -> &Account {

@@ -5,13 +5,14 @@ use std::task::{Context, Poll};
 use weida_engine::BoxFuture;
 
 use super::ConnectionDriver;
-use crate::broker::session::MessageCopy;
+use crate::broker::session::{MessageCopy, Reservation};
 
 /// A read from the store in progress.
 pub(super) struct PageLoad {
     /// Sequence number of the last requested message.
     last: u64,
     copies: BoxFuture<'static, Vec<MessageCopy>>,
+    _memory: Reservation,
 }
 
 impl ConnectionDriver {
@@ -33,12 +34,19 @@ impl ConnectionDriver {
                     .outbound()
                     .finish_load(last, copies, is_allowed);
             }
-            let Some(range) = self.session.outbound().start_load() else {
+            let Some((range, memory)) = self.session.outbound().start_load() else {
+                // Without an acknowledgement to wait for, only a timer notices free memory.
+                self.has_backlog |=
+                    self.outgoing.in_flight.is_empty() && self.session.outbound().needs_load();
                 return loaded;
             };
             let last = *range.end();
             let copies = self.session.persister().load_copies(range);
-            self.outgoing.loading = copies.map(|copies| PageLoad { last, copies });
+            self.outgoing.loading = copies.map(|copies| PageLoad {
+                last,
+                copies,
+                _memory: memory,
+            });
             if self.outgoing.loading.is_none() {
                 return loaded;
             }

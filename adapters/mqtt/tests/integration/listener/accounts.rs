@@ -242,3 +242,44 @@ async fn subscriptions_of_a_banned_login_give_way() {
         assert_eq!(server.metrics.sessions_evicted.get(), 1);
     }
 }
+
+/// Returns how much of `resource` the user `ann` holds.
+fn held_by_ann(server: &TestServer, resource: Resource) -> usize {
+    let accounts = server.security.accounts();
+    accounts.get(None, &Principal::user("ann")).held(resource)
+}
+
+#[tokio::test]
+async fn stored_queues_of_one_login_are_read_within_its_share() {
+    let disk = Disk::new();
+    let server = TestServer::with_disk(config("#"), &disk).await;
+    for id in 0..20 {
+        let mut client = log_in(&server, "ann", &id.to_string()).await;
+        client.subscribe("t", QOS1).await;
+    }
+    server.wait_offline(20).await;
+    let mut office = log_in(&server, "bob", "office").await;
+    for number in 0..3 {
+        office.publish_acked("t", &vec![number; 100_000]).await;
+    }
+    server.stop().await;
+
+    let config = limited(|config| config.limits.max_held_bytes = Size::new(2 << 20));
+    let server = TestServer::with_disk(config, &disk).await;
+    let mut clients = Vec::new();
+    for id in 0..20 {
+        clients.push(log_in(&server, "ann", &id.to_string()).await);
+    }
+    assert_bob_is_served(&server).await;
+    assert_refused(&server, "ann", Resource::Buffers);
+    let held = held_by_ann(&server, Resource::Buffers);
+    assert!(held < 1_400_000, "{held}");
+    let drain = async |mut client: Client| {
+        for number in 0..3 {
+            let message = client.next_message().await;
+            assert_eq!(message.payload[0], number);
+            client.acknowledge(&message).await;
+        }
+    };
+    futures_util::future::join_all(clients.into_iter().map(drain)).await;
+}

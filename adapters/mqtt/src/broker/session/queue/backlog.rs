@@ -201,8 +201,18 @@ impl Backlog {
         self.front.pop_back()
     }
 
-    /// Returns the sequence numbers to load next, or `None` if enough copies are in memory.
-    pub(super) fn range_to_load(&self) -> Option<RangeInclusive<u64>> {
+    /// Returns the next copy if it is in the store, and if no other of the queue's `unacked` copies is
+    /// on its way to the client.
+    pub(super) fn awaited(&self, unacked: usize) -> Option<&StoredCopy> {
+        if unacked > self.stored.len() + self.back.len() {
+            return None;
+        }
+        self.stored.front()
+    }
+
+    /// Returns the sequence numbers to load next and their size, or `None` if enough copies are in
+    /// memory.
+    pub(super) fn range_to_load(&self) -> Option<(RangeInclusive<u64>, usize)> {
         if self.front.len() >= (self.cache / 2).max(1) {
             return None;
         }
@@ -210,13 +220,13 @@ impl Backlog {
         let mut last = first.seq;
         let mut bytes = first.cost;
         for copy in self.stored.iter().take(self.cache).skip(1) {
-            bytes += copy.cost;
-            if bytes > READ_BYTES {
+            if bytes + copy.cost > READ_BYTES {
                 break;
             }
+            bytes += copy.cost;
             last = copy.seq;
         }
-        Some(first.seq..=last)
+        Some((first.seq..=last, bytes))
     }
 
     /// Removes the next spilled entry if its sequence number is at most `last`.

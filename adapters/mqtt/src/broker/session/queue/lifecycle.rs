@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::lazy_deque::LazyDeque;
 use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
+use crate::broker::session::Reservation;
 use crate::broker::session::copy::SharedQueue;
 use crate::codec::QoS;
 use crate::state::OutboundWindow;
@@ -54,14 +55,30 @@ impl OutboundQueue {
         self.update_gauges();
     }
 
-    /// Starts a read from the store if one is needed, and returns the sequence numbers to load.
-    pub(crate) fn start_load(&mut self) -> Option<RangeInclusive<u64>> {
+    /// Starts a read from the store if one is needed and has room. Returns the sequence numbers to
+    /// load, and the memory to hold until they have arrived.
+    pub(crate) fn start_load(&mut self) -> Option<(RangeInclusive<u64>, Reservation)> {
         if self.is_loading || self.client != ClientState::Online {
             return None;
         }
-        let range = self.unsent.range_to_load();
-        self.is_loading = range.is_some();
-        range
+        let (range, bytes) = self.unsent.range_to_load()?;
+        let load = match self.reservation.try_reserve_read(bytes, false) {
+            Some(memory) => (range, memory),
+            None => {
+                let next = self.unsent.awaited(self.unacked)?.clone();
+                // Newer copies cannot be sent first, so they must not keep the room for this one.
+                while self.spill_one() {}
+                let memory = self.reservation.try_reserve_read(next.cost, true)?;
+                (next.seq..=next.seq, memory)
+            }
+        };
+        self.is_loading = true;
+        Some(load)
+    }
+
+    /// Returns whether copies should be read from the store.
+    pub(crate) fn needs_load(&self) -> bool {
+        !self.is_loading && self.unsent.range_to_load().is_some()
     }
 
     /// Finishes a read from the store up to `last`. Drops copies that were missing or are no longer

@@ -420,7 +420,7 @@ fn long_queue_spills_its_middle_to_the_store() {
     outbound.on_connect();
     let pulled = pull_topics(&mut outbound, usize::MAX);
     assert_eq!((pulled.len(), pulled[0].as_str()), (4, "10"));
-    let range = outbound.start_load().unwrap();
+    let (range, _memory) = outbound.start_load().unwrap();
     assert_eq!(range, 14..=77);
     assert!(outbound.start_load().is_none(), "a read is in progress");
     // One row is corrupt and one message is no longer authorized.
@@ -455,7 +455,7 @@ fn spilling_during_a_read_preserves_order() {
         pulled.extend(pull_topics(&mut outbound, window));
         let range = outbound.start_load();
         while outbound.spill_one() {}
-        if let Some(range) = range {
+        if let Some((range, _memory)) = range {
             let read = range.clone().map(stored_copy).collect();
             outbound.finish_load(*range.end(), read, |_| true);
         }
