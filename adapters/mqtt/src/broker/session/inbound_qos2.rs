@@ -6,7 +6,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::{JournalToken, Persister, Reservation};
+use weida_engine::access::account::Priority;
+
+use super::{JournalToken, Persister, QueueReservation, Reservation};
 use crate::codec::{PacketId, ReasonCode};
 
 /// The unreleased QoS 2 packet identifiers of one session.
@@ -20,10 +22,16 @@ pub(crate) struct InboundQos2 {
     persister: Persister,
     /// Memory charged for the identifiers, also while the client is offline.
     reservation: Option<Reservation>,
+    /// The charge for the rows of `persisted`, which cost as much as empty queued messages.
+    rows: Option<QueueReservation>,
 }
 
 /// Memory charged per identifier.
 const BYTES_PER_ID: usize = 16;
+/// The stored identifiers that a session may have even if the account of its login is full.
+const MIN_ROWS: usize = 8;
+/// The capacity of a table that is not worth freeing.
+const KEPT_CAPACITY: usize = 64;
 
 /// The state of an incoming QoS 2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +56,7 @@ impl InboundQos2 {
     pub(crate) fn new(persister: Persister, reservation: Reservation) -> Self {
         Self {
             persister,
+            rows: Some(reservation.budget.queue_reservation()),
             reservation: Some(reservation),
             ..Self::default()
         }
@@ -75,10 +84,19 @@ impl InboundQos2 {
         if let Some(reservation) = &mut self.reservation {
             reservation.set(self.open.len() * BYTES_PER_ID);
         }
+        if let Some(rows) = &mut self.rows {
+            rows.set_stored(self.persisted.len(), 0);
+        }
     }
 
-    /// Returns whether the memory budget forbids another identifier.
+    /// Returns whether the memory budget or the login's account forbids another identifier.
     fn is_starved(&self) -> bool {
+        if self.persisted.len() >= MIN_ROWS
+            && let Some(rows) = &self.rows
+            && !rows.may_store(0, &**self.persister.journal(), Priority::Essential)
+        {
+            return true;
+        }
         self.reservation
             .as_ref()
             .is_some_and(Reservation::is_starved)
@@ -89,6 +107,7 @@ impl InboundQos2 {
     pub(crate) fn persist(&mut self, packet_id: PacketId) -> JournalToken {
         if self.persister.is_durable() {
             self.persisted.insert(packet_id);
+            self.update_reservation();
             self.last_commit = self.persister.save_packet_id(packet_id);
         }
         self.last_commit
@@ -113,10 +132,14 @@ impl InboundQos2 {
 
     fn remove(&mut self, packet_id: PacketId) {
         self.open.remove(&packet_id);
-        self.update_reservation();
         if self.persisted.remove(&packet_id) {
             self.last_commit = self.persister.delete_packet_id(packet_id);
         }
+        self.update_reservation();
+        // Spare capacity is not charged.
+        let capacity = KEPT_CAPACITY.max(2 * self.open.len());
+        self.open.shrink_to(capacity);
+        self.persisted.shrink_to(capacity);
     }
 
     /// Opens an identifier. If it is already open, returns its state; the message must then not be

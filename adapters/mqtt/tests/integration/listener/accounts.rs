@@ -7,12 +7,14 @@ use weida_engine::access::account::Resource;
 use weida_engine::access::auth::Ban;
 use weida_engine::config::{Count, Size};
 use weida_engine::{MemoryStore, Principal, Store as _};
-use weida_mqtt::codec::{QoS, ReasonCode};
+use weida_mqtt::codec::{Packet, QoS, ReasonCode};
 use weida_mqtt::config::Config;
 use weida_testkit::wait_for;
 
 use crate::listener::common::users::config;
-use crate::listener::common::{Client, Disk, TestServer, advance_clock, persistent_options};
+use crate::listener::common::{
+    Client, ConnectOptions, Disk, TestServer, advance_clock, persistent_options,
+};
 
 const QOS1: QoS = QoS::AtLeastOnce;
 
@@ -282,4 +284,22 @@ async fn stored_queues_of_one_login_are_read_within_its_share() {
         }
     };
     futures_util::future::join_all(clients.into_iter().map(drain)).await;
+}
+
+#[tokio::test]
+async fn unreleased_qos2_messages_of_one_login_leave_room() {
+    let config = limited(|config| config.limits.session_memory = 80_000);
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let options = ConnectOptions::v4("thief").not_clean().login("ann", "ann");
+    let mut thief = Client::connect(server.addr, options).await;
+    for count in 0.. {
+        assert!(count < 550, "no message was refused");
+        thief.publish("t", b"", QoS::ExactlyOnce).await;
+        if !matches!(thief.next().await, Some(Packet::PubRec(_))) {
+            break;
+        }
+    }
+    assert_refused(&server, "ann", Resource::Memory);
+    server.wait_offline(1).await;
+    assert_bob_is_served(&server).await;
 }
