@@ -487,9 +487,17 @@ impl Connection {
         if let Some(packet_id) = publish.packet_id {
             established.window.begin(packet_id, publish.qos)?;
         }
-        let written = established
-            .outbound_aliases
-            .write(&established.encoder, publish, dst);
+        let encoder = &established.encoder;
+        let written = match &mut established.outbound_aliases {
+            Some(aliases) => aliases.write(encoder, publish, dst),
+            None => encoder.encode_publish(
+                PublishRef {
+                    topic_alias: None,
+                    ..publish
+                },
+                dst,
+            ),
+        };
         if let (Err(_), Some(packet_id)) = (&written, publish.packet_id) {
             established.window.abandon(packet_id);
         }

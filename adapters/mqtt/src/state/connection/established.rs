@@ -15,8 +15,9 @@ pub(super) struct Established {
     pub(super) peer: ClientParams,
     pub(super) encoder: Encoder,
     pub(super) keep_alive: KeepAlive,
-    inbound_aliases: InboundAliases,
-    pub(super) outbound_aliases: OutboundAliases,
+    /// Boxed, because most clients use no aliases.
+    pub(super) inbound_aliases: Option<Box<InboundAliases>>,
+    pub(super) outbound_aliases: Option<Box<OutboundAliases>>,
     pub(super) quota: InboundQuota,
     pub(super) window: OutboundWindow,
 }
@@ -32,8 +33,9 @@ impl Established {
             peer,
             encoder: encoder_for(&peer),
             keep_alive,
-            inbound_aliases: InboundAliases::new(limits.topic_alias_maximum),
-            outbound_aliases: OutboundAliases::new(peer.topic_alias_maximum),
+            inbound_aliases: None,
+            outbound_aliases: (peer.topic_alias_maximum > 0)
+                .then(|| Box::new(OutboundAliases::new(peer.topic_alias_maximum))),
             quota: InboundQuota::default(),
             window: OutboundWindow::new(peer.send_window),
         }
@@ -93,10 +95,14 @@ impl Established {
     ) -> Result<Event, Violation> {
         limits.validate_publish(&publish)?;
         let packet_id = publish.packet_id;
-        let validated = self
-            .inbound_aliases
-            .resolve(&mut publish, |topic| limits.validate_topic(topic))
-            .and_then(|()| limits.validate_user_properties(&publish));
+        let resolved = if publish.properties.topic_alias.is_some() {
+            let new = || Box::new(InboundAliases::new(limits.topic_alias_maximum));
+            let aliases = self.inbound_aliases.get_or_insert_with(new);
+            aliases.resolve(&mut publish, |topic| limits.validate_topic(topic))
+        } else {
+            limits.validate_topic(&publish.topic)
+        };
+        let validated = resolved.and_then(|()| limits.validate_user_properties(&publish));
         if let Err(violation) = validated {
             return reject(violation, packet_id, publish.qos);
         }
