@@ -6,10 +6,14 @@ use bytes::BytesMut;
 
 use crate::codec::{EMPTY_TOPIC, EncodeError, Encoder, Publish, PublishRef, TopicName, Violation};
 
+/// The memory of an alias beside its topic.
+const ENTRY_BYTES: usize = 48;
+
 /// Aliases set by the peer, bounded by the advertised Topic Alias Maximum.
 #[derive(Debug, Clone)]
 pub struct InboundAliases {
     slots: Vec<Slot>,
+    longest_topic: usize,
     max: u16,
 }
 
@@ -27,8 +31,16 @@ impl InboundAliases {
     pub const fn new(max: u16) -> Self {
         Self {
             slots: Vec::new(),
+            longest_topic: 0,
             max,
         }
+    }
+
+    /// Returns an upper bound of the table's memory.
+    pub(super) const fn bytes(&self) -> usize {
+        self.slots
+            .len()
+            .saturating_mul(self.longest_topic.saturating_add(ENTRY_BYTES))
     }
 
     /// Replaces the alias in `publish` with its topic, or records the alias if the packet has both.
@@ -66,6 +78,9 @@ impl InboundAliases {
             };
         }
         let validated = validate(&publish.topic);
+        if validated.is_ok() {
+            self.longest_topic = self.longest_topic.max(publish.topic.len());
+        }
         if self.slots.len() <= index {
             self.slots.resize(index.saturating_add(1), Slot::Unset);
         }
@@ -84,6 +99,7 @@ impl InboundAliases {
 #[derive(Debug, Clone)]
 pub struct OutboundAliases {
     entries: Vec<Entry>,
+    longest_topic: usize,
     max: u16,
     /// Logical clock for the LRU order.
     clock: u64,
@@ -108,9 +124,17 @@ impl OutboundAliases {
     pub const fn new(max: u16) -> Self {
         Self {
             entries: Vec::new(),
+            longest_topic: 0,
             max,
             clock: 0,
         }
+    }
+
+    /// Returns an upper bound of the table's memory.
+    pub(super) const fn bytes(&self) -> usize {
+        self.entries
+            .len()
+            .saturating_mul(self.longest_topic.saturating_add(ENTRY_BYTES))
     }
 
     /// Encodes a PUBLISH, using an alias where possible. A failed write records no alias.
@@ -184,6 +208,7 @@ impl OutboundAliases {
     }
 
     fn assign_slot(&mut self, topic: &TopicName, last_used: u64) -> Option<usize> {
+        self.longest_topic = self.longest_topic.max(topic.len());
         let entry = Entry {
             topic: topic.detached(),
             last_used,

@@ -563,6 +563,23 @@ impl Connection {
         }
     }
 
+    /// Returns an upper bound of the memory of the topic aliases in both directions.
+    #[must_use]
+    pub fn alias_bytes(&self) -> usize {
+        let Some(established) = self.established() else {
+            return 0;
+        };
+        let inbound = established
+            .inbound_aliases
+            .as_ref()
+            .map_or(0, |aliases| aliases.bytes());
+        let outbound = established
+            .outbound_aliases
+            .as_ref()
+            .map_or(0, |aliases| aliases.bytes());
+        inbound.saturating_add(outbound)
+    }
+
     /// Returns the listener's limits.
     #[must_use]
     pub fn limits(&self) -> &ServerLimits {

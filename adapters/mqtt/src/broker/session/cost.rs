@@ -1,4 +1,4 @@
-//! Charges a session, its subscriptions and its will to the account of its login.
+//! Charges a session, its subscriptions, aliases and will to the account of its login.
 //!
 //! The sizes are estimates from above. For example, filters with a common prefix share its nodes in
 //! the trie, but each is charged for all its levels.
@@ -34,6 +34,7 @@ pub(super) struct Charges {
     total: Cost,
     subscriptions: u32,
     will_bytes: u32,
+    alias_bytes: u32,
 }
 
 impl Cost {
@@ -142,6 +143,27 @@ impl Session {
             store: bytes as usize,
         };
         self.recharge(cost(old), cost(new));
+    }
+
+    /// Charges the topic aliases of the session's connection. Returns `false` if they have grown beyond
+    /// the login's share. Like that of a will, the charge stays for the next connection.
+    pub(crate) fn charge_aliases(&self, bytes: usize) -> bool {
+        let growth = bytes.saturating_sub(self.charges.lock().alias_bytes as usize);
+        if growth == 0 {
+            return true;
+        }
+        if !self.account().admit_memory(growth, Priority::Essential) {
+            return false;
+        }
+        self.charges.lock().alias_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        self.recharge(
+            Cost::default(),
+            Cost {
+                memory: growth,
+                store: 0,
+            },
+        );
+        true
     }
 
     pub(crate) fn charged_will_bytes(&self) -> usize {

@@ -46,6 +46,13 @@ impl ConnectionDriver {
     /// exhausted or has no room for the rest of a large packet. Connections with small buffers are
     /// never affected.
     pub(super) fn charge_budget(&mut self) -> Result<(), CloseReason> {
+        let aliases = self.connection.alias_bytes().saturating_sub(SMALL_BYTES);
+        if aliases > 0 && !self.session.charge_aliases(aliases) {
+            return Err(CloseReason::with_code(
+                CloseCause::Limit,
+                ReasonCode::QuotaExceeded,
+            ));
+        }
         self.read.shrink();
         let read = self.read.bytes.len();
         let buffered = read

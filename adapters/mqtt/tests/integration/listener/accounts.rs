@@ -1,5 +1,6 @@
 //! One login must not use up what another needs, and a removed or banned one gives way.
 
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use weida_engine::config::{Count, Size};
 use weida_engine::{MemoryStore, Principal, Store as _};
 use weida_mqtt::codec::{Packet, QoS, ReasonCode};
 use weida_mqtt::config::Config;
+use weida_mqtt::testing::message;
 use weida_testkit::wait_for;
 
 use crate::listener::common::users::config;
@@ -302,4 +304,26 @@ async fn unreleased_qos2_messages_of_one_login_leave_room() {
     assert_refused(&server, "ann", Resource::Memory);
     server.wait_offline(1).await;
     assert_bob_is_served(&server).await;
+}
+
+#[tokio::test]
+async fn topic_aliases_count_against_their_login() {
+    let config = limited(|config| config.limits.session_memory = 100_000);
+    let server = TestServer::with_config(config).await;
+    let mut clients = Vec::new();
+    for id in 0..5 {
+        let mut client = log_in(&server, "ann", &id.to_string()).await;
+        let mut publish = message(&"t".repeat(1000), b"", QoS::AtMostOnce);
+        publish.properties.topic_alias = NonZeroU16::new(16);
+        client.publish_with(publish).await;
+        if id < 4 {
+            client.ping().await;
+        }
+        clients.push(client);
+    }
+    assert_eq!(
+        clients[4].wait_closed().await,
+        Some(ReasonCode::QuotaExceeded)
+    );
+    assert_refused(&server, "ann", Resource::Memory);
 }
