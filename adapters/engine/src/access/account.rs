@@ -114,6 +114,8 @@ pub struct Accounts {
     /// The sum of [`Resource::Memory`].
     memory: AtomicUsize,
     refused: Mutex<BTreeMap<(Principal, Resource), Instant>>,
+    /// The stored sessions bound its length.
+    lasting: Mutex<Vec<Weak<Principal>>>,
     short: Mutex<BTreeSet<(Principal, Resource)>>,
     became_short: Notify,
 }
@@ -155,7 +157,13 @@ impl Accounts {
     pub fn refusals(&self) -> Vec<(Principal, Resource)> {
         let mut refused = self.refused.lock();
         refused.retain(|_, at| at.elapsed() < REFUSED_FOR);
-        refused.keys().cloned().collect()
+        let mut lasting = self.lasting.lock();
+        lasting.retain(|login| login.strong_count() > 0);
+        let logins = lasting.iter().filter_map(Weak::upgrade).take(MAX_REPORTED);
+        let mut all =
+            BTreeSet::from_iter(logins.map(|login| (Principal::clone(&login), Resource::Memory)));
+        all.extend(refused.keys().cloned());
+        all.into_iter().collect()
     }
 
     /// Waits until logins have [reported a shortage](Account::report_shortage), and returns them.
@@ -220,10 +228,12 @@ impl Account {
         self.memory_room(Priority::Normal) > self.held(Resource::Memory)
     }
 
-    /// Returns whether the login alone holds more [`Resource::Memory`] than all may have.
+    /// Reports a refusal of [`Resource::Memory`] for as long as the result is kept.
     #[must_use]
-    pub fn exceeds_all_memory(&self) -> bool {
-        self.held(Resource::Memory) > self.accounts.max_memory.load(Relaxed)
+    pub fn record_lasting_refusal(&self) -> Arc<Principal> {
+        let login = Arc::new(self.login().clone());
+        self.accounts.lasting.lock().push(Arc::downgrade(&login));
+        login
     }
 
     /// Returns how many bytes the login may add to the store. Spools and queues count like other

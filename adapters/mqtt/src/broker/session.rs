@@ -394,7 +394,8 @@ impl Session {
         {
             router.remove_subscriptions(self, &mut filters.iter().map(|filter| &**filter));
         }
-        for filter in &filters {
+        let unloaded = self.subscriptions().take_unloaded();
+        for filter in filters.iter().chain(&unloaded) {
             self.persister.delete_subscription(filter);
         }
         self.refund_all();

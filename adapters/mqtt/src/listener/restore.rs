@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_engine::access::account::Resource;
+use weida_engine::Principal;
+use weida_engine::access::account::{Priority, room};
 use weida_engine::access::auth::Identity;
 use weida_engine::store::StoreClock;
 
@@ -18,7 +19,7 @@ use crate::broker::auth::ClientLogin;
 use crate::broker::router::StoredQueues;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
-    BacklogEntry, ConnectionHandle, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
+    BacklogEntry, ConnectionHandle, Cost, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
     SharedQueue, Subscription, message, return_to_groups,
 };
 use crate::broker::store::rows::{FilterRow, PublisherRow, WillRow};
@@ -54,6 +55,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
     let mut shared_queues = StoredQueues::new(shared_queues);
     let mut unmatched = 0;
     let mut revoked = RevokedCounts::default();
+    let mut memory = FilterMemory::default();
     let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
         let can_restore = |server: &ServerContext| {
@@ -70,6 +72,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
                     identity,
                     clock,
                     &mut revoked,
+                    &mut memory,
                 )),
                 None => session.delete(&**servers[index].sessions.journal()),
             }
@@ -110,7 +113,13 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    if let Some(server) = servers.first() {
+    if memory.unloaded > 0 {
+        warn!(
+            subscriptions = memory.unloaded,
+            "stored subscriptions do not fit into memory and receive nothing; \
+             raise `limits.memory_high` and restart"
+        );
+    } else if let Some(server) = servers.first() {
         // The remaining queues have no member.
         shared_queues.delete(&**server.sessions.journal());
     }
@@ -124,6 +133,44 @@ type SharedMember = (Arc<Session>, HashMap<u64, StoredKey>);
 struct RevokedCounts {
     subscriptions: usize,
     messages: usize,
+}
+
+/// Bounds the restored subscriptions, so that the gateway also starts with far less memory than it had
+/// when they were stored.
+#[derive(Debug, Default)]
+struct FilterMemory {
+    by_login: HashMap<(Option<Arc<str>>, Principal), usize>,
+    /// The number of subscriptions that stay in the store.
+    unloaded: usize,
+}
+
+impl FilterMemory {
+    /// Returns whether the filters of one session fit. Nothing else counts, so they always do unless
+    /// the limit was lowered.
+    fn admit(&mut self, server: &ServerContext, session: &Session, filters: &[FilterRow]) -> bool {
+        let login = (
+            server.tenant.name.clone(),
+            session.account().login().clone(),
+        );
+        let own = self.by_login.entry(login).or_default();
+        let costs = filters
+            .iter()
+            .map(|row| Cost::of_filter(row.filter.as_bytes()).memory);
+        let bytes: usize = costs.sum();
+        if bytes
+            > room(
+                *own,
+                *own,
+                server.limits.session_memory,
+                Priority::Essential,
+            )
+        {
+            self.unloaded += filters.len();
+            return false;
+        }
+        *own += bytes;
+        true
+    }
 }
 
 /// Returns whether a stored session has expired.
@@ -152,7 +199,8 @@ impl ServerContext {
         let clock = &self.cx.process.clock;
         stored.left_at = clock.millis(Instant::now());
         let revoked = &mut RevokedCounts::default();
-        self.restore(stored, login.identity.clone(), clock, revoked);
+        let memory = &mut FilterMemory::default();
+        self.restore(stored, login.identity.clone(), clock, revoked, memory);
     }
 
     /// Restores one session, without the subscriptions and messages that the ACL no longer allows.
@@ -162,6 +210,7 @@ impl ServerContext {
         identity: Identity,
         clock: &StoreClock,
         revoked: &mut RevokedCounts,
+        memory: &mut FilterMemory,
     ) -> Option<SharedMember> {
         let journal = self.sessions.journal();
         let row = &stored.row;
@@ -207,7 +256,7 @@ impl ServerContext {
         if row.left_at.is_none() && self.sessions.stores_all_wills {
             self.sessions.interrupted.lock().push(Arc::clone(&owner));
         }
-        revoked.subscriptions += self.restore_filters(&owner, stored.filters);
+        revoked.subscriptions += self.restore_filters(&owner, stored.filters, memory);
         let policy = DisconnectPolicy {
             expiry_secs,
             ..DisconnectPolicy::default()
@@ -272,24 +321,24 @@ impl ServerContext {
         }
     }
 
-    fn restore_filters(&self, owner: &ConnectionHandle, filters: Vec<FilterRow>) -> usize {
+    fn restore_filters(
+        &self,
+        owner: &ConnectionHandle,
+        filters: Vec<FilterRow>,
+        memory: &mut FilterMemory,
+    ) -> usize {
         let session: &Arc<Session> = owner.session();
-        // The gateway must also start if it has far less memory than when these were stored.
-        if !filters.is_empty() && session.account().exceeds_all_memory() {
-            for row in &filters {
-                session
-                    .persister()
-                    .delete_subscription(row.filter.as_bytes());
-            }
+        if !memory.admit(self, session, &filters) {
+            let filters = filters
+                .iter()
+                .map(|row| row.filter.as_bytes().into())
+                .collect();
+            session
+                .subscriptions()
+                .set_unloaded(filters, session.account());
             session
                 .has_lost_subscriptions
                 .store(true, Ordering::Relaxed);
-            session.account().record_refusal(Resource::Memory);
-            warn!(
-                principal = %session.key().principal,
-                subscriptions = filters.len(),
-                "stored subscriptions do not fit into memory; their client must subscribe again"
-            );
             return 0;
         }
         let mut revoked = 0;

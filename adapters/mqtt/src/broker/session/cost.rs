@@ -23,7 +23,7 @@ const SESSION_ROW_BYTES: usize = 128;
 /// What a part of a session takes from its login's account.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Cost {
-    memory: usize,
+    pub(crate) memory: usize,
     /// The bytes in the store, if the session is stored.
     store: usize,
 }

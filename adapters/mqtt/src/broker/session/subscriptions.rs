@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use weida_engine::Principal;
+use weida_engine::access::account::Account;
+
 use super::Session;
 use crate::codec::{QoS, SubscribeOptions, SubscriptionId, TopicFilter};
 
@@ -13,9 +16,50 @@ type SubscriptionKey = Box<[u8]>;
 pub(crate) struct Subscriptions {
     /// Sorted. Most sessions have one filter, for which a hash set needs five times the memory.
     filters: Vec<SubscriptionKey>,
+    unloaded: Option<Box<UnloadedFilters>>,
+}
+
+/// Stored filters that had no room in memory at the start. They match no message.
+#[derive(Debug)]
+struct UnloadedFilters {
+    /// Sorted.
+    filters: Vec<SubscriptionKey>,
+    _refusal: Arc<Principal>,
 }
 
 impl Subscriptions {
+    /// Remembers filters that stay in the store, and keeps the alarm for `account` raised meanwhile.
+    pub(crate) fn set_unloaded(&mut self, mut filters: Vec<SubscriptionKey>, account: &Account) {
+        filters.sort_unstable();
+        self.unloaded = Some(Box::new(UnloadedFilters {
+            filters,
+            _refusal: account.record_lasting_refusal(),
+        }));
+    }
+
+    /// Forgets a filter that is only in the store. Returns whether there was one.
+    pub(crate) fn remove_unloaded(&mut self, filter: &TopicFilter) -> bool {
+        let Some(unloaded) = &mut self.unloaded else {
+            return false;
+        };
+        let filters = &mut unloaded.filters;
+        let Ok(index) = filters.binary_search_by(|key| (**key).cmp(filter.as_bytes())) else {
+            return false;
+        };
+        filters.remove(index);
+        if filters.is_empty() {
+            self.unloaded = None;
+        }
+        true
+    }
+
+    /// Removes the filters that are only in the store.
+    pub(super) fn take_unloaded(&mut self) -> Vec<SubscriptionKey> {
+        self.unloaded
+            .take()
+            .map_or_else(Vec::new, |unloaded| unloaded.filters)
+    }
+
     fn search(&self, filter: &TopicFilter) -> Result<usize, usize> {
         self.filters
             .binary_search_by(|key| (**key).cmp(filter.as_bytes()))
@@ -38,6 +82,7 @@ impl Subscriptions {
     }
 
     pub(crate) fn insert(&mut self, filter: &TopicFilter) {
+        self.remove_unloaded(filter);
         if self.filters.is_empty() {
             self.filters.reserve_exact(1);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use weida_engine::access::account::Resource;
 use weida_engine::access::auth::Ban;
 use weida_engine::config::{Count, Size};
+use weida_engine::store::Table;
 use weida_engine::{MemoryStore, Principal, Store as _};
 use weida_mqtt::codec::{Packet, QoS, ReasonCode};
 use weida_mqtt::config::Config;
@@ -109,15 +110,37 @@ async fn subscriptions_of_one_login_leave_room_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn subscriptions_beyond_all_memory_are_not_restored() {
+async fn subscriptions_beyond_a_lowered_memory_limit_stay_in_the_store() {
     let disk = Disk::new();
     let server = TestServer::with_disk(config("#"), &disk).await;
-    let mut client = log_in(&server, "ann", "ann").await;
-    client.subscribe("t", QOS1).await;
+    for id in ["kept", "ended"] {
+        let mut client = log_in(&server, "ann", id).await;
+        for filter in ["t", "old", "$share/g/jobs"] {
+            client.subscribe(filter, QOS1).await;
+        }
+    }
+    server.wait_offline(2).await;
+    let mut office = log_in(&server, "bob", "office").await;
+    office.publish_acked("jobs", b"job").await;
     server.stop().await;
-    let config = limited(|config| config.limits.session_memory = 1);
-    let server = TestServer::with_disk(config, &disk).await;
-    assert!(!log_in(&server, "ann", "ann").await.session_present());
+
+    let lowered = limited(|config| config.limits.session_memory = 1);
+    let server = TestServer::with_disk(lowered, &disk).await;
+    advance_clock(Duration::from_secs(61)).await;
+    assert_refused(&server, "ann", Resource::Memory);
+    let mut client = log_in(&server, "ann", "kept").await;
+    assert!(!client.session_present());
+    client.unsubscribe(&["old"]).await;
+    Client::connect(server.addr, ConnectOptions::v5("ended").login("ann", "ann")).await;
+    server.stop().await;
+    assert_eq!(disk.0.scan(Table::Filter.all(), 9).await.unwrap().len(), 2);
+
+    let server = TestServer::with_disk(config("#"), &disk).await;
+    let mut client = log_in(&server, "ann", "kept").await;
+    assert!(client.session_present());
+    assert_eq!(client.next_message().await.payload, "job");
+    client.publish("t", b"new", QoS::AtMostOnce).await;
+    assert_eq!(client.next_message().await.payload, "new");
 }
 
 #[tokio::test]
