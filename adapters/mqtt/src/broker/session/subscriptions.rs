@@ -92,9 +92,15 @@ impl Subscriptions {
     }
 
     pub(crate) fn remove(&mut self, filter: &TopicFilter) -> bool {
-        self.search(filter)
-            .map(|index| self.filters.remove(index))
-            .is_ok()
+        let Ok(index) = self.search(filter) else {
+            return false;
+        };
+        self.filters.remove(index);
+        // Spare capacity is not charged to the login.
+        if self.filters.len() < self.filters.capacity() / 4 {
+            self.filters.shrink_to_fit();
+        }
+        true
     }
 
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = SubscriptionKey> {
