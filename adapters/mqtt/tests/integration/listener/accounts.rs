@@ -350,3 +350,28 @@ async fn topic_aliases_count_against_their_login() {
     );
     assert_refused(&server, "ann", Resource::Memory);
 }
+
+#[tokio::test]
+async fn start_after_a_crash_loads_only_a_part_of_what_may_have_been_in_flight() {
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(config("#"), &disk).await;
+    let mut office = log_in(&server, "bob", "office").await;
+    let mut clients = Vec::new();
+    for number in 0..20 {
+        let id = number.to_string();
+        let mut client = log_in(&server, "ann", &id).await;
+        client.subscribe(&id, QOS1).await;
+        office.publish_acked(&id, &vec![number; 1_000_000]).await;
+        let packet_id = client.next_message().await.packet_id;
+        clients.push((client, packet_id));
+    }
+    server.kill().await;
+
+    let server = TestServer::with_disk(config("#"), &disk).await;
+    assert_eq!(held_by_ann(&server, Resource::Buffers) / 1_000_000, 17);
+    for (number, (_, packet_id)) in (0_u8..).zip(clients) {
+        let mut client = log_in(&server, "ann", &number.to_string()).await;
+        let message = client.next_message().await;
+        assert_eq!((message.payload[0], message.packet_id), (number, packet_id));
+    }
+}
