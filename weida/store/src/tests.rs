@@ -106,6 +106,18 @@ impl TestStore {
     }
 }
 
+#[test]
+fn page_ends_at_its_size_limit_but_has_at_least_one_row() {
+    let mut store = TestStore::open(&SimulatedFs::default(), options(8 << 20)).unwrap();
+    let value = vec![7; 100_000];
+    let keys = Vec::from_iter((0..10).map(|number| queue_key(0, number)));
+    let batch = keys.iter().map(|key| Write::Put(key, &value));
+    store.writer.append([batch]).unwrap();
+    let reader = store.writer.reader();
+    let rows = |bytes| reader.scan_page(b"", None, 8, bytes).unwrap().len();
+    assert_eq!([1, 250_000, u64::MAX].map(rows), [1, 3, 8]);
+}
+
 /// The keys are chosen so that keys of other lengths sort into the middle of runs.
 #[test]
 fn behaves_like_an_ordered_map() {
