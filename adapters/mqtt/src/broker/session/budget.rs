@@ -72,6 +72,8 @@ pub(crate) struct SharedBudget {
     /// The usage of [`max_index_bytes`].
     pub(super) index_bytes: AtomicUsize,
     pressure: Pressure,
+    /// The budget of the latest session, which further sessions of its login share.
+    latest: Mutex<Weak<MemoryBudget>>,
 }
 
 impl SharedBudget {
@@ -84,13 +86,22 @@ impl SharedBudget {
             waiting: AtomicUsize::new(0),
             index_bytes: AtomicUsize::new(0),
             pressure,
+            latest: Mutex::default(),
         })
     }
 
     /// Returns the budget for the sessions of one login.
     pub(crate) fn for_login(self: &Arc<Self>, account: Arc<Account>) -> Arc<MemoryBudget> {
+        let mut latest = self.latest.lock();
+        if let Some(budget) = latest.upgrade()
+            && Arc::ptr_eq(&budget.account, &account)
+        {
+            return budget;
+        }
         let shared = Arc::clone(self);
-        Arc::new(MemoryBudget { shared, account })
+        let budget = Arc::new(MemoryBudget { shared, account });
+        *latest = Arc::downgrade(&budget);
+        budget
     }
 
     /// Returns whether usage is above the limit.

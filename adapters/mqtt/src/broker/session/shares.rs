@@ -1,30 +1,30 @@
 //! A session's part in shared subscriptions.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
 use super::copy::SharedQueue;
 use super::{MessageCopy, Session};
 
+type Groups = Mutex<Vec<Arc<dyn SharedQueue>>>;
+
 /// The shared subscriptions of one session.
 #[derive(Debug, Default)]
 pub(crate) struct Memberships {
-    has_groups: AtomicBool,
-    groups: Mutex<Vec<Arc<dyn SharedQueue>>>,
+    /// Allocated on first use, because most sessions have none.
+    groups: OnceLock<Box<Groups>>,
 }
 
 impl Memberships {
     /// Moves queued messages from the groups to the session, up to its send window. Returns `true`
     /// if the memory budget stopped it, so that the caller should retry soon.
     pub(crate) fn pull(&self, session: &Session) -> bool {
-        if !self.has_groups.load(Ordering::Relaxed) {
+        let Some(groups) = self.groups.get() else {
             return false;
-        }
-        let groups = self.groups.lock();
+        };
         let mut starved = false;
-        for group in &*groups {
+        for group in &*groups.lock() {
             starved |= group.pull(session);
         }
         starved
@@ -32,20 +32,24 @@ impl Memberships {
 
     /// Stops routes from waiting for those groups that have no responsive member.
     pub(crate) fn release_routes(&self) {
-        let groups = self.groups.lock();
-        groups.iter().for_each(|group| group.release_routes());
+        if let Some(groups) = self.groups.get() {
+            groups
+                .lock()
+                .iter()
+                .for_each(|group| group.release_routes());
+        }
     }
 
     pub(crate) fn add(&self, group: Arc<dyn SharedQueue>) {
-        let mut groups = self.groups.lock();
-        groups.push(group);
-        self.has_groups.store(true, Ordering::Relaxed);
+        self.groups.get_or_init(Box::default).lock().push(group);
     }
 
     pub(crate) fn remove(&self, group: &Arc<dyn SharedQueue>) {
-        let mut groups = self.groups.lock();
-        groups.retain(|existing| !Arc::ptr_eq(existing, group));
-        self.has_groups.store(!groups.is_empty(), Ordering::Relaxed);
+        if let Some(groups) = self.groups.get() {
+            groups
+                .lock()
+                .retain(|existing| !Arc::ptr_eq(existing, group));
+        }
     }
 }
 
