@@ -11,8 +11,8 @@ use crate::common::{Client, ConnectOptions, TestServer, advance_clock};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// These clients need about 3,130 bytes, a little more than the benchmark's target of 3 KiB.
-const MAX_BYTES_PER_CLIENT: usize = 3200;
+/// The target of the benchmark. These clients need about 3,050 bytes.
+const MAX_BYTES_PER_CLIENT: usize = 3 << 10;
 /// Both ends fit into the usual limit of 1,024 open files.
 const CLIENTS: usize = 400;
 
