@@ -761,6 +761,11 @@ fn ending_a_session_requires_the_token() {
         let (code, _) = request(server.address(), "DELETE", &path, bearer);
         assert_eq!((code, ended()), (expected_code, expected), "{query}");
     }
+    for (login, expected) in [("user:ann", vec![]), ("anonymous", vec![(7, true)])] {
+        let path = format!("/api/v1/sessions:purge?principal={login}");
+        let (code, _) = request(server.address(), "POST", &path, bearer);
+        assert_eq!((code, ended()), (200, expected), "{login}");
+    }
 }
 
 mod adapter;
