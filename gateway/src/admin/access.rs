@@ -20,6 +20,7 @@ use data_encoding::HEXLOWER;
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq as _;
 use weida_engine::access::auth::{self, Login, Security};
 use weida_engine::config::Secret;
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
@@ -393,8 +394,7 @@ impl AuthSettings {
         let tokens = current_tokens(self.token.as_ref()?);
         let mut found = None;
         for (index, (role, digest)) in tokens.iter().enumerate() {
-            let pairs = presented.iter().zip(digest);
-            if pairs.fold(0, |sum, (a, b)| sum | (a ^ b)) == 0 {
+            if presented.ct_eq(digest).into() {
                 found = Some((index + 1, *role));
             }
         }

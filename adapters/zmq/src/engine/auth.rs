@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use subtle::ConstantTimeEq as _;
 use tokio::time::Instant;
 
 use super::gate::GatedConnection;
@@ -174,9 +175,11 @@ fn hold_down_reason(
 
 /// Compares two passwords in a time that depends only on the length of `presented`.
 fn constant_time_eq(expected: &[u8], presented: &[u8]) -> bool {
-    let mut difference = u8::from(expected.len() != presented.len());
-    for (index, byte) in presented.iter().enumerate() {
-        difference |= byte ^ expected.get(index).copied().unwrap_or(0);
+    // `ct_eq` returns early for slices of different lengths.
+    let padded = expected.iter().copied().chain(std::iter::repeat(0));
+    let mut is_equal = expected.len().ct_eq(&presented.len());
+    for (byte, expected) in presented.iter().zip(padded) {
+        is_equal &= byte.ct_eq(&expected);
     }
-    std::hint::black_box(difference) == 0
+    is_equal.into()
 }

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 
 use data_encoding::{BASE64, BASE64_NOPAD};
 use ring::{digest, pbkdf2};
+use subtle::ConstantTimeEq as _;
 
 /// The most iterations of a hash, so that one line of a file cannot make a login take minutes.
 const MAX_ITERATIONS: u32 = 10_000_000;
@@ -71,9 +72,7 @@ impl Sha512Hash {
             let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
             return pbkdf2::verify(algorithm, count, salt, password, output).is_ok();
         }
-        let computed = salted_digest(password, salt);
-        let bytes = computed.as_ref().iter().zip(output);
-        bytes.fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
+        salted_digest(password, salt).as_ref().ct_eq(output).into()
     }
 }
 

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use argon2::password_hash::phc::{Ident, Output, ParamsString, PasswordHash, Salt};
 use ring::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq as _;
 
 /// The algorithm's name in a password file.
 const ALGORITHM: &str = "scram-sha-256";
@@ -94,10 +95,7 @@ impl Verifier {
     pub fn matches(&self, password: &[u8]) -> bool {
         let password = str::from_utf8(password).ok();
         let derived = password.and_then(|text| Self::new(text, self.salt.clone(), self.iterations));
-        derived.is_some_and(|derived| {
-            let bytes = derived.server_key.iter().zip(&self.server_key);
-            bytes.fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
-        })
+        derived.is_some_and(|derived| derived.server_key.ct_eq(&self.server_key).into())
     }
 }
 

@@ -4,6 +4,7 @@
 
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq as _;
 pub(crate) use weida_engine::access::auth::scram::Verifier;
 use weida_engine::access::auth::scram::{Key, sign};
 use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Security};
@@ -137,9 +138,7 @@ impl Challenge {
             *byte ^= proof;
         }
         let stored_key: Key = Sha256::digest(client_key).into();
-        let pairs = stored_key.iter().zip(self.verifier.stored_key);
-        let difference = pairs.fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b)));
-        if difference != 0 {
+        if stored_key.ct_ne(&self.verifier.stored_key).into() {
             return None;
         }
         let signature = sign(&self.verifier.server_key, auth_message.as_bytes());
