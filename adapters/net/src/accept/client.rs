@@ -102,7 +102,7 @@ async fn read_header(socket: &mut TcpStream) -> Result<Option<SocketAddr>, Proxy
                 socket.read_exact(&mut chunk[..length]).await?;
                 return Err(ProxyError::Malformed);
             }
-            ProxyHeader::NeedMore(_) => {
+            ProxyHeader::NeedMore => {
                 socket.read_exact(&mut chunk[..length]).await?;
                 continue;
             }

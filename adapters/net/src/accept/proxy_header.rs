@@ -1,13 +1,14 @@
-//! Parser for the PROXY protocol header, in which a trusted load balancer passes on the client's
+//! Reads the PROXY protocol header, in which a trusted load balancer passes on the client's
 //! address. Version 1 is a line of text and version 2 is binary.
 //!
 //! The header is only expected from the configured addresses.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf, BytesMut};
+use ppp::v2::Protocol::Stream;
+use ppp::{v1, v2};
 
-const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Maximum size of the addresses and extensions.
 const MAX_BODY_BYTES: usize = 536;
 const V1_SIGNATURE: &[u8] = b"PROXY ";
@@ -17,8 +18,8 @@ const MAX_LINE_BYTES: usize = 107;
 /// The result of parsing a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProxyHeader {
-    /// At least this many more bytes are needed.
-    NeedMore(usize),
+    /// More bytes are needed.
+    NeedMore,
     /// The header was consumed and names this client.
     Client(SocketAddr),
     /// The header was consumed and names no client, as for a health check.
@@ -36,65 +37,47 @@ pub(super) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
 }
 
 fn parse_v1(bytes: &mut BytesMut) -> ProxyHeader {
+    // `ppp` takes some incomplete lines for invalid ones, so it gets only whole lines.
     let start = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
     let Some(end) = start.iter().position(|byte| *byte == b'\n') else {
         let has_signature = start.iter().zip(V1_SIGNATURE).all(|(a, b)| a == b);
         return if has_signature && start.len() < MAX_LINE_BYTES {
-            ProxyHeader::NeedMore(1)
+            ProxyHeader::NeedMore
         } else {
             ProxyHeader::Malformed
         };
     };
-    parse_line(&bytes.split_to(end + 1)).unwrap_or(ProxyHeader::Malformed)
-}
-
-/// Parses `PROXY FAMILY SOURCE DESTINATION SOURCE_PORT DESTINATION_PORT`.
-fn parse_line(line: &[u8]) -> Option<ProxyHeader> {
-    let line = line.strip_prefix(V1_SIGNATURE)?.strip_suffix(b"\r\n")?;
-    let fields: Vec<&str> = std::str::from_utf8(line).ok()?.split(' ').collect();
-    match fields[..] {
-        ["UNKNOWN", ..] => Some(ProxyHeader::Local),
-        ["TCP4" | "TCP6", source, _, port, _] => {
-            let client = SocketAddr::new(source.parse().ok()?, port.parse().ok()?);
-            Some(ProxyHeader::Client(client))
-        }
-        _ => None,
+    let line = bytes.split_to(end + 1);
+    match v1::Header::try_from(&line[..]).map(|header| header.addresses) {
+        Ok(v1::Addresses::Tcp4(ends)) => client(ends.source_address, ends.source_port),
+        Ok(v1::Addresses::Tcp6(ends)) => client(ends.source_address, ends.source_port),
+        Ok(v1::Addresses::Unknown) => ProxyHeader::Local,
+        Err(_) => ProxyHeader::Malformed,
     }
 }
 
 fn parse_v2(bytes: &mut BytesMut) -> ProxyHeader {
-    let len = bytes.len().min(SIGNATURE.len());
-    if bytes[..len] != SIGNATURE[..len] {
-        return ProxyHeader::Malformed;
-    }
-    let Some(fixed_header) = bytes.get(..16) else {
-        return ProxyHeader::NeedMore(16 - bytes.len());
+    let header = match v2::Header::try_from(&bytes[..]) {
+        Ok(header) if header.length() <= MAX_BODY_BYTES => header,
+        Err(v2::ParseError::Incomplete(_) | v2::ParseError::Partial(_, ..=MAX_BODY_BYTES)) => {
+            return ProxyHeader::NeedMore;
+        }
+        Ok(_) | Err(_) => return ProxyHeader::Malformed,
     };
-    let version_command = fixed_header[12];
-    let family = fixed_header[13];
-    let length = usize::from(u16::from_be_bytes([fixed_header[14], fixed_header[15]]));
-    if version_command >> 4 != 2 || length > MAX_BODY_BYTES {
-        return ProxyHeader::Malformed;
-    }
-    if bytes.len() < 16 + length {
-        return ProxyHeader::NeedMore(16 + length - bytes.len());
-    }
-    let header = bytes.split_to(16 + length);
-    let mut body = &header[16..];
-    match (version_command & 0x0f, family) {
-        (0, _) | (1, 0x00) => ProxyHeader::Local,
-        (1, 0x11) if body.len() >= 12 => {
-            let source = Ipv4Addr::from(body.get_u32());
-            body.advance(4);
-            ProxyHeader::Client(SocketAddr::new(IpAddr::V4(source), body.get_u16()))
-        }
-        (1, 0x21) if body.len() >= 36 => {
-            let source = Ipv6Addr::from(body.get_u128());
-            body.advance(16);
-            ProxyHeader::Client(SocketAddr::new(IpAddr::V6(source), body.get_u16()))
-        }
+    let parsed = match (header.protocol, header.addresses) {
+        _ if header.command == v2::Command::Local => ProxyHeader::Local,
+        (v2::Protocol::Unspecified, v2::Addresses::Unspecified) => ProxyHeader::Local,
+        (Stream, v2::Addresses::IPv4(ends)) => client(ends.source_address, ends.source_port),
+        (Stream, v2::Addresses::IPv6(ends)) => client(ends.source_address, ends.source_port),
         _ => ProxyHeader::Malformed,
-    }
+    };
+    let length = header.len();
+    bytes.advance(length);
+    parsed
+}
+
+fn client(address: impl Into<IpAddr>, port: u16) -> ProxyHeader {
+    ProxyHeader::Client(SocketAddr::new(address.into(), port))
 }
 
 #[cfg(test)]
@@ -102,7 +85,7 @@ mod tests {
     use super::*;
 
     fn v4() -> Vec<u8> {
-        let mut bytes = SIGNATURE.to_vec();
+        let mut bytes = v2::PROTOCOL_PREFIX.to_vec();
         bytes.extend([
             0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 0xc3, 0x50, 0x07, 0x5b,
         ]);
@@ -137,7 +120,7 @@ mod tests {
         ] {
             for end in 0..line.len() {
                 let parsed = parse(&mut BytesMut::from(&line[..end]));
-                assert!(matches!(parsed, ProxyHeader::NeedMore(_)), "{end}");
+                assert!(matches!(parsed, ProxyHeader::NeedMore), "{end}");
             }
             let mut bytes = BytesMut::from(format!("{line}\x10\n").as_str());
             assert_eq!((parse(&mut bytes), &bytes[..]), (expected, &b"\x10\n"[..]));
@@ -163,10 +146,7 @@ mod tests {
         let header = v4();
         for end in 0..header.len() {
             let mut bytes = BytesMut::from(&header[..end]);
-            assert!(
-                matches!(parse(&mut bytes), ProxyHeader::NeedMore(more) if more > 0),
-                "{end}"
-            );
+            assert!(matches!(parse(&mut bytes), ProxyHeader::NeedMore), "{end}");
         }
     }
 
