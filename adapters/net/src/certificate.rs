@@ -1,10 +1,19 @@
-//! Extracts the public key and the subject names from a certificate, without validating it.
+//! Extracts the public key, the names and the dates from a certificate, without validating it.
 //!
-//! All parsing is bounds-checked, so an unusual encoding yields `None` instead of a panic.
+//! `x509-cert` decodes only the fields that are needed. Its `Certificate` fails on oddities that
+//! rustls accepts and devices have, such as a padded serial number or a UUID as an identifier.
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use weida_engine::Principal;
 use weida_engine::access::auth::Identity;
+use x509_cert::attr::AttributeTypeAndValue;
+use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
+use x509_cert::der::oid::db::{rfc4519, rfc5280, rfc5912 as oid};
+use x509_cert::der::{Decode as _, Reader as _, SliceReader};
+use x509_cert::ext::Extension;
+use x509_cert::time::Time;
 
 /// The key hash and names of a verified client certificate.
 #[derive(Debug, Clone)]
@@ -18,11 +27,11 @@ impl ClientCertificate {
     /// Parses a DER certificate. Returns `None` if its structure is not recognized.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Self> {
-        let (subject, spki, after_spki) = subject_and_key(der)?;
+        let fields = Fields::of(der)?;
         Some(Self {
-            spki_sha256: Sha256::digest(spki).into(),
-            common_name: common_name(subject),
-            alternative_name: alternative_name(after_spki),
+            spki_sha256: Sha256::digest(fields.public_key).into(),
+            common_name: common_name(fields.subject),
+            alternative_name: fields.alternative_name(),
         })
     }
 
@@ -66,111 +75,137 @@ impl ClientCertificate {
     }
 }
 
-const INTEGER: u8 = 0x02;
-const BOOLEAN: u8 = 0x01;
-const OCTET_STRING: u8 = 0x04;
-const OBJECT_IDENTIFIER: u8 = 0x06;
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const CONTEXT_0: u8 = 0xa0;
-const CONTEXT_3: u8 = 0xa3;
+// The context-specific tags of RFC 5280 §4.1 and §4.2.1.6, and of RFC 4055 §3.1.
+const VERSION: u8 = 0xa0;
+const EXTENSIONS: u8 = 0xa3;
 const DNS_NAME: u8 = 0x82;
 const URI: u8 = 0x86;
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
+const PSS_HASH: u8 = 0xa0;
 
-/// Returns the `validity` field of a DER certificate, and the fields after it (RFC 5280 §4.1).
-pub(crate) fn validity(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (certificate, _) = element(der, SEQUENCE)?;
-    let (fields, _) = element(certificate, SEQUENCE)?;
-    let mut rest = skip_if(fields, CONTEXT_0);
-    // Skip the serial number, the signature algorithm and the issuer.
-    for tag in [INTEGER, SEQUENCE, SEQUENCE] {
-        (_, rest) = element(rest, tag)?;
-    }
-    element(rest, SEQUENCE)
+/// The encoded fields of a `TBSCertificate` (RFC 5280 §4.1).
+struct Fields<'a> {
+    has_version: bool,
+    validity: &'a [u8],
+    subject: &'a [u8],
+    public_key: &'a [u8],
+    extensions: Option<&'a [u8]>,
 }
 
-/// Returns the subject, the whole `SubjectPublicKeyInfo`, and the fields after it.
-fn subject_and_key(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let (_validity, rest) = validity(der)?;
-    let (subject, rest) = element(rest, SEQUENCE)?;
-    let (_, after_spki) = element(rest, SEQUENCE)?;
-    Some((
-        subject,
-        rest.get(..rest.len() - after_spki.len())?,
-        after_spki,
-    ))
+impl<'a> Fields<'a> {
+    fn of(der: &'a [u8]) -> Option<Self> {
+        let mut fields = elements(elements(der)?.first()?)?;
+        let has_version = tagged(fields.first()?, VERSION).is_some();
+        if has_version {
+            fields.remove(0);
+        }
+        let [_serial, _algorithm, _issuer, validity, subject, public_key] =
+            *fields.first_chunk()?;
+        Some(Self {
+            has_version,
+            validity,
+            subject,
+            public_key,
+            extensions: tagged(fields.last()?, EXTENSIONS),
+        })
+    }
+
+    fn alternative_names(&self) -> Option<Extension> {
+        let mut extensions = elements(self.extensions?)?.into_iter();
+        let found = extensions.find(|der| identifier(der) == Some(rfc5280::ID_CE_SUBJECT_ALT_NAME));
+        Extension::from_der(found?).ok()
+    }
+
+    fn alternative_name(&self) -> Option<Box<str>> {
+        let extension = self.alternative_names()?;
+        let mut names = elements(extension.extn_value.as_bytes())?.into_iter();
+        text(names.find_map(|name| tagged(name, DNS_NAME).or_else(|| tagged(name, URI)))?)
+    }
 }
 
 /// Returns the `SubjectPublicKeyInfo` of a DER certificate of any version.
 pub(crate) fn public_key(der: &[u8]) -> Option<&[u8]> {
-    subject_and_key(der).map(|(_, spki, _)| spki)
+    Some(Fields::of(der)?.public_key)
+}
+
+/// Returns the `notBefore` field of a DER certificate.
+pub(crate) fn not_before(der: &[u8]) -> Option<SystemTime> {
+    time(elements(Fields::of(der)?.validity)?.first()?)
+}
+
+/// Returns the `notAfter` field of a DER certificate.
+pub(crate) fn not_after(der: &[u8]) -> Option<SystemTime> {
+    time(elements(Fields::of(der)?.validity)?.get(1)?)
 }
 
 /// Hashes a DER certificate with the hash function of its signature, or with SHA-256 in place of MD5
 /// and SHA-1 (RFC 5929 §4.1). Returns `None` for a signature without one, such as Ed25519.
 pub(crate) fn end_point_hash(der: &[u8]) -> Option<Vec<u8>> {
-    // The prefixes of the object identifiers in RFC 4055, RFC 5758 and RFC 5754.
-    const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
-    const ECDSA: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04];
-    const ECDSA_SHA2: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03];
-    const SHA2: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02];
-    const PSS: u8 = 10;
+    const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
 
-    let (certificate, _) = element(der, SEQUENCE)?;
-    let (_, rest) = element(certificate, SEQUENCE)?;
-    let (algorithm, _) = element(rest, SEQUENCE)?;
-    let (mut id, parameters) = element(algorithm, OBJECT_IDENTIFIER)?;
-    if id.split_last() == Some((&PSS, RSA)) {
-        let (parameters, _) = element(parameters, SEQUENCE)?;
-        let (hash, _) = element(parameters, CONTEXT_0)?;
-        (id, _) = element(element(hash, SEQUENCE)?.0, OBJECT_IDENTIFIER)?;
+    let mut algorithm = *elements(der)?.get(1)?;
+    if identifier(algorithm)? == oid::ID_RSASSA_PSS {
+        let parameters = elements(elements(algorithm)?.get(1)?)?;
+        algorithm = tagged(parameters.first()?, PSS_HASH)?;
     }
-    Some(match id.split_last()? {
-        (4 | 5 | 11, RSA) | (1, ECDSA | SHA2) | (2, ECDSA_SHA2) => Sha256::digest(der).to_vec(),
-        (12, RSA) | (3, ECDSA_SHA2) | (2, SHA2) => Sha384::digest(der).to_vec(),
-        (13, RSA) | (4, ECDSA_SHA2) | (3, SHA2) => Sha512::digest(der).to_vec(),
-        (14, RSA) | (1, ECDSA_SHA2) | (4, SHA2) => Sha224::digest(der).to_vec(),
+    let hash: &[u8] = match identifier(algorithm)? {
+        oid::MD_5_WITH_RSA_ENCRYPTION | oid::SHA_1_WITH_RSA_ENCRYPTION | ECDSA_WITH_SHA_1 => {
+            &Sha256::digest(der)
+        }
+        oid::SHA_224_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_224 | oid::ID_SHA_224 => {
+            &Sha224::digest(der)
+        }
+        oid::SHA_256_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_256 | oid::ID_SHA_256 => {
+            &Sha256::digest(der)
+        }
+        oid::SHA_384_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_384 | oid::ID_SHA_384 => {
+            &Sha384::digest(der)
+        }
+        oid::SHA_512_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_512 | oid::ID_SHA_512 => {
+            &Sha512::digest(der)
+        }
         _ => return None,
-    })
+    };
+    Some(hash.to_vec())
 }
 
 /// Returns whether a certificate lacks the `version` field, whose default is version 1.
 pub(crate) fn is_version_1(der: &[u8]) -> bool {
-    let fields = element(der, SEQUENCE).and_then(|(content, _)| element(content, SEQUENCE));
-    fields.is_some_and(|(fields, _)| fields.first() == Some(&INTEGER))
+    Fields::of(der).is_some_and(|fields| !fields.has_version)
 }
 
 /// Returns whether a certificate has the `subjectAltName` extension.
 pub(crate) fn has_alternative_name(der: &[u8]) -> bool {
-    subject_and_key(der).is_some_and(|(_, _, rest)| alternative_names(rest).is_some())
+    Fields::of(der).is_some_and(|fields| fields.alternative_names().is_some())
 }
 
-/// Returns the content of the first element, which must have `tag`, and the remaining bytes.
-pub(crate) fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (found, content, rest) = any_element(bytes)?;
-    (found == tag).then_some((content, rest))
+/// Returns the content of the value at the start of `der`.
+fn content(der: &[u8]) -> Option<&[u8]> {
+    let mut reader = SliceReader::new(der).ok()?;
+    AnyRef::decode(&mut reader).ok().map(AnyRef::value)
 }
 
-fn any_element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (tag, rest) = bytes.split_first()?;
-    let (first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        0..=0x7f => (usize::from(*first), rest),
-        0x81..=0x84 => {
-            let count = usize::from(first & 0x7f);
-            let digits = rest.get(..count)?;
-            let length = digits.iter().fold(0, |n, d| (n << 8) | usize::from(*d));
-            (length, rest.get(count..)?)
-        }
-        _ => return None,
-    };
-    Some((*tag, rest.get(..length)?, rest.get(length..)?))
+/// Returns the content of a value if it has `tag`.
+fn tagged(der: &[u8], tag: u8) -> Option<&[u8]> {
+    der.starts_with(&[tag]).then(|| content(der))?
 }
 
-fn skip_if(bytes: &[u8], tag: u8) -> &[u8] {
-    element(bytes, tag).map_or(bytes, |(_, rest)| rest)
+/// Returns the encoded elements of a sequence or set.
+fn elements(der: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut reader = SliceReader::new(content(der)?).ok()?;
+    let mut elements = Vec::new();
+    while !reader.is_finished() {
+        elements.push(reader.tlv_bytes().ok()?);
+    }
+    Some(elements)
+}
+
+/// Returns the identifier of an algorithm, an attribute or an extension.
+fn identifier(der: &[u8]) -> Option<ObjectIdentifier> {
+    SliceReader::new(content(der)?).ok()?.decode().ok()
+}
+
+fn time(der: &[u8]) -> Option<SystemTime> {
+    Some(UNIX_EPOCH + Time::from_der(der).ok()?.to_unix_duration())
 }
 
 /// Returns a name if it is UTF-8 of 1 to 256 bytes without control characters.
@@ -180,55 +215,26 @@ fn text(bytes: &[u8]) -> Option<Box<str>> {
     clean.then(|| text.into())
 }
 
-fn common_name(mut subject: &[u8]) -> Option<Box<str>> {
-    let mut found = None;
-    while let Some((mut set, rest)) = element(subject, SET) {
-        while let Some((attribute, more)) = element(set, SEQUENCE) {
-            if let Some((COMMON_NAME, value)) = element(attribute, OBJECT_IDENTIFIER) {
-                let (_, name, _) = any_element(value)?;
-                // CAs and servers disagree on which of several names counts, so a name that the
-                // CA never checked could be chosen.
-                if found.replace(name).is_some_and(|other| other != name) {
-                    return None;
-                }
-            }
-            set = more;
-        }
-        subject = rest;
-    }
-    text(found?)
-}
-
-fn alternative_name(after_spki: &[u8]) -> Option<Box<str>> {
-    let mut names = alternative_names(after_spki)?;
-    while let Some((tag, name, others)) = any_element(names) {
-        if matches!(tag, DNS_NAME | URI) {
-            return text(name);
-        }
-        names = others;
-    }
-    None
-}
-
-fn alternative_names(mut after_spki: &[u8]) -> Option<&[u8]> {
-    while let Some((tag, content, rest)) = any_element(after_spki) {
-        if tag == CONTEXT_3 {
-            let (mut extensions, _) = element(content, SEQUENCE)?;
-            while let Some((extension, more)) = element(extensions, SEQUENCE) {
-                if let Some((SUBJECT_ALT_NAME, value)) = element(extension, OBJECT_IDENTIFIER) {
-                    let (octets, _) = element(skip_if(value, BOOLEAN), OCTET_STRING)?;
-                    return element(octets, SEQUENCE).map(|(names, _)| names);
-                }
-                extensions = more;
+fn common_name(subject: &[u8]) -> Option<Box<str>> {
+    let mut names = Vec::new();
+    for set in elements(subject)? {
+        for attribute in elements(set)? {
+            if identifier(attribute) == Some(rfc4519::COMMON_NAME) {
+                let attribute = AttributeTypeAndValue::from_der(attribute).ok()?;
+                names.push(text(attribute.value.value())?);
             }
         }
-        after_spki = rest;
     }
-    None
+    // CAs and servers disagree on which of several names counts, so a name that the CA never
+    // checked could be chosen.
+    let name = names.pop()?;
+    names.iter().all(|other| *other == name).then_some(name)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn certificate(common_name: &str, alternative: &[&str]) -> (Vec<u8>, Vec<u8>) {
@@ -268,11 +274,48 @@ mod tests {
     }
 
     #[test]
+    fn both_time_formats_are_parsed() {
+        let expected = Some(UNIX_EPOCH + Duration::from_secs(19_783 * 86_400));
+        assert_eq!(time(b"\x17\x0d240301000000Z"), expected);
+        assert_eq!(time(b"\x18\x0f20240301000000Z"), expected);
+        assert_eq!(time(b"\x17\x0d241301000000Z"), None);
+    }
+
+    #[test]
+    fn truncated_certificate_has_no_expiry() {
+        let ca = weida_testkit::TestCa::new().unwrap();
+        assert!(not_after(ca.der()).is_some());
+        for length in 0..ca.der().len() {
+            assert_eq!(not_after(&ca.der()[..length]), None, "{length} bytes");
+        }
+    }
+
+    #[test]
+    fn odd_fields_do_not_hide_the_others() {
+        let mut params = rcgen::CertificateParams::new(["a.example".to_owned()]).unwrap();
+        params.serial_number = Some(vec![7; 32].into());
+        params.not_before = rcgen::date_time_ymd(1960, 1, 1);
+        let private = rcgen::CustomExtension::from_oid_content(&[2, 25, u64::MAX], vec![]);
+        params.custom_extensions.push(private);
+        let wide = rcgen::DnValue::UniversalString("factory".try_into().unwrap());
+        let subject = &mut params.distinguished_name;
+        subject.push(rcgen::DnType::OrganizationName, wide);
+        subject.push(rcgen::DnType::CommonName, "press_7");
+        let key = rcgen::KeyPair::generate().unwrap();
+        let signed = params.self_signed(&key).unwrap();
+        assert!(x509_cert::Certificate::from_der(signed.der()).is_err());
+        let parsed = ClientCertificate::parse(signed.der()).unwrap();
+        assert_eq!(parsed.subject(), Some("press_7"));
+        assert_eq!(parsed.alternative_name.as_deref(), Some("a.example"));
+        assert!(not_after(signed.der()).is_some());
+    }
+
+    #[test]
     fn several_common_names_give_no_name() {
         let (mut der, _) = certificate("press-7", &[]);
         // Turn the organization of the issuer and of the subject into a second common name.
         for index in 0..der.len() {
-            if der[index..].starts_with(&[OBJECT_IDENTIFIER, 3, 0x55, 0x04, 0x0a]) {
+            if der[index..].starts_with(&[0x06, 3, 0x55, 0x04, 0x0a]) {
                 der[index + 4] = 0x03;
             }
         }

@@ -11,7 +11,7 @@ use weida_engine::config::{
 };
 use weida_engine::report;
 
-use crate::expiry::{not_after, not_before};
+use crate::certificate::{not_after, not_before};
 use crate::pin::Pin;
 use crate::tls::{certified_key, parse_pem};
 use crate::{BrokerUrl, Proxy, UrlError, UrlSyntax};

@@ -22,7 +22,6 @@ pub mod check;
 mod diagnosis;
 mod dial;
 mod disconnect;
-mod expiry;
 pub mod http;
 pub mod oauth;
 mod pin;

@@ -18,7 +18,7 @@ use tracing::error;
 use weida_engine::access::auth::Permit;
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
 
-use crate::expiry::not_after;
+use crate::certificate::not_after;
 use crate::tls::{provider, read_certificates, read_identity, read_revocation_lists};
 use crate::{ClientCertificate, TlsError};
 

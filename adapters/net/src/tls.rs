@@ -22,8 +22,7 @@ use weida_engine::config::{Alpn, ClientTlsConfig, MIB, files};
 
 use self::verifier::BrokerVerifier;
 use crate::InvalidPin;
-use crate::certificate::public_key;
-use crate::expiry::{not_after, not_before};
+use crate::certificate::{not_after, not_before, public_key};
 
 /// The reason why TLS could not be set up.
 #[derive(Debug, thiserror::Error)]

@@ -15,8 +15,7 @@ use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore,
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use weida_engine::config::ClientTlsConfig;
 
-use crate::certificate::{has_alternative_name, is_version_1, public_key};
-use crate::expiry::not_after;
+use crate::certificate::{has_alternative_name, is_version_1, not_after, public_key};
 use crate::pin::Pin;
 use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
