@@ -49,7 +49,7 @@ pub use self::connector::{HttpEndpoint, HttpProxy, HttpTls};
 use self::demand::{CountedStream, Demand};
 use self::upload::{UploadPermit, UploadQueue};
 use crate::socket::MAX_UNSENT;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, Progress, UrlError, UrlSyntax};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Progress, UrlError, UrlSyntax, split_url};
 
 /// The syntax of a server's origin: an `http://` or `https://` URL without a path.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -77,11 +77,9 @@ const MAX_HEAD_BYTES: usize = 128 << 10;
 ///
 /// Returns the first problem with `url`.
 pub fn parse_url(url: &str) -> Result<(BrokerUrl, PathAndQuery), UrlError> {
-    let start = url.find("://").map_or(0, |index| index + 3);
-    let end = url[start..].find('/').map_or(url.len(), |end| start + end);
-    let target = if end == url.len() { "/" } else { &url[end..] };
-    let server = URLS.parse(&url[..end])?;
-    HeaderValue::from_str(&server.host).or(Err(UrlError::Host))?;
+    let (origin, target) = split_url(url);
+    let server = URLS.parse(origin)?;
+    let target = format!("/{}", target.strip_prefix('/').unwrap_or(target));
     Ok((server, target.parse().or(Err(UrlError::Trailing))?))
 }
 

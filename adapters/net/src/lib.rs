@@ -59,5 +59,8 @@ pub use stream::Stream;
 pub use tcp::set_host;
 pub use tcp::{configure_socket, connect_tcp, extend_backlog};
 pub use tls::{TlsError, authority_expiry, certificate_expiry, certificate_start};
-pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode};
+pub use url::{
+    BrokerUrl, UrlError, UrlParts, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode,
+    split_url,
+};
 pub use websocket::WebSocket;

@@ -9,8 +9,7 @@ use weida_engine::Untrusted;
 use weida_engine::config::{BrokerConfig, Secret};
 
 use crate::tcp::connect_tcp;
-use crate::url::percent_decode;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlSyntax};
+use crate::{BrokerUrl, Disconnect, DisconnectKind, UrlError, UrlParts, UrlSyntax};
 
 /// The largest head of a response to `CONNECT`.
 const MAX_HEAD_BYTES: usize = 16 << 10;
@@ -41,8 +40,6 @@ pub struct Proxy {
 pub(crate) enum InvalidProxy {
     #[error("unsupported URL scheme: use http://, also for a destination that uses TLS")]
     Scheme,
-    #[error("the login is not percent-encoded UTF-8")]
-    Login,
     #[error(transparent)]
     Url(#[from] UrlError),
 }
@@ -59,21 +56,16 @@ impl InvalidProxy {
 impl Proxy {
     /// Parses `[http://][USER[:PASSWORD]@]HOST[:PORT][/]`.
     pub(crate) fn parse(text: &str) -> Result<Self, InvalidProxy> {
-        let rest = match text.split_once("://") {
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
-            Some(_) => return Err(InvalidProxy::Scheme),
-            None => text,
-        };
-        let (login, address) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let decode = |text: &str| match text {
-            "" => Ok(None),
-            _ => percent_decode(text).map(Some).ok_or(InvalidProxy::Login),
-        };
+        let mut parts = UrlParts::new(text.trim_end_matches('/'));
+        let scheme = parts.scheme.replace("http");
+        if scheme.is_some_and(|scheme| !scheme.eq_ignore_ascii_case("http")) {
+            return Err(InvalidProxy::Scheme);
+        }
+        let (user, password) = parts.take_login();
         Ok(Self {
-            url: PROXY_URLS.parse_authority(address.trim_end_matches('/'), false)?,
-            user: decode(user)?,
-            password: decode(password)?.map(Secret::new),
+            url: PROXY_URLS.parse_parts(&parts)?,
+            user: user.filter(|user| !user.is_empty()),
+            password: password.filter(|text| !text.is_empty()).map(Secret::new),
         })
     }
 

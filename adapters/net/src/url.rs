@@ -1,9 +1,14 @@
-//! Broker URLs of the form `scheme://host[:port][/path]`.
+//! The URLs of brokers and proxies, in the configuration and on the command line.
+//!
+//! The `url` crate parses the host and the port. The login and the path are cut off first, because
+//! it reads `amqp://me:12/34@a` as port 12 of the host `me`, and rewrites paths that must stay as
+//! they are: `{topic}` becomes `%7Btopic%7D`, and the virtual host `..` disappears.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use url::{Host, ParseError, Url};
 
 /// All but the unreserved characters (RFC 3986 §2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -114,8 +119,8 @@ pub enum UrlError {
     /// The URL contains a user name or a password.
     #[error("the URL must not contain a user name or password")]
     Login,
-    /// The host is missing.
-    #[error("the URL has no host")]
+    /// The host is missing or invalid.
+    #[error("the URL has no valid host")]
     Host,
     /// The port is not a number or is out of range.
     #[error("the port must be a number from 1 to 65535")]
@@ -128,6 +133,61 @@ pub enum UrlError {
     Trailing,
 }
 
+/// The parts of `[SCHEME://][LOGIN@]AUTHORITY[/PATH][?QUERY]`, as written. A caller takes out those
+/// that it handles, and passes the rest to [`UrlSyntax::parse_parts`].
+#[expect(missing_debug_implementations, reason = "the parts may be secret")]
+pub struct UrlParts<'a> {
+    /// The scheme, without `://`.
+    pub scheme: Option<&'a str>,
+    /// Everything up to the last `@`, because a password may contain any character.
+    pub login: Option<&'a str>,
+    /// The host and the port.
+    pub authority: &'a str,
+    /// Empty, or the path with its leading slash.
+    pub path: &'a str,
+    /// Empty, or the query with its `?`.
+    pub query: &'a str,
+}
+
+impl<'a> UrlParts<'a> {
+    /// Splits a URL without validating it.
+    #[must_use]
+    pub fn new(text: &'a str) -> Self {
+        let (scheme, rest) = text.split_once("://").unzip();
+        let rest = rest.unwrap_or(text);
+        let (login, address) = rest.rsplit_once('@').unzip();
+        let rest = address.unwrap_or(rest);
+        let (rest, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        Self {
+            scheme,
+            login,
+            authority,
+            path,
+            query,
+        }
+    }
+
+    /// Removes the login, and returns its user and password. Decodes `%XX`, and keeps any other `%`.
+    pub fn take_login(&mut self) -> (Option<String>, Option<String>) {
+        let decode = |text: &str| {
+            let decoded = percent_decode_str(text).decode_utf8();
+            decoded.map_or_else(|_| text.to_owned(), String::from)
+        };
+        let login = self.login.take().into_iter();
+        let mut parts = login.flat_map(|login| login.splitn(2, ':')).map(decode);
+        (parts.next(), parts.next())
+    }
+}
+
+/// Splits an HTTP URL into its origin, and its path with the query, which may contain `@`.
+#[must_use]
+pub fn split_url(url: &str) -> (&str, &str) {
+    let start = url.find("://").map_or(0, |at| at + 3);
+    let end = url[start..].find(['/', '?']).map(|at| start + at);
+    url.split_at(end.unwrap_or(url.len()))
+}
+
 impl UrlSyntax {
     /// Parses a URL.
     ///
@@ -135,23 +195,38 @@ impl UrlSyntax {
     ///
     /// Returns the first problem with `text`.
     pub fn parse(&self, text: &str) -> Result<BrokerUrl, UrlError> {
-        let (tls, rest) = match (text.split_once("://"), self.websocket) {
-            (Some((scheme, rest)), _) if scheme == self.plain_scheme => (false, rest),
-            (Some((scheme, rest)), _) if scheme == self.tls_scheme => (true, rest),
-            (Some(("ws", rest)), Some(syntax)) => return syntax.parse(rest, false),
-            (Some(("wss", rest)), Some(syntax)) => return syntax.parse(rest, true),
+        self.parse_parts(&UrlParts::new(text))
+    }
+
+    /// Parses a URL that is already split.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first problem with `parts`.
+    pub fn parse_parts(&self, parts: &UrlParts<'_>) -> Result<BrokerUrl, UrlError> {
+        let (tls, websocket) = match parts.scheme.unwrap_or_default() {
+            scheme if scheme == self.plain_scheme => (false, None),
+            scheme if scheme == self.tls_scheme => (true, None),
+            scheme @ ("ws" | "wss") if self.websocket.is_some() => {
+                (scheme == "wss", self.websocket)
+            }
             _ => return Err(UrlError::Scheme(self.plain_scheme, self.tls_scheme)),
         };
-        // A password may contain a slash, so this comes before the path is split off.
-        reject_extras(rest)?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        if !path.is_empty() && !self.has_path {
+        if parts.login.is_some() {
+            return Err(UrlError::Login);
+        }
+        if let Some(syntax) = websocket {
+            return syntax.parse(parts, tls);
+        }
+        let path = parts.path.strip_prefix('/').unwrap_or_default();
+        let is_unused = !path.is_empty() && !self.has_path;
+        if is_unused || path.contains(['#', ' ']) || !parts.query.is_empty() {
             return Err(UrlError::Trailing);
         }
         let segment = percent_decode(path).filter(|text| !path.contains('/') && text.len() <= 255);
         Ok(BrokerUrl {
             path: segment.ok_or(UrlError::Path)?.into(),
-            ..self.parse_authority(authority, tls)?
+            ..self.parse_authority(parts.authority, tls)?
         })
     }
 
@@ -161,31 +236,20 @@ impl UrlSyntax {
     ///
     /// Returns the first problem with `text`.
     pub fn parse_authority(&self, text: &str, tls: bool) -> Result<BrokerUrl, UrlError> {
-        reject_extras(text)?;
-        if text.contains('/') {
-            return Err(UrlError::Trailing);
-        }
-        let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((host, "")) => (host, None),
-            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or(UrlError::Port)?)),
-            None => match text.split_once(':') {
-                Some((host, port)) => (host, Some(port)),
-                None => (text, None),
-            },
-        };
-        if host.is_empty() {
-            return Err(UrlError::Host);
-        }
+        let (host, port) = host_and_port(text)?;
         let (scheme, default_port) = if tls {
             (self.tls_scheme, self.tls_port)
         } else {
             (self.plain_scheme, self.plain_port)
         };
-        let port = port.map_or(Ok(default_port), str::parse);
+        let port = port.unwrap_or(default_port);
+        if port == 0 {
+            return Err(UrlError::Port);
+        }
         Ok(BrokerUrl {
             scheme,
             host: host.into(),
-            port: port.ok().filter(|port| *port > 0).ok_or(UrlError::Port)?,
+            port,
             tls,
             path: Box::default(),
             websocket: None,
@@ -195,8 +259,7 @@ impl UrlSyntax {
 }
 
 impl WebSocketSyntax {
-    /// Parses the text after `://`.
-    fn parse(self, text: &str, tls: bool) -> Result<BrokerUrl, UrlError> {
+    fn parse(self, parts: &UrlParts<'_>, tls: bool) -> Result<BrokerUrl, UrlError> {
         const HOSTS: UrlSyntax = UrlSyntax {
             plain_scheme: "ws",
             plain_port: 80,
@@ -205,24 +268,20 @@ impl WebSocketSyntax {
             has_path: false,
             websocket: None,
         };
-        if text.contains('@') {
-            return Err(UrlError::Login);
-        }
-        let (authority, resource) = text.split_at(text.find(['/', '?']).unwrap_or(text.len()));
+        let resource = match parts.path {
+            "" => [self.default_path, parts.query].concat(),
+            path => [path, parts.query].concat(),
+        };
         if !resource.bytes().all(|b| b.is_ascii_graphic() && b != b'#') {
             return Err(UrlError::Trailing);
         }
         let target = WebSocketTarget {
-            resource: if resource.starts_with('/') {
-                resource.into()
-            } else {
-                format!("{}{resource}", self.default_path).into()
-            },
+            resource: resource.into(),
             subprotocol: self.subprotocol,
         };
         Ok(BrokerUrl {
             websocket: Some(target),
-            ..HOSTS.parse_authority(authority, tls)?
+            ..HOSTS.parse_authority(parts.authority, tls)?
         })
     }
 }
@@ -263,13 +322,26 @@ impl fmt::Display for BrokerUrl {
     }
 }
 
-fn reject_extras(text: &str) -> Result<(), UrlError> {
-    if text.contains('@') {
-        Err(UrlError::Login)
-    } else if text.contains(['?', '#', ' ']) {
-        Err(UrlError::Trailing)
-    } else {
-        Ok(())
+fn host_and_port(authority: &str) -> Result<(String, Option<u16>), UrlError> {
+    if authority.contains('@') {
+        return Err(UrlError::Login);
+    }
+    if authority.contains(['/', '\\', '?', '#', ' ']) || authority.contains(char::is_control) {
+        return Err(UrlError::Trailing);
+    }
+    // The URL standard lacks the zone of a link-local address, as in `[fe80::1%eth0]`.
+    let zone = authority.find('%').zip(authority.find(']'));
+    let zone = zone.and_then(|(start, end)| authority.get(start..end));
+    let zone = zone.unwrap_or_default();
+    // With a scheme that `url` does not know, it keeps the name and a default port as written.
+    let url = match Url::parse(&format!("tcp://{}", authority.replacen(zone, "", 1))) {
+        Ok(url) if !authority.ends_with(':') => url,
+        Ok(_) | Err(ParseError::InvalidPort) => return Err(UrlError::Port),
+        Err(_) => return Err(UrlError::Host),
+    };
+    match url.host().ok_or(UrlError::Host)? {
+        Host::Ipv6(address) => Ok((format!("{address}{zone}"), url.port())),
+        host => Ok((host.to_string(), url.port())),
     }
 }
 
@@ -280,7 +352,7 @@ pub fn percent_encode(text: &str) -> String {
 }
 
 /// Returns `None` if an escape is malformed or the result is not UTF-8.
-pub(crate) fn percent_decode(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let decoded = percent_decode_str(text).decode_utf8().ok()?;
     // The decoder keeps a `%` that starts no escape, whereas each escape shortens the text by two.
     let is_well_formed = decoded.len() + 2 * text.matches('%').count() == text.len();

@@ -2,7 +2,7 @@
 
 use percent_encoding::percent_decode_str;
 use weida_engine::adapter::import::Table;
-use weida_net::BrokerUrl;
+use weida_net::{BrokerUrl, UrlParts};
 
 use super::{Protocol, ShovelError, starting_with};
 use crate::broker::URLS;
@@ -18,7 +18,8 @@ pub(super) struct BrokerTable {
 /// A parsed `amqp[s]://[USER[:PASSWORD]@][HOST][:PORT][/VHOST][?QUERY]`.
 struct ShovelUri<'a> {
     url: BrokerUrl,
-    login: Option<&'a str>,
+    /// The user and the password.
+    login: (Option<String>, Option<String>),
     query: &'a str,
     /// Whether the URI has no host, and so means the broker that runs the shovel.
     is_direct: bool,
@@ -26,15 +27,16 @@ struct ShovelUri<'a> {
 
 impl<'a> ShovelUri<'a> {
     fn parse(text: &'a str, protocol: Protocol) -> Option<Self> {
-        let (scheme, rest) = text.split_once("://")?;
-        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (login, address) = match rest.rsplit_once('@') {
-            Some((login, address)) => (Some(login), address),
-            None => (None, rest),
-        };
-        let is_direct = address.is_empty() || address.starts_with(['/', ':']);
-        let host = if is_direct { "localhost" } else { "" };
-        let mut url = URLS.parse(&format!("{scheme}://{host}{address}")).ok()?;
+        // The query may contain `@`.
+        let (address, query) = text.split_once('?').unwrap_or((text, ""));
+        let mut parts = UrlParts::new(address);
+        let login = parts.take_login();
+        let is_direct = parts.authority.is_empty() || parts.authority.starts_with(':');
+        let local = format!("localhost{}", parts.authority);
+        if is_direct {
+            parts.authority = &local;
+        }
+        let mut url = URLS.parse_parts(&parts).ok()?;
         if protocol == Protocol::Amqp10 {
             // AMQP 1.0 selects the virtual host with `hostname`, and ignores the path.
             let hostname = parameters(query).find(|(key, _)| *key == "hostname");
@@ -53,12 +55,7 @@ impl<'a> ShovelUri<'a> {
 fn parameters(query: &str) -> impl Iterator<Item = (&str, String)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.map(|(key, value)| (key, percent_decode(value)))
-}
-
-/// Decodes `%XX`. A `%` without two hexadecimal digits stands for itself.
-fn percent_decode(text: &str) -> String {
-    percent_decode_str(text).decode_utf8_lossy().into_owned()
+    pairs.map(|(key, value)| (key, percent_decode_str(value).decode_utf8_lossy().into()))
 }
 
 /// Converts the URIs under `key`. Notes never repeat a URI, which may contain a password.
@@ -74,7 +71,7 @@ pub(super) fn convert(
         return Err(ShovelError::Invalid(key.to_owned()));
     };
     let is_alike = |uri: &&ShovelUri<'_>| {
-        (uri.login, uri.query, uri.url.tls) == (first.login, first.query, first.url.tls)
+        (&uri.login, uri.query, uri.url.tls) == (&first.login, first.query, first.url.tls)
     };
     let urls: Vec<_> = uris.iter().filter(is_alike).map(|uri| &uri.url).collect();
     if urls.len() < uris.len() {
@@ -90,14 +87,13 @@ pub(super) fn convert(
         [url] => table.text("url", url),
         urls => table.list("url", urls),
     };
-    let login = first.login.and_then(|login| login.split_once(':'));
-    if let Some((user, password)) = login {
-        table.text("username", percent_decode(user));
-        table.text("password", percent_decode(password));
+    if let (Some(user), Some(password)) = &first.login {
+        table.text("username", user);
+        table.text("password", password);
         if !first.url.tls && !urls.iter().all(|url| url.is_loopback()) {
             table.set("allow_plaintext_password", true);
         }
-    } else if first.login.is_some() {
+    } else if first.login.0.is_some() {
         notes.push(format!(
             "`{key}` has a user without a password; set the broker's login"
         ));

@@ -8,10 +8,9 @@ use http::{HeaderMap, StatusCode, Uri};
 use serde_json::Value;
 use weida_engine::{DropCause, Outcome, Refusal, Untrusted, remedy};
 use weida_net::http::URLS;
-use weida_net::{BrokerUrl, CHECK_PROXY};
+use weida_net::{BrokerUrl, CHECK_PROXY, split_url};
 
 use super::secrets::RequestSecrets;
-use crate::config::broker::split_url;
 
 /// The longest `Retry-After` that is obeyed.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);

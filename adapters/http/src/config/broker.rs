@@ -21,7 +21,7 @@ use weida_engine::config::{
 use weida_engine::report;
 use weida_net::http::{HttpProxy, URLS};
 use weida_net::oauth::{OAuthConfig, TokenSource};
-use weida_net::{BrokerUrl, ExpectedServer, Protocol, check};
+use weida_net::{BrokerUrl, ExpectedServer, Protocol, check, split_url};
 
 use crate::codec::is_framing;
 use crate::codec::line_protocol::{Precision, RESERVED_KEYS};
@@ -173,13 +173,6 @@ pub(crate) enum BatchFormat {
     /// The line protocol of InfluxDB and VictoriaMetrics. Each payload becomes a point. Without
     /// `measurement` and `tags`, a payload may also be line protocol already.
     Influx,
-}
-
-/// Splits a URL into its origin, and its path with the query.
-pub(crate) fn split_url(url: &str) -> (&str, &str) {
-    let start = url.find("://").map_or(0, |at| at + 3);
-    let end = url[start..].find(['/', '?']).map(|at| start + at);
-    url.split_at(end.unwrap_or(url.len()))
 }
 
 /// Returns the unit of the timestamps that InfluxDB expects with this query, if it is valid.

@@ -13,7 +13,8 @@ use tokio_rustls::TlsAcceptor;
 use tungstenite::Message;
 use weida_engine::config::{Alpn, ClientTlsConfig, Diagnostics, ServerTlsConfig, testing};
 use weida_net::{
-    Disconnect, DisconnectKind, ServerTls, UrlError, UrlSyntax, WebSocketSyntax, check, dial,
+    Disconnect, DisconnectKind, ServerTls, UrlError, UrlParts, UrlSyntax, WebSocketSyntax, check,
+    dial,
 };
 use weida_testkit::{TestCa, TestCert, free_port};
 
@@ -37,6 +38,8 @@ fn url_has_a_host_a_port_and_a_path() {
         ("amqp://a:7/%2f", "amqp://a:7/%2F"),
         ("amqps://[::1]:99/x", "amqps://[::1]:99/x"),
         ("amqps://[::1]", "amqps://[::1]:5671"),
+        ("amqp://[fe80::1%eth0]:7", "amqp://[fe80::1%eth0]:7"),
+        ("amqp://My_Host.1/..", "amqp://My_Host.1:5672/.."),
         ("ws://a", "ws://a:80/ws"),
         ("wss://a/", "wss://a:443/"),
         ("wss://a:7/$hub/ws?token=secret", "wss://a:7/$hub/ws"),
@@ -46,6 +49,9 @@ fn url_has_a_host_a_port_and_a_path() {
     for (text, error) in [
         ("mqtt://a", UrlError::Scheme("amqp", "amqps")),
         ("amqp://", UrlError::Host),
+        ("amqp://[::g]", UrlError::Host),
+        ("amqp://a:1,b:2", UrlError::Port),
+        ("ws://a\r\nHeader:1", UrlError::Trailing),
         ("amqp://a:0", UrlError::Port),
         ("amqp://me:se/cret@a", UrlError::Login),
         ("amqp://a?heartbeat=1", UrlError::Trailing),
@@ -56,6 +62,15 @@ fn url_has_a_host_a_port_and_a_path() {
     ] {
         assert_eq!(URLS.parse(text), Err(error), "{text}");
     }
+}
+
+#[test]
+fn login_is_percent_decoded_where_it_is_encoded() {
+    let mut parts = UrlParts::new("amqp://a%40b:12/?#@100%:%2F%zz%@c");
+    let (user, password) = parts.take_login();
+    assert_eq!(user.unwrap(), "a@b");
+    assert_eq!(password.unwrap(), "12/?#@100%:/%zz%");
+    assert_eq!(URLS.parse_parts(&parts), URLS.parse("amqp://c"));
 }
 
 #[tokio::test]

@@ -1,9 +1,8 @@
 //! Connection URLs as libpq reads them, and as providers hand them out.
 
-use percent_encoding::percent_decode_str;
 use tokio_postgres::config::ChannelBinding;
 use weida_engine::config::BrokerConfig;
-use weida_net::{BrokerUrl, UrlError, UrlSyntax};
+use weida_net::{BrokerUrl, UrlError, UrlParts, UrlSyntax};
 
 /// The two schemes mean the same. [`Address::parse`] decides on TLS.
 const URLS: UrlSyntax = UrlSyntax {
@@ -90,9 +89,8 @@ impl AddressError {
 impl Address {
     /// Parses one of the URLs of `broker`.
     pub(crate) fn parse(text: &str, broker: &BrokerConfig) -> Result<Self, AddressError> {
-        let (scheme, rest) = text.split_once("://").unwrap_or_default();
-        // A password may contain `?` or `/`, so the login is split off first.
-        let (user, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let mut parts = UrlParts::new(text);
+        let user = parts.login.unwrap_or_default();
         // In `db:5432/plant?user=me@corp`, the colon starts no password.
         if user.contains("?user=") || user.contains("&user=") {
             return Err(AddressError::AtSign);
@@ -103,10 +101,10 @@ impl Address {
         if user.contains(['/', '?']) {
             return Err(UrlError::Trailing.into());
         }
-        let mut user = percent_decode_str(user).decode_utf8_lossy();
-        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let mut user = parts.take_login().0.unwrap_or_default();
+        let query = std::mem::take(&mut parts.query).trim_start_matches('?');
         let mut address = Self {
-            url: URLS.parse(&format!("{scheme}://{location}"))?,
+            url: URLS.parse_parts(&parts)?,
             user: broker.username.clone(),
             options: None,
             application_name: "weida-gateway".to_owned(),
@@ -131,7 +129,7 @@ impl Address {
                 ("sslrootcert" | "sslcert" | "sslkey", _) => return Err(AddressError::File),
                 ("password", _) => return Err(AddressError::Password),
                 ("channel_binding", mode) => address.channel_binding = channel_binding(mode)?,
-                ("user", _) => user = value,
+                ("user", _) => user = value.into_owned(),
                 ("options", _) => address.options = Some(value.into_owned()),
                 ("application_name", _) => address.application_name = value.into_owned(),
                 (name, _) if IGNORED.contains(&name) => address.ignored.push(name.to_owned()),
@@ -144,7 +142,7 @@ impl Address {
             }
             address.url.tls = true;
         }
-        if !user.is_empty() && *address.user.get_or_insert_with(|| user.to_string()) != user {
+        if !user.is_empty() && *address.user.get_or_insert_with(|| user.clone()) != user {
             return Err(AddressError::TwoUsers);
         }
         Ok(address)

@@ -3,11 +3,10 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use percent_encoding::percent_decode_str;
 use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{BrokerSetup, UrlScheme};
 use weida_engine::config::mask_urls;
-use weida_net::{BrokerUrl, UrlSyntax};
+use weida_net::{BrokerUrl, UrlParts, UrlSyntax, split_url};
 use zeroize::Zeroizing;
 
 /// A URL from the command line, without its login, and the protocol that its scheme selects. It
@@ -66,7 +65,8 @@ impl UrlArgument {
     }
 
     pub(in crate::cli) fn parse_destination(text: &str) -> Result<(Self, Login), UrlError> {
-        let (name, rest) = text.trim().split_once("://").ok_or(UrlError::Form)?;
+        let text = text.trim();
+        let name = UrlParts::new(text).scheme.ok_or(UrlError::Form)?;
         let find = |adapter: AnyAdapter| {
             let setup = adapter.setup?;
             let scheme = setup.schemes.iter().find(|scheme| scheme.name == name)?;
@@ -75,17 +75,21 @@ impl UrlArgument {
         let found = crate::registry::adapters().into_iter().find_map(find);
         let (protocol, setup, scheme) = found.ok_or(UrlError::Scheme)?;
         // The path and query of a destination may contain `@`. Its adapter validates them.
-        let (rest, resource) = match rest.find(['/', '?']) {
-            Some(end) if setup.is_destination_only() => rest.split_at(end),
-            _ => (rest, ""),
+        let (text, resource) = if setup.is_destination_only() {
+            split_url(text)
+        } else {
+            (text, "")
         };
-        let (login, rest) = match rest.rsplit_once('@') {
+        let mut parts = UrlParts::new(text);
+        let (user, password) = parts.take_login();
+        let password = password.map(Zeroizing::new);
+        let login = match user.as_deref() {
             Some(_) if !setup.has_login => return Err(UrlError::NoLogin(setup.product)),
-            Some((login, rest)) => (Login::parse(login)?, rest),
-            None => (Login::default(), rest),
+            Some("") => return Err(UrlError::EmptyUser),
+            _ => Login { user, password },
         };
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let path = if path == "/" { "" } else { path };
+        let authority = parts.authority;
+        let path = if parts.path == "/" { "" } else { parts.path };
         let server = syntax(scheme).parse_authority(authority, scheme.tls);
         let has_port = authority.contains(':') && !authority.ends_with(']');
         let server = server.map_err(|error| match error {
@@ -95,6 +99,7 @@ impl UrlArgument {
         })?;
         let port = server.port;
         let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || ".-_:[]%/".contains(symbol);
+        let rest = [authority, path, parts.query].concat();
         if !rest.chars().all(is_plain) || !(path.is_empty() || setup.has_path) {
             return Err(UrlError::Form);
         }
@@ -186,22 +191,6 @@ impl fmt::Display for UrlArgument {
     }
 }
 
-impl Login {
-    fn parse(text: &str) -> Result<Self, UrlError> {
-        let (user, password) = match text.split_once(':') {
-            Some((user, password)) => (user, Some(password)),
-            None => (text, None),
-        };
-        if user.is_empty() {
-            return Err(UrlError::EmptyUser);
-        }
-        Ok(Self {
-            user: Some(percent_decode(user)),
-            password: password.map(|password| Zeroizing::new(percent_decode(password))),
-        })
-    }
-}
-
 fn syntax(scheme: UrlScheme) -> UrlSyntax {
     // Zero is no valid port, so a scheme without a default requires one.
     let port = scheme.port.unwrap_or(0);
@@ -213,12 +202,6 @@ fn syntax(scheme: UrlScheme) -> UrlSyntax {
         has_path: false,
         websocket: None,
     }
-}
-
-/// Decodes `%XX`, and keeps any other `%` as it is.
-fn percent_decode(text: &str) -> String {
-    let decoded = percent_decode_str(text).decode_utf8();
-    decoded.map_or_else(|_| text.to_owned(), String::from)
 }
 
 /// Lists the accepted URLs, for help texts and errors.
@@ -249,17 +232,5 @@ pub(in crate::cli) fn without_login(text: &str) -> String {
             format!("...@{}", String::from_iter(rest))
         }
         None => masked,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn login_is_percent_decoded_where_it_is_encoded() {
-        let login = Login::parse("a%40b:100%:%2F%zz%").unwrap();
-        assert_eq!(login.user.as_deref(), Some("a@b"));
-        assert_eq!(login.password.unwrap().as_str(), "100%:/%zz%");
     }
 }

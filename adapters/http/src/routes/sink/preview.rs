@@ -8,12 +8,13 @@ use weida_engine::adapter::{Preview, SinkPreview};
 use weida_engine::config::{BrokerConfig, is_secret};
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::{Envelope, NameRejected, Route};
+use weida_net::split_url;
 
 use super::request::{
     EncodeError, batch_content_type, check_payload, encode_path, http_method, message_content_type,
 };
 use crate::codec::query::MaskedQuery;
-use crate::config::broker::{BatchFormat, BrokerOptions, SinkConfig, split_url};
+use crate::config::broker::{BatchFormat, BrokerOptions, SinkConfig};
 use crate::routes::headers;
 
 /// Previews the requests of one route. Of a batch, it shows the part of one message.
