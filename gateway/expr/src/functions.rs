@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::cell::Cell;
-use std::cmp::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::operators;
@@ -41,22 +40,6 @@ const ARITHMETIC: [(&str, &str, Function); 5] = [
     (operators::MODULO, "@%", arithmetic::<'%'>),
 ];
 
-/// The operators of CEL, and the functions that replace them to accept NaN.
-const COMPARISONS: [(&str, &str, Function); 4] = [
-    (operators::LESS, "@<", |args| {
-        compare("<", &args, Ordering::is_lt)
-    }),
-    (operators::LESS_EQUALS, "@<=", |args| {
-        compare("<=", &args, Ordering::is_le)
-    }),
-    (operators::GREATER, "@>", |args| {
-        compare(">", &args, Ordering::is_gt)
-    }),
-    (operators::GREATER_EQUALS, "@>=", |args| {
-        compare(">=", &args, Ordering::is_ge)
-    }),
-];
-
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
 pub(crate) static ENV: LazyLock<Arc<Env>> =
@@ -84,8 +67,7 @@ fn environment() -> Result<Env, DeclarationError> {
         (REPEAT, repeat),
         (MATCHES, matches),
     ];
-    let replacements = ARITHMETIC.into_iter().chain(COMPARISONS);
-    let replacements = replacements.map(|(_, name, function)| (name, function));
+    let replacements = ARITHMETIC.map(|(_, name, function)| (name, function));
     for (name, function) in inserted.into_iter().chain(replacements) {
         env.add_overload(name, name, vec![DYN_TYPE, DYN_TYPE], function)?;
     }
@@ -149,14 +131,6 @@ pub(crate) fn mixed_arithmetic(operator: &str) -> Option<&'static str> {
     found.map(|(_, name, _)| *name)
 }
 
-/// Returns the function that replaces a comparison operator.
-pub(crate) fn comparison(operator: &str) -> Option<&'static str> {
-    let found = COMPARISONS
-        .iter()
-        .find(|(standard, ..)| *standard == operator);
-    found.map(|(_, name, _)| *name)
-}
-
 /// Applies an operator to any two numbers. The result is an integer if both are integers, except
 /// for a division with a remainder: `21 / 2` must not differ from `21.0 / 2`.
 fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
@@ -206,22 +180,6 @@ fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallRe
         }
         _ => Err(wrong_types(&OPERATOR.to_string(), &args)),
     }
-}
-
-/// Compares two values. As in IEEE 754, NaN is neither less nor greater than a number.
-fn compare<'b, 'v>(
-    operator: &str,
-    args: &[CowVal<'b, 'v>],
-    holds: fn(Ordering) -> bool,
-) -> CallResult<'b, 'v> {
-    let left = args[0].as_ref();
-    let right = args[1].as_ref();
-    let result = match left.as_comparer().map(|comparer| comparer.compare(right)) {
-        Some(Ok(ordering)) => holds(ordering),
-        _ if double(left).is_some() && double(right).is_some() => false,
-        _ => return Err(wrong_types(operator, args)),
-    };
-    Ok(CowVal::owned(CelBool::from(result)))
 }
 
 fn wrong_types(function: &str, args: &[CowVal<'_, '_>]) -> ExecutionError {

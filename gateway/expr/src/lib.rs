@@ -10,7 +10,7 @@
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
-//! | `functions` | arithmetic and comparison of mixed numbers, compiled patterns and the step limit |
+//! | `functions` | arithmetic of mixed numbers, compiled patterns and the step limit |
 //! | `interpreter` | calls the interpreter, and states the stack that it needs |
 //! | `library` | functions for binary data, maps and hashes |
 //! | `time` | conversions of timestamps that CEL lacks |

@@ -258,8 +258,6 @@ impl<'a> Rewriter<'a> {
                     && !(is_integer(left) && is_integer(right))
                 {
                     call.func_name = mixed.to_owned();
-                } else if let Some(comparison) = functions::comparison(&name) {
-                    call.func_name = comparison.to_owned();
                 }
             }
             _ => {}
