@@ -28,6 +28,12 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the bans (the default).
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
     /// Disconnect some clients and reject them at every listener, also after a restart.
     Add {
         /// A principal such as `user:ann` or `peer:site-7`, or `address:IP`, `address:IP/BITS` or
@@ -50,13 +56,8 @@ enum Command {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     Ok(terminal::out(match &arguments.command {
-        None => match client.all_pages(PATH, "")? {
-            bans if arguments.json => json!({ "schema": 1, "bans": bans }).to_string(),
-            bans => {
-                let header = ["CLIENTS", "UNTIL", "REASON"];
-                return Ok(terminal::list("bans", header, bans.iter().map(row)));
-            }
-        },
+        None => return list(&client, arguments.json),
+        Some(Command::List { json }) => return list(&client, *json),
         Some(Command::Add {
             clients,
             duration,
@@ -71,6 +72,15 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             format!("{} is no longer banned", principal(&ban, "clients"))
         }
     }))
+}
+
+fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
+    let bans = client.all_pages(PATH, "")?;
+    if as_json {
+        return Ok(terminal::out(json!({ "schema": 1, "bans": bans })));
+    }
+    let header = ["CLIENTS", "UNTIL", "REASON"];
+    Ok(terminal::list("bans", header, bans.iter().map(row)))
 }
 
 fn row(ban: &Value) -> [String; 3] {

@@ -13,6 +13,14 @@ use super::{Exit, GlobalArgs, terminal};
 pub(super) struct Arguments {
     #[command(flatten)]
     admin: AdminArgs,
+    #[command(flatten)]
+    list: ListArgs,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
     /// List only the sessions on this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
@@ -22,8 +30,6 @@ pub(super) struct Arguments {
     /// Same as `--format json`.
     #[arg(long, conflicts_with = "format")]
     json: bool,
-    #[command(subcommand)]
-    command: Option<Command>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -34,6 +40,8 @@ enum Format {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the sessions (the default).
+    List(ListArgs),
     /// Disconnect a client. The client may connect again.
     End {
         /// Session number, as printed by `sessions`.
@@ -58,7 +66,8 @@ enum Command {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     match arguments.command {
-        None => list(&client, arguments),
+        None => list(&client, &arguments.list),
+        Some(Command::List(ref options)) => list(&client, options),
         Some(Command::End { number, purge }) => end(&client, number, purge),
         Some(Command::Purge { ref principal }) => {
             let path = format!(
@@ -77,7 +86,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     }
 }
 
-fn list(client: &AdminClient, arguments: &Arguments) -> Result<Exit, Exit> {
+fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
     let mut filter = String::new();
     if let Some(listener) = arguments.listener.as_deref().map(percent_encode) {
         // Reports a misspelled name, which would otherwise look like a listener without clients.

@@ -28,6 +28,18 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the sites (the default).
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    #[command(flatten)]
+    Edit(Edit),
+}
+
+#[derive(Debug, Subcommand)]
+enum Edit {
     /// Add a site to `conf.d/added-sites.toml`, or give it a second key, and reload.
     Add {
         /// Name of the site.
@@ -57,22 +69,25 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
-    let Some(command) = &arguments.command else {
-        return list::print(&AdminClient::new(global, &arguments.admin)?, arguments.json);
+    let list = |json| list::print(&AdminClient::new(global, &arguments.admin)?, json);
+    let command = match &arguments.command {
+        None => return list(arguments.json),
+        Some(Command::List { json }) => return list(*json),
+        Some(Command::Edit(command)) => command,
     };
     let input = config_input(global.running_config_file());
     let file = SitesFile::lock(&input.file);
     let config = load_offline(&input, &[]).map_err(|errors| terminal::invalid(&errors))?;
     let peers = &config.settings.peers;
-    let (Command::Add { name, .. } | Command::Remove { name, .. }) = command;
+    let (Edit::Add { name, .. } | Edit::Remove { name, .. }) = command;
     let old = peers.iter().find(|peer| *peer.name == **name);
     let new = match (command, old) {
-        (Command::Add { key, groups, .. }, _) => Some(with_key(peers, name, *key, groups)?),
-        (Command::Remove { .. }, None) => {
+        (Edit::Add { key, groups, .. }, _) => Some(with_key(peers, name, *key, groups)?),
+        (Edit::Remove { .. }, None) => {
             return Err(terminal::fail_with(format!("there is no site `{name}`")));
         }
-        (Command::Remove { key: Some(key), .. }, Some(old)) => Some(without_key(old, key)?),
-        (Command::Remove { key: None, .. }, Some(_)) => None,
+        (Edit::Remove { key: Some(key), .. }, Some(old)) => Some(without_key(old, key)?),
+        (Edit::Remove { key: None, .. }, Some(_)) => None,
     };
     let is_changed = new.as_ref() != old;
     if is_changed && let Err(error) = file.replace(old, new.as_ref()) {

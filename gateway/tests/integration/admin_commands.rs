@@ -304,9 +304,13 @@ async fn tap_continues_after_a_reload_and_ends_with_its_route() {
 async fn sessions_lists_and_disconnects_clients() {
     let gateway = Operator::start("").await;
     gateway.assert_output("sessions", 0, "no sessions");
+    for noun in ["sessions", "bans", "sites"] {
+        let listed = gateway.json(&format!("{noun} list --json"));
+        assert_eq!(listed, gateway.json(&format!("{noun} --json")));
+    }
     let mut client = gateway.connect();
     gateway.assert_output("sessions --listener devices", 0, "sensor     anonymous");
-    gateway.assert_output("sessions --listener device", 1, "unknown listener");
+    gateway.assert_output("sessions list --listener device", 1, "unknown listener");
     let session = &gateway.json("sessions --format json")["sessions"][0];
     assert_eq!(session["protocol"], "mqtt");
     gateway.assert_output(
