@@ -73,11 +73,11 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
         },
         questions: &[
             Question {
-                field: Field::Queue,
-                text: "Queue to fill, created if it is missing (empty for the next question)",
+                field: Field::Exchange,
+                text: "Exchange to publish to, such as amq.topic (empty to fill a queue)",
                 is_final: true,
             },
-            Question::new(Field::Exchange, "Exchange to publish to, such as amq.topic"),
+            Question::new(Field::Queue, "Queue to fill, created if it is missing"),
         ],
         // An exchange discards messages until a queue is bound to it.
         default: |_| &[(Field::Queue, "readings")],

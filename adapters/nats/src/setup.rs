@@ -22,7 +22,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         required_fields: &[Field::Topic, Field::Stream],
         complete: |_| {},
         questions: &[
-            Question::new(Field::Topic, "Subject to read, such as plant.>"),
+            Question::new(Field::Topic, "Subject to read (> reads a whole stream)"),
             Question::new(
                 Field::Stream,
                 "JetStream stream that stores it (empty for core NATS, which can lose messages)",

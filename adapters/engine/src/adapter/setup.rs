@@ -135,7 +135,7 @@ pub struct EndSetup {
     pub complete: fn(&mut Selection),
     /// The prompts of `init`, in order.
     pub questions: &'static [Question],
-    /// Returns the selection of `init` if every answer is empty. With `is_one_broker`, the route
+    /// Returns the default of `init` for each field that has one. With `is_one_broker`, the route
     /// reads and writes at the same broker, so it must not read its own messages.
     pub default: fn(is_one_broker: bool) -> &'static [(Field, &'static str)],
     /// Returns a shell command that publishes to this source, or subscribes at this destination.

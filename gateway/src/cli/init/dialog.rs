@@ -281,24 +281,28 @@ fn default_selection(setup: &EndSetup, is_one_broker: bool) -> Selection {
 /// Asks the adapter's questions about a route's source or destination.
 fn ask_for_selection(setup: &EndSetup, is_one_broker: bool) -> Result<Selection, Exit> {
     let default = default_selection(setup, is_one_broker);
+    let mut fixed = default.clone();
+    for question in setup.questions {
+        fixed.0.retain(|(field, _)| *field != question.field);
+    }
     for &(field, key) in setup.keys {
-        if let Some(value) = default.get(field) {
-            terminal::note(format!("The default is the {key} {value}"));
+        if let Some(value) = fixed.get(field) {
+            terminal::note(format!("The {key} is {value}"));
         }
     }
     loop {
-        let mut selection = Selection::default();
+        let mut selection = fixed.clone();
         for question in setup.questions {
-            let answer = ask(question.text)?;
+            let answer = match default.get(question.field) {
+                Some(value) => ask_or(question.text, value)?,
+                None => ask(question.text)?,
+            };
             if !answer.is_empty() {
                 selection.0.push((question.field, answer));
                 if question.is_final {
                     break;
                 }
             }
-        }
-        if selection.0.is_empty() {
-            selection = default.clone();
         }
         if !is_incomplete(setup, &selection) {
             return Ok(selection);
@@ -316,13 +320,13 @@ fn ask_for_destination(brokers: &[Broker], source: usize) -> Result<RouteEndpoin
         "Write to which broker?"
     };
     loop {
-        let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
+        let answer = ask_or(question, &brokers[default].name)?;
         if answer.starts_with('/') {
             match WeidaAddress::parse_path(&answer) {
                 Ok(path) => return Ok(path.endpoint(Selection::default())),
                 Err(error) => terminal::note(error),
             }
-        } else if let Some(sink) = find_broker(&answer, brokers, default) {
+        } else if let Some(sink) = find_broker(&answer, brokers) {
             let selection = ask_for_selection(&brokers[sink].setup().sink, sink == source)?;
             return Ok(brokers[sink].sink(selection));
         }
@@ -332,18 +336,15 @@ fn ask_for_destination(brokers: &[Broker], source: usize) -> Result<RouteEndpoin
 /// Asks for a broker by number or name, and returns its index.
 fn choose(question: &str, brokers: &[Broker], default: usize) -> Result<usize, Exit> {
     loop {
-        let answer = ask(&format!("{question} [{}]", brokers[default].name))?;
-        if let Some(index) = find_broker(&answer, brokers, default) {
+        let answer = ask_or(question, &brokers[default].name)?;
+        if let Some(index) = find_broker(&answer, brokers) {
             return Ok(index);
         }
     }
 }
 
 /// Returns the index of the broker with this number or name, or else prints the valid answers.
-fn find_broker(answer: &str, brokers: &[Broker], default: usize) -> Option<usize> {
-    if answer.is_empty() {
-        return Some(default);
-    }
+fn find_broker(answer: &str, brokers: &[Broker]) -> Option<usize> {
     let matches = |index: &usize| brokers[*index].name == answer || answer.parse() == Ok(index + 1);
     let found = (0..brokers.len()).find(matches);
     if found.is_none() {
@@ -380,6 +381,15 @@ fn ask_for_password(user: &str) -> Result<Zeroizing<String>, Exit> {
             return Ok(password);
         }
     }
+}
+
+/// Asks a question that shows what an empty answer stands for.
+fn ask_or(question: &str, default: &str) -> Result<String, Exit> {
+    let answer = ask(&format!("{question} [{default}]"))?;
+    if answer.is_empty() {
+        return Ok(default.to_owned());
+    }
+    Ok(answer)
 }
 
 fn ask(question: &str) -> Result<String, Exit> {

@@ -42,7 +42,7 @@ fn route_names(file: &str) -> Vec<String> {
 fn dialog_writes_only_the_requested_route_and_private_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let brokers = "mqtt://localhost\n\namqp://localhost\nguest\n s3cret\nnats://localhost\n\n\n";
-    let answers = format!("{brokers}\nplant/#\n\nreadings\n\n");
+    let answers = format!("{brokers}\nplant/#\n\n\nreadings\n\n");
     let (file, messages) = generate(folder.path(), "", &answers);
     let expected = r#"[[broker]]
 name = "mqtt"
@@ -357,5 +357,18 @@ fn dialog_and_flags_lead_routes_to_a_path_that_peers_can_only_read() {
         let is_command = |line: &str| line.starts_with("  weida sub ") && line.ends_with(&url_end);
         assert!(messages.lines().any(is_command), "{messages}");
         assert!(messages.contains("no login is required"), "{messages}");
+    }
+}
+
+#[test]
+fn empty_answer_is_the_shown_default_whatever_the_other_answers() {
+    for (answer, subject) in [("", "plant.>"), (">", ">")] {
+        let folder = tempfile::tempdir().unwrap();
+        let answers = format!("nats://a\n\namqp://localhost\n\n\n1\n{answer}\nPLANT\n2\n\n\nn\n");
+        let (file, messages) = generate(folder.path(), "", &answers);
+        assert!(messages.contains("[plant.>]: "), "{messages}");
+        assert!(messages.contains("[readings]: "), "{messages}");
+        assert!(file.contains(&format!("subject = {subject:?}")), "{file}");
+        assert!(file.contains("queue = \"readings\""), "{file}");
     }
 }
