@@ -50,6 +50,8 @@ use weida_engine::{Reason, remedy};
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
+#[cfg(feature = "demo")]
+pub(crate) use self::access::DemoAccess;
 pub(crate) use self::handlers::dry_run::TestMessage;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;

@@ -3,21 +3,22 @@
 //! A caller gets a role from a bearer token, a client certificate or its user ID on the Unix
 //! socket. Anonymous callers can at most read.
 
+mod demo;
+
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq as _;
@@ -25,6 +26,7 @@ use weida_engine::access::auth::{self, Login, Security};
 use weida_engine::config::Secret;
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
+pub(crate) use self::demo::DemoAccess;
 use super::listener::{ClientInfo, Origin};
 use super::pending_actions::PendingActions;
 use super::problem::Problem;
@@ -87,10 +89,7 @@ pub struct AccessControl {
     certificates: Option<ServerTls>,
     /// User ID of the gateway process.
     uid: u32,
-    /// Set by [`Self::allow_local_dashboard`].
-    local_dashboard: AtomicBool,
-    /// Set by [`Self::open_demo`].
-    is_open_demo: AtomicBool,
+    demo: Mutex<Option<DemoAccess>>,
 }
 
 #[derive(Debug)]
@@ -104,6 +103,10 @@ struct AuthSettings {
 }
 
 impl AuthSettings {
+    const fn is_disabled(&self) -> bool {
+        self.token.is_none() && self.certificate_role.is_none()
+    }
+
     fn from_config(config: &config::AdminConfig) -> Self {
         Self {
             token: config.token.clone(),
@@ -125,26 +128,8 @@ impl AccessControl {
             security: Security::default(),
             pending_actions: PendingActions::default(),
             uid: rustix::process::geteuid().as_raw(),
-            local_dashboard: AtomicBool::new(false),
-            is_open_demo: AtomicBool::new(false),
+            demo: Mutex::new(None),
         })
-    }
-
-    /// Lets a dashboard opened on this machine perform operator actions without a token. Only
-    /// `quickstart --demo` calls this.
-    ///
-    /// Has no effect while a token or client certificates are configured, and ends with a reload.
-    #[cfg(any(test, feature = "demo"))]
-    pub(crate) fn allow_local_dashboard(&self) {
-        self.local_dashboard.store(true, Ordering::Relaxed);
-    }
-
-    /// Like [`allow_local_dashboard`](Self::allow_local_dashboard), but from any address and despite
-    /// a token, because a container sees its host as another machine. Only for a demo whose routes
-    /// reach nothing but the demo's own listeners.
-    #[cfg(feature = "demo")]
-    pub(crate) fn open_demo(&self) {
-        self.is_open_demo.store(true, Ordering::Relaxed);
     }
 
     /// Replaces the tokens and roles, effective from the next request. Streamed responses to
@@ -154,10 +139,9 @@ impl AccessControl {
             .store(Arc::new(AuthSettings::from_config(config)));
     }
 
-    /// Ends the demo's access without a token. Call this before a reload can add a real route.
-    pub(crate) fn end_demo(&self) {
-        self.local_dashboard.store(false, Ordering::Relaxed);
-        self.is_open_demo.store(false, Ordering::Relaxed);
+    /// Starts or ends the demo's access without a token. End it before a reload can add a real route.
+    pub(crate) fn set_demo(&self, demo: Option<DemoAccess>) {
+        *self.demo.lock() = demo;
     }
 
     /// Returns the server's TLS certificates.
@@ -178,7 +162,7 @@ impl AccessControl {
         router: Router<Arc<GatewayState>>,
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, move |access, request| {
-            access.authorize(request, required).map(Some)
+            access.admit(request, required).map(Some)
         })
     }
 
@@ -190,7 +174,7 @@ impl AccessControl {
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, |access, request| {
             if access.settings.load().authenticate_probes {
-                return access.authorize(request, Role::View).map(Some);
+                return access.admit(request, Role::View).map(Some);
             }
             Ok(None)
         })
@@ -290,6 +274,15 @@ impl AccessControl {
         rejection
     }
 
+    /// Authorizes a request, unless a demo admits it without credentials.
+    fn admit(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
+        let demo = *self.demo.lock();
+        match demo.and_then(|demo| demo.caller(&self.settings.load(), request)) {
+            Some(caller) => caller.require_role(required),
+            None => self.authorize(request, required),
+        }
+    }
+
     fn authorize(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
         let origin = request_origin(request);
         let settings = self.settings.load();
@@ -313,7 +306,7 @@ impl AccessControl {
                 }
                 Some(principal)
             }
-            Origin::Net(address) => {
+            Origin::Net(_) => {
                 let has_token = request.headers().contains_key(header::AUTHORIZATION);
                 if let Some((role, digest)) = settings
                     .certificate_role
@@ -334,22 +327,7 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let auth_disabled = settings.token.is_none() && settings.certificate_role.is_none();
-                let is_open_demo = !has_token && self.is_open_demo.load(Ordering::Relaxed);
-                let is_local_demo = auth_disabled
-                    && self.local_dashboard.load(Ordering::Relaxed)
-                    && address.ip().is_loopback();
-                if (is_open_demo || is_local_demo) && is_local_dashboard_action(request) {
-                    let role = Role::Operate;
-                    let principal = "local dashboard".to_owned();
-                    return Caller {
-                        role,
-                        principal,
-                        origin,
-                    }
-                    .require_role(required);
-                }
-                let anonymous = (auth_disabled || is_open_demo).then(|| "anonymous".to_owned());
+                let anonymous = settings.is_disabled().then(|| "anonymous".to_owned());
                 if anonymous.is_some() && has_domain_host(request) {
                     return Err(AccessDenied::DomainHost);
                 }
@@ -430,29 +408,6 @@ fn is_cross_site(request: &Request, scheme: &str) -> bool {
     let origin = header(header::ORIGIN);
     site.is_some_and(|site| !matches!(site, "same-origin" | "none"))
         || origin.is_some_and(|origin| origin.strip_prefix(scheme) != Some(host))
-}
-
-/// Returns whether a request is for a resource that the dashboard has buttons for, and cannot come
-/// from another website.
-///
-/// The `Host` header must name loopback, which rules out DNS rebinding.
-fn is_local_dashboard_action(request: &Request) -> bool {
-    let resource = request.uri().path().strip_prefix("/api/v1/");
-    let resource = resource.and_then(|path| path.split(['/', ':']).next());
-    let host = request.headers().get(header::HOST);
-    let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let is_loopback = host.is_some_and(|host| {
-        let address = host
-            .host()
-            .trim_matches(['[', ']'])
-            .parse::<std::net::IpAddr>();
-        host.host() == "localhost" || address.is_ok_and(|address| address.is_loopback())
-    });
-    matches!(
-        resource,
-        Some("routes" | "brokers" | "sessions" | "deadletters")
-    ) && is_loopback
-        && !is_cross_site(request, "http://")
 }
 
 /// Makes a streamed response fail as soon as `is_denied` returns `true`.

@@ -118,7 +118,6 @@ fn token_file_assigns_a_role_per_line() {
     assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
 }
 
-#[cfg(feature = "demo")]
 #[tokio::test(start_paused = true)]
 async fn open_demo_needs_no_token_until_it_ends() {
     let access = AccessControl::new(&admin_config(Some("secret"), false), None);
@@ -129,7 +128,7 @@ async fn open_demo_needs_no_token_until_it_ends() {
         request.extensions_mut().insert(ConnectInfo(client));
         let host = "127.0.0.1:7480".parse().unwrap();
         request.headers_mut().insert(header::HOST, host);
-        access.authorize(&request, required).is_ok()
+        access.admit(&request, required).is_ok()
     };
     let allowed = || {
         [
@@ -139,8 +138,8 @@ async fn open_demo_needs_no_token_until_it_ends() {
         ]
     };
     assert_eq!(allowed(), [false; 3]);
-    access.open_demo();
+    access.set_demo(Some(DemoAccess { is_open: true }));
     assert_eq!(allowed(), [true, true, false]);
-    access.end_demo();
+    access.set_demo(None);
     assert_eq!(allowed(), [false; 3]);
 }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::config::Bind;
 
 use super::{Demo, Endpoints, Sample};
+use crate::admin::DemoAccess;
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
 use crate::cli::{Exit, GlobalArgs, config_input, is_running, quickstart_dir, serving, terminal};
@@ -317,10 +318,8 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
         .config()
         .is_some_and(|config| file::is_generated(&config.loaded))
     {
-        started.access.allow_local_dashboard();
-        if serving::is_in_image() && arguments.nats.is_none() {
-            started.access.open_demo();
-        }
+        let is_open = serving::is_in_image() && arguments.nats.is_none();
+        started.access.set_demo(Some(DemoAccess { is_open }));
     }
     let output = async {
         let code = print_instructions(addresses, Some(&demo.samples().await), arguments);
