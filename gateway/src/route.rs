@@ -315,7 +315,7 @@ impl RouteHandle {
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
-            weida_address: config.to.section.text("weida").map(str::to_owned),
+            weida_address: config.weida_address.clone(),
             route_tracer,
             destination: Arc::new(Destination::new(config)),
             taps: Arc::clone(&shared.taps),

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use weida_engine::adapter::RouteSpec;
+use weida_engine::adapter::RouteEndSpec;
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::{DeliveryClass, report};
 
@@ -25,10 +25,11 @@ pub(crate) fn length(
 }
 
 /// Reports a route that would send a request to a broker more than once.
-pub(crate) fn request_is_sent_once(spec: &RouteSpec, out: &mut Diagnostics) {
+pub(crate) fn request_is_sent_once<T>(end: &RouteEndSpec<T>, out: &mut Diagnostics) {
+    let spec = &end.spec;
     let route = &spec.route;
     if route.is_request && !spec.sink.ack_only && route.delivery == DeliveryClass::AtLeastOnce {
-        report!(out, error "E038" at spec.section.key("idempotent"),
+        report!(out, error "E038" at end.route_section.key("idempotent"),
             "requests to an AMQP broker are not retried";
             help: "remove `idempotent` and `delivery` from this route");
     }

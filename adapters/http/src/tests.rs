@@ -98,6 +98,7 @@ fn route_end<T: Config>(
         instance: "web".into(),
         config: parse(toml),
         section: Section::default(),
+        route_section: Section::default(),
         spec: Arc::new(spec),
     }
 }

@@ -200,10 +200,11 @@ impl Adapter for NatsAdapter {
         for spec in specs {
             mark_two_way_buckets(spec);
             check_sources(&spec.sources, out);
-            for route in spec.sinks.iter().map(|sink| &sink.spec) {
+            for sink in &spec.sinks {
+                let route = &sink.spec;
                 if route.checks_message_size && route.route.max_message_bytes > MAX_PAYLOAD {
                     let limit = format_size(MAX_PAYLOAD as u64);
-                    report!(out, error "E007" at route.section.value("max_message_bytes"),
+                    report!(out, error "E007" at sink.route_section.value("max_message_bytes"),
                         "NATS servers accept no messages above {limit}";
                         help: "set `max_message_bytes = \"{limit}\"` on this route");
                 }

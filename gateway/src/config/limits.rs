@@ -257,7 +257,7 @@ pub(super) fn apply_message_size_limits(
             Some(bytes) if !has_general_limit => bytes as u64,
             _ => limits.max_message_bytes.as_u64(),
         };
-        let listener_ends = ends.iter().filter(|RouteEnd { end, spec }| {
+        let listener_ends = ends.iter().filter(|RouteEnd { end, spec, .. }| {
             spec.checks_message_size
                 && end.adapter == instance.adapter
                 && (end.instance.is_empty() || end.instance == instance.name)

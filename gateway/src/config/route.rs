@@ -26,7 +26,7 @@ use weida_engine::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, OwnPath, RouteEnd,
     RouteSpec,
 };
-use weida_engine::config::{Diagnostics, Section};
+use weida_engine::config::{Diagnostics, Location, Section};
 use weida_engine::report;
 use weida_engine::{Pattern, Template};
 use weida_expr::Pipeline;
@@ -143,6 +143,14 @@ pub struct RouteConfig {
     pub pipeline: Option<Arc<Pipeline>>,
     /// With `otherwise`, the other routes that read the same source.
     pub alternatives: Vec<Self>,
+    /// The names of the source at its broker, such as a queue or a list of topics.
+    pub source_names: Vec<String>,
+    /// The destination for operators, such as `broker plant, queue readings`.
+    pub destination_label: String,
+    /// The destination's weida path or URL.
+    pub weida_address: Option<String>,
+    /// The `[[route]]` table as written, which only the loader may read.
+    pub(super) section: Section,
 }
 
 /// The limits of one route's dead-letter queue.
@@ -208,6 +216,7 @@ impl RouteConfig {
         ends.map(|end| RouteEnd {
             end,
             spec: &self.spec,
+            route_section: &self.section,
         })
     }
 
@@ -215,6 +224,11 @@ impl RouteConfig {
     pub(crate) fn dead_letter_origin(&self) -> Option<&str> {
         self.dead_letters_of.as_ref()?;
         self.route.name.as_str().strip_suffix(DEAD_LETTER_SUFFIX)
+    }
+
+    /// Returns where the route or one of its keys is written.
+    pub(crate) fn location(&self, key: Option<&str>) -> Location {
+        key.map_or_else(|| self.section.location(), |key| self.section.key(key))
     }
 
     /// Returns the route's table as JSON, with current key names.

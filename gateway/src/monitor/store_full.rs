@@ -1,5 +1,6 @@
 //! The alarms for a full disk or store, and for routes and queues that have used their share of the store.
 
+use weida_engine::adapter::RoleKind;
 use weida_engine::store::StoreSpace;
 
 use super::GatewayState;
@@ -78,7 +79,7 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
         return false;
     };
     // At a broker, a route that spills has a session of its own.
-    let is_separate = from.section.has("broker")
+    let is_separate = from.adapter.role == RoleKind::Broker
         && (route.settings.spool.has_own_session || other.settings.spool.has_own_session);
     let has_same_source =
         from.instance == other_from.instance && route.source.address == other.source.address;

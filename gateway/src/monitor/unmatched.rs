@@ -36,10 +36,6 @@ const MAX_COMPARISONS: usize = 512;
 const RECENT_REJECTIONS: usize = 32;
 /// How long a route matches nothing before that is logged, unless a similar topic is seen earlier.
 const LOG_DELAY: Duration = Duration::from_secs(30);
-/// The keys of `from` that name a source without topic filters.
-const NAME_KEYS: [&str; 7] = [
-    "queue", "address", "weida", "stream", "bucket", "exchange", "topic",
-];
 
 /// A hint for a route that has matched no message since it started, or since a reload changed its
 /// source or filters.
@@ -187,7 +183,7 @@ fn watch_key(route: &RouteHandle) -> EngineKey {
 
 /// Returns the parts of `from` that decide which messages arrive.
 fn selection(config: &RouteConfig, from: &AnyEnd) -> Vec<String> {
-    let names = NAME_KEYS.iter().flat_map(|key| from.section.texts(key));
+    let names = config.source_names.iter().map(String::as_str);
     let parts = [from.adapter.role.as_str(), &*from.instance].into_iter();
     let parts = parts.chain(names).chain(patterns(config));
     parts.map(str::to_owned).collect()
@@ -199,10 +195,8 @@ fn patterns(config: &RouteConfig) -> Vec<&str> {
     let filters = source.filters.iter().chain(&source.prefixes);
     let mut patterns = Vec::from_iter(filters.map(String::as_str));
     patterns.retain(|filter| !filter.is_empty() && Some(*filter) != source.syntax.wildcards()[1]);
-    if patterns.is_empty()
-        && let Some(from) = &config.from
-    {
-        patterns.extend(NAME_KEYS.iter().find_map(|key| from.section.text(key)));
+    if patterns.is_empty() {
+        patterns.extend(config.source_names.first().map(String::as_str));
     }
     patterns
 }

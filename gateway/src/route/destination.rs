@@ -6,9 +6,6 @@ use weida_engine::{Envelope, Headers, NameRejected, Route};
 
 use crate::config::RouteConfig;
 
-/// The keys of a `to` table that name an object at a broker, apart from the topic.
-const OBJECT_KEYS: [&str; 6] = ["exchange", "queue", "address", "stream", "bucket", "table"];
-
 /// Stands in for a hidden value while a request is built. Unlike `***`, no encoding changes it.
 const STAND_IN: &str = "0hidden0value0";
 
@@ -35,21 +32,11 @@ pub(crate) enum NoOutput {
 
 impl Destination {
     pub(crate) fn new(config: &RouteConfig) -> Self {
-        let to = &config.to;
-        let mut parts = vec![match (to.adapter.end_key, &config.sink.address) {
-            (Some(key), Some(address)) => format!("{key} {address}"),
-            _ => format!("{} {}", to.adapter.role.as_str(), to.instance),
-        }];
-        let table = to.section.to_json();
-        for key in OBJECT_KEYS {
-            let name = table[key].as_str().filter(|name| !name.is_empty());
-            parts.extend(name.map(|name| format!("{key} {name}")));
-        }
         Self {
             route: config.route.clone(),
             sink: config.sink.clone(),
-            binding: Binding::of(to.adapter.protocol),
-            label: parts.join(", "),
+            binding: Binding::of(config.to.adapter.protocol),
+            label: config.destination_label.clone(),
         }
     }
 

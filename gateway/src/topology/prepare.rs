@@ -364,9 +364,8 @@ impl PrepareError {
             ("listener" | "broker", name) => &config.instance(name)?.section,
             ("route", name) => {
                 let mut routes = config.routes.iter();
-                &routes
-                    .find(|route| route.route.name.as_str() == name)?
-                    .section
+                let route = routes.find(|route| route.route.name.as_str() == name)?;
+                return Some(route.location(parts.next()));
             }
             _ => return None,
         };

@@ -95,6 +95,7 @@ impl Adapter for Amqp091Broker {
         if source.exchange.is_some() && source.queue.is_none() {
             // The gateway's ID is not known before it runs. `build` completes the name.
             source.queue = Some(default_name("GATEWAY", &cx.scope.route.into()));
+            source.has_default_queue = true;
         }
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
@@ -204,16 +205,20 @@ impl Adapter for Amqp091Broker {
         for spec in specs {
             check_channels(spec, out);
             for sink in &spec.sinks {
-                check::request_is_sent_once(&sink.spec, out);
+                check::request_is_sent_once(sink, out);
                 if !sink.config.mandatory {
-                    sink.spec.reject_on_unroutable("mandatory = false", out);
+                    sink.reject_on_unroutable("mandatory = false", out);
                 }
             }
-            let sources = spec.sources.iter().map(|source| &source.spec);
-            for route in sources.chain(spec.sinks.iter().map(|sink| &sink.spec)) {
+            let sources = spec
+                .sources
+                .iter()
+                .map(|end| (&end.spec, &end.route_section));
+            let sinks = spec.sinks.iter().map(|end| (&end.spec, &end.route_section));
+            for (route, section) in sources.chain(sinks) {
                 let size = route.route.max_message_bytes as u64;
                 if size > MAX_MESSAGE_BYTES {
-                    report!(out, error "E007" at route.section.value("max_message_bytes"),
+                    report!(out, error "E007" at section.value("max_message_bytes"),
                         "route `{}` allows {}, but the limit for AMQP 0-9-1 is 128MiB",
                         route.route.name, format_size(size);
                         help: "set `max_message_bytes = \"128MiB\"` or less on this route");
@@ -237,7 +242,9 @@ impl Adapter for Amqp091Broker {
         let mut config = connector_config(spec, None);
         // The name of a default queue is not known here, so only its exchange is verified.
         for (source, end) in config.sources.iter_mut().zip(&spec.sources) {
-            source.queue = end.section.text("queue").unwrap_or_default().into();
+            if end.config.has_default_queue {
+                source.queue = "".into();
+            }
         }
         Box::pin(config.probe()).await
     }
@@ -298,7 +305,7 @@ fn connector_config(
     let sinks = spec.sinks.iter();
     let sources = sources.map(|end| {
         let mut config = end.config.clone();
-        let is_default = !end.section.has("queue");
+        let is_default = config.has_default_queue;
         if is_default && let Some(cx) = cx {
             config.queue = Some(default_name(cx.process.gateway_id, &end.spec.route.id));
         }

@@ -71,6 +71,9 @@ pub struct SourceConfig {
     /// The queue to consume. It is declared as durable if it does not exist. With `exchange`, the
     /// default is `weida-GATEWAY-ID`, from the gateway's ID and the route's `id`.
     pub queue: Option<String>,
+    /// Whether `queue` is that default.
+    #[serde(skip)]
+    pub has_default_queue: bool,
     /// An existing exchange to bind the queue to, such as `"amq.topic"`.
     pub exchange: Option<String>,
     /// The binding keys for `exchange`: `*` matches one word and `#` any number. The default is

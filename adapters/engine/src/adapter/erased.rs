@@ -342,6 +342,8 @@ pub struct RouteEnd<'a> {
     pub end: &'a AnyEnd,
     /// The route.
     pub spec: &'a Arc<RouteSpec>,
+    /// The `[[route]]` table as written, for diagnostics.
+    pub route_section: &'a Section,
 }
 
 impl RouteEnd<'_> {
@@ -350,6 +352,7 @@ impl RouteEnd<'_> {
             instance: Arc::clone(&self.end.instance),
             config: self.end.typed::<T>().clone(),
             section: self.end.section.clone(),
+            route_section: self.route_section.clone(),
             spec: Arc::clone(self.spec),
         }
     }

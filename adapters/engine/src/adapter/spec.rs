@@ -151,8 +151,26 @@ pub struct RouteEndSpec<T> {
     pub config: T,
     /// The `from` or `to` table as written, for diagnostics.
     pub section: Section,
+    /// The `[[route]]` table as written, for diagnostics.
+    pub route_section: Section,
     /// The route.
     pub spec: Arc<RouteSpec>,
+}
+
+impl<T> RouteEndSpec<T> {
+    /// Reports an `on_unroutable` that keeps messages, at a destination that does not say whether a
+    /// message has a receiver. `setting` is the key and value that cause this.
+    pub fn reject_on_unroutable(&self, setting: &str, out: &mut Diagnostics) {
+        // The route of dead letters has this setting without a key.
+        if self.route_section.has("on_unroutable")
+            && self.spec.settings.on_unroutable != Unroutable::Drop
+        {
+            report!(out, error "E041" at self.route_section.key("on_unroutable"),
+                "`on_unroutable` cannot be obeyed: with `{setting}`, the broker does not report a \
+                 message without a receiver";
+                help: "remove `on_unroutable`, or remove `{setting}`");
+        }
+    }
 }
 
 /// Changes to a message's headers.
@@ -219,23 +237,9 @@ pub struct RouteSpec {
     pub reverses: Vec<RouteId>,
     /// Set if this route carries dead letters: the ID of the route that they come from.
     pub dead_letters_of: Option<RouteId>,
-    /// The `[[route]]` table as written, only for diagnostics and display.
-    pub section: Section,
 }
 
 impl RouteSpec {
-    /// Reports an `on_unroutable` that keeps messages, at a destination that does not say whether a
-    /// message has a receiver. `setting` is the key and value that cause this.
-    pub fn reject_on_unroutable(&self, setting: &str, out: &mut Diagnostics) {
-        // The route of dead letters has this setting without a key.
-        if self.section.has("on_unroutable") && self.settings.on_unroutable != Unroutable::Drop {
-            report!(out, error "E041" at self.section.key("on_unroutable"),
-                "`on_unroutable` cannot be obeyed: with `{setting}`, the broker does not report a \
-                 message without a receiver";
-                help: "remove `on_unroutable`, or remove `{setting}`");
-        }
-    }
-
     /// Creates a route with the engine's default settings, for tests of adapters.
     #[must_use]
     pub fn new(route: Route, source: SourceCaps, sink: SinkCaps) -> Self {
@@ -255,7 +259,6 @@ impl RouteSpec {
             is_two_way: false,
             reverses: Vec::new(),
             dead_letters_of: None,
-            section: Section::default(),
         }
     }
 

@@ -126,7 +126,7 @@ impl Adapter for HttpBroker {
                 ("headers.compute", &headers.compute),
             ] {
                 for name in table.keys() {
-                    check_header(name, sink.spec.section.key(key), out);
+                    check_header(name, sink.route_section.key(key), out);
                 }
             }
         }

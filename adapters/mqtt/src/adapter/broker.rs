@@ -177,9 +177,9 @@ impl Adapter for MqttBroker {
             for sink in &spec.sinks {
                 if let Some(version) = version {
                     let setting = format!("mqtt.version = \"{version}\"");
-                    sink.spec.reject_on_unroutable(&setting, out);
+                    sink.reject_on_unroutable(&setting, out);
                 } else if sink.config.qos.get() == 0 {
-                    sink.spec.reject_on_unroutable("qos = 0", out);
+                    sink.reject_on_unroutable("qos = 0", out);
                 }
             }
         }

@@ -272,7 +272,7 @@ pub(crate) fn check_sources(sources: &[RouteEndSpec<SourceConfig>], out: &mut Di
                 help: "name another consumer here, or remove `consumer` and `provision`");
         }
         if config.stream.is_some() && endpoint.spec.settings.max_in_flight > MAX_UNACKNOWLEDGED {
-            report!(out, error "E056" at endpoint.spec.section.value("max_in_flight"),
+            report!(out, error "E056" at endpoint.route_section.value("max_in_flight"),
                 "a consumer has at most {MAX_UNACKNOWLEDGED} messages in flight";
                 help: "set `max_in_flight = {MAX_UNACKNOWLEDGED}`");
         }

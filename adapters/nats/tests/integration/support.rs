@@ -66,6 +66,7 @@ impl TestEndpoint {
     fn parse<T: Config>(self, out: &mut Diagnostics) -> RouteEndSpec<T> {
         let section = self.table.section();
         RouteEndSpec {
+            route_section: Default::default(),
             instance: "n".into(),
             config: section.parse(out).unwrap(),
             section,

@@ -310,7 +310,7 @@ fn find_target(
     match queue {
         Some(queue) if OwnedState::is_queue_id(name) => {
             // The messages no longer have the topic by which the route selects a peer.
-            if target.config().to.section.text("weida") != Some(&queue.path) {
+            if target.config().weida_address.as_deref() != Some(&queue.path) {
                 return Err(Problem::malformed(format!(
                     "the route {to:?} has a queue for each peer; name one, such as {:?}",
                     queue.path

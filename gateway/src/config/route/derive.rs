@@ -398,13 +398,16 @@ impl<'a> RouteLoader<'a> {
             is_two_way: false,
             reverses: Vec::new(),
             dead_letters_of,
-            section: section.clone(),
             source: source.clone(),
             sink: sink.clone(),
         };
         let protobuf = options.protobuf.as_ref();
         let config = RouteConfig {
             spec: Arc::new(spec),
+            source_names: draft.from.iter().flat_map(ends::source_names).collect(),
+            destination_label: ends::destination_label(to, sink.address.as_deref()),
+            weida_address: to.section.text("weida").map(str::to_owned),
+            section: section.clone(),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),
             max_hops: options.max_hops.get(),
             descriptor_file: protobuf.map(|protobuf| protobuf.descriptor_file.to_path_buf()),

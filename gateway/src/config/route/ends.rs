@@ -209,3 +209,26 @@ fn example_reference(scope: RouteScope<'_>, name: Option<&str>, end: End) -> Str
         |instance| format!("{} = {:?}", instance.adapter.role.as_str(), instance.name),
     )
 }
+
+/// Returns the values that name a source without topic filters. A list becomes one name.
+pub(super) fn source_names(from: &AnyEnd) -> impl Iterator<Item = String> {
+    let keys = [
+        "queue", "address", "weida", "stream", "bucket", "exchange", "topic",
+    ];
+    let names = keys.map(|key| from.section.texts(key).join(", "));
+    names.into_iter().filter(|name| !name.is_empty())
+}
+
+/// Describes a destination by its broker or address, and the objects that it names there.
+pub(super) fn destination_label(to: &AnyEnd, address: Option<&str>) -> String {
+    let mut parts = vec![match to.adapter.end_key.zip(address) {
+        Some((key, address)) => format!("{key} {address}"),
+        None => format!("{} {}", to.adapter.role.as_str(), to.instance),
+    }];
+    let table = to.section.to_json();
+    for key in ["exchange", "queue", "address", "stream", "bucket", "table"] {
+        let name = table[key].as_str().filter(|name| !name.is_empty());
+        parts.extend(name.map(|name| format!("{key} {name}")));
+    }
+    parts.join(", ")
+}

@@ -152,9 +152,9 @@ impl Adapter for Amqp10Broker {
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
         for sink in specs.iter().flat_map(|spec| &spec.sinks) {
-            check::request_is_sent_once(&sink.spec, out);
+            check::request_is_sent_once(sink, out);
             if sink.config.settled {
-                sink.spec.reject_on_unroutable("settled = true", out);
+                sink.reject_on_unroutable("settled = true", out);
             }
         }
     }

@@ -281,28 +281,41 @@ pub(super) fn check_routes<R: SocketRole>(
         && !pattern.has_topics()
     {
         for other in others {
-            report!(out, error "E034" at other.spec.section.location(),
+            report!(out, error "E034" at other.route_section.location(),
                 "`{name}` is {socket}, and route `{}` already reads it", first.spec.route.name;
                 help: "add another socket for this route; only `sub` can feed several routes");
         }
     }
     let sources = spec.sources.iter();
     let sinks = spec.sinks.iter();
-    let sources = sources.map(|end| (&end.section, &end.spec, true));
-    let sinks = sinks.map(|end| (&end.section, &end.spec, false));
+    let sources = sources.map(|end| {
+        (
+            &end.section,
+            &end.spec,
+            end.route_section.section("to"),
+            true,
+        )
+    });
+    let sinks = sinks.map(|end| {
+        (
+            &end.section,
+            &end.spec,
+            end.route_section.section("from"),
+            false,
+        )
+    });
     let mut ends = sources.chain(sinks);
     if pattern.is_duplex() && !spec.sources.is_empty() && !spec.sinks.is_empty() {
-        if let Some((section, ..)) = ends.find(|(_, route, _)| route.route.is_request) {
+        if let Some((section, ..)) = ends.find(|(_, route, ..)| route.route.is_request) {
             report!(out, error "E048" at name_location(section),
                 "`{name}` has routes in both directions, so this route cannot carry requests";
                 help: "add another socket for this route, or use one-way messages in both");
         }
         return;
     }
-    for (section, route, is_source) in ends {
+    for (section, route, other, is_source) in ends {
         let other_end = if is_source { "to" } else { "from" };
         let expected = pattern.weida_pattern(is_source);
-        let other = route.section.section(other_end);
         if pattern.is_duplex() && pattern.has_requests() && !route.route.is_request {
             report!(out, error "E048" at name_location(section),
                 "`{name}` is {socket}, and no route carries its messages in the other direction";
