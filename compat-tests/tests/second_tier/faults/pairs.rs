@@ -1,6 +1,6 @@
 //! Runs the fault tests on one gateway with a route for every pair of source and destination. An
 //! at-least-once pair has two routes: one with `overflow = "spill"`, and one with the default.
-//! The name of the latter ends in `block`, although a route from MQTT spools by default.
+//! A route from MQTT spools by default, so its pair has a third with `overflow = "block"`.
 //! Each source and each destination also has a flow through a weida path, whose name ends in `path`.
 
 use std::collections::BTreeMap;
@@ -91,20 +91,20 @@ const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5", "ka
 /// The routes of the soak test: each source and destination of the main test, and Kafka.
 const SOAK_ROUTES: &[&str] = &[
     "listener-kafka-spill",
-    "kafka-session-block",
+    "kafka-session-default",
     "mosquitto-nats-spill",
     "mosquitto-rabbit-spare",
-    "nats-rabbit-block",
+    "nats-rabbit-default",
     "rabbit-rabbit10-spill",
-    "rabbit10-webhook-block",
+    "rabbit10-webhook-default",
     "post-hub-spill",
-    "feed-mosquitto-block",
+    "feed-mosquitto-default",
     "weida-receiver-spill",
-    "amqp10-queue-block",
-    "listener-peer-block",
-    "subject-zmq-block",
-    "zmq-subject-block",
-    "rabbit-clean-block",
+    "amqp10-queue-default",
+    "listener-peer-default",
+    "subject-zmq-default",
+    "zmq-subject-default",
+    "rabbit-clean-default",
 ];
 
 /// The pairs that a test runs.
@@ -181,6 +181,8 @@ impl EditableRoutes {
             let from = route.from.replace("LAST", last);
             let overflow = if route.spills {
                 "overflow = 'spill'"
+            } else if name.ends_with("-block") {
+                "overflow = 'block'"
             } else {
                 ""
             };
@@ -383,9 +385,12 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
             if selection == Selection::Main && has_turn_at_path(source, destination) {
                 routes.push(route("path"));
             }
-            let first = route("block");
+            let first = route("default");
             if !first.is_at_most_once() {
                 routes.push(route("spill"));
+                if matches!(*source, "listener" | "mosquitto") && !further {
+                    routes.push(route("block"));
+                }
                 if *destination == "rabbit"
                     && from.starts_with("broker")
                     && !FURTHER_BROKERS.contains(source)
@@ -771,7 +776,7 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
         mqtt,
         http: post,
         amqp10,
-        amqp10_address: "in-amqp10-queue-block".to_owned(),
+        amqp10_address: "in-amqp10-queue-default".to_owned(),
         weida_url: format!("weida://{key}@{weida}/weida-receiver-spill"),
     };
     deployment.gateways.push(gateway);
