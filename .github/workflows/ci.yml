@@ -19,7 +19,7 @@ jobs:
       matrix:
         include:
           - name: lints
-            steps: format licences lints docs
+            steps: format licences lints docs libraries
           - name: first tier
             steps: first-tier
           - name: timers and floods
