@@ -1,6 +1,11 @@
 //! Presents the binary messages of a WebSocket (RFC 6455) as a plain byte stream.
 //!
 //! WebSocket pings are handled here and do not count as activity for a protocol's own keep-alive.
+//!
+//! `tungstenite` parses the handshake and the frame headers. The stream is ours, because libraries
+//! buffer whole frames. With `tokio-websockets` 0.13, an idle connection measured 8,512 bytes,
+//! against 168 here. The header of a 1 MiB frame alone made it allocate 1 MiB, which it kept after
+//! the frame, against 176 bytes here. A client could do that before it logs in.
 
 mod client;
 mod frames;
