@@ -73,7 +73,7 @@ pub struct RouteOptions {
     pub ordering_key: Option<String>,
     /// Limits the rate at which the route delivers messages.
     pub rate_limit: Option<RateLimit>,
-    /// Skips messages whose ID was delivered recently. IDs are tracked per sender and topic.
+    /// Filters messages whose ID was delivered recently. IDs are tracked per sender and topic.
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
     /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may

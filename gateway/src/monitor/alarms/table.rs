@@ -208,7 +208,7 @@ alarms! {
     SourceGap = critical(
         "source_gap",
         "A source has [lost messages, its session or its \
-         position](../guides/delivery.md#losses-at-the-source).",
+         position](../guides/delivery.md#exceptions).",
         "Have the senders repeat the messages, and let the broker keep them longer than an outage \
          lasts.",
     )
