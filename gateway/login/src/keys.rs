@@ -7,6 +7,8 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use x509_cert::der::{Any, Decode as _};
+use x509_cert::spki::SubjectPublicKeyInfoRef;
 
 /// The shortest HMAC secret (RFC 7518 §3.2).
 pub(crate) const MIN_SECRET_BYTES: usize = 32;
@@ -156,10 +158,10 @@ fn json_keys(bytes: &[u8]) -> Result<Vec<Key>, KeyError> {
 
 /// Extracts the key from a `SubjectPublicKeyInfo` (RFC 5280 §4.1).
 fn public_key(der: &[u8]) -> Option<DecodingKey> {
-    let (info, _) = split_der(der)?;
-    let (algorithm, rest) = split_der(info)?;
-    // The first byte of a bit string counts its unused bits.
-    let key = split_der(rest)?.0.strip_prefix(&[0])?;
+    let info = SubjectPublicKeyInfoRef::from_der(der).ok()?;
+    let algorithm = Any::encode_from(&info.algorithm).ok()?;
+    let algorithm = algorithm.value();
+    let key = info.subject_public_key.as_bytes()?;
     if algorithm == &*alg_id::RSA_ENCRYPTION {
         Some(DecodingKey::from_rsa_der(key))
     } else if algorithm == &*alg_id::ECDSA_P256 || algorithm == &*alg_id::ECDSA_P384 {
@@ -167,14 +169,4 @@ fn public_key(der: &[u8]) -> Option<DecodingKey> {
     } else {
         (algorithm == &*alg_id::ED25519).then(|| DecodingKey::from_ed_der(key))
     }
-}
-
-/// Returns the contents of the first DER value, and the bytes after it.
-fn split_der(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = match der {
-        [_, 0x82, high, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
-        [_, 0x81, len, rest @ ..] | [_, len @ ..=0x7f, rest @ ..] => (u16::from(*len), rest),
-        _ => return None,
-    };
-    rest.split_at_checked(len.into())
 }
