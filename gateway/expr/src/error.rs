@@ -201,8 +201,8 @@ impl From<ExecutionError> for EvalProblem {
             E::UnexpectedType { got, want } => format!("expected {want}, found {got}"),
             // The library prints the state of its parser.
             E::FunctionError { function, .. } if function == "duration" => {
-                "`duration` failed: expected up to 292 years in the units h, m, s, ms, us and ns, \
-                 such as \"1h30m\", or \"120h\" for 5 days"
+                "`duration` failed: expected up to 10,000 years in the units h, m, s, ms, us and \
+                 ns, such as \"1h30m\", or \"120h\" for 5 days"
                     .to_owned()
             }
             // The parser of RFC 3339 only says what is wrong with its "input".

@@ -572,7 +572,7 @@ fn expressions_that_can_never_work_are_rejected() {
         ("json.l.map(v, {'a': [topic - 1]})", "`-` does not apply"),
         (
             "duration('5d')",
-            "`duration` failed: expected up to 292 years in the units h, m, s",
+            "`duration` failed: expected up to 10,000 years in the units h, m, s",
         ),
     ] {
         let error = Expression::compile(text).unwrap_err().to_string();
@@ -713,7 +713,7 @@ fn expression_text() -> impl Strategy<Value = String> {
         "int",
         "received_at",
         "timestamp(-62135596800)",
-        "duration('-2562047h')",
+        "duration('-315576000000s')",
     ]);
     let forms = prop::sample::select(vec![
         "(A + B)",
