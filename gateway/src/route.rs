@@ -73,12 +73,8 @@ pub struct RouteShared {
 }
 
 impl RouteShared {
-    pub(crate) fn new(
-        id: &RouteId,
-        is_request: bool,
-        persistence: Option<&Persistence>,
-    ) -> Arc<Self> {
-        let storage = persistence.map(|persistence| persistence.route(id, !is_request));
+    pub(crate) fn new(id: &RouteId, persistence: Option<&Persistence>) -> Arc<Self> {
+        let storage = persistence.map(|persistence| persistence.route(id));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
@@ -286,7 +282,7 @@ impl RouteHandle {
         gateway_id: GatewayId,
         persistence: Option<&Persistence>,
     ) -> Arc<Self> {
-        let shared = RouteShared::new(&config.route.id, config.route.is_request, persistence);
+        let shared = RouteShared::new(&config.route.id, persistence);
         let route = Self::new(config, shared, None);
         route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
         route.ends.activate();

@@ -13,16 +13,15 @@ use strsim::osa_distance;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_engine::TopicSyntax;
 use weida_engine::adapter::setup::{ClientTarget, Selection};
 use weida_engine::adapter::{AnyEnd, RoleKind};
 use weida_engine::engine::Unroutable;
 use weida_engine::metrics::RouteState;
+use weida_engine::{RouteId, TopicSyntax};
 
 use super::GatewayState;
 use crate::config::RouteConfig;
 use crate::route::RouteHandle;
-use crate::route::registry::EngineKey;
 
 /// The number of similar topics that a route keeps.
 const MAX_SIMILAR: usize = 3;
@@ -47,8 +46,8 @@ pub(crate) struct Unmatched {
     similar_topics: Vec<String>,
 }
 
-/// The watch of each route that has a source, by [`watch_key`].
-pub(super) type MatchWatches = HashMap<EngineKey, MatchWatch>;
+/// The watch of each route that has a source.
+pub(super) type MatchWatches = HashMap<RouteId, MatchWatch>;
 
 /// What is known about a route since its source or filters last changed.
 #[derive(Debug)]
@@ -176,11 +175,6 @@ fn subscribe_command(from: &AnyEnd, syntax: &TopicSyntax, urls: &str) -> Option<
     })
 }
 
-/// Identifies the route's engine, which has the counters that a watch compares.
-fn watch_key(route: &RouteHandle) -> EngineKey {
-    EngineKey::of(route.config())
-}
-
 /// Returns the parts of `from` that decide which messages arrive.
 fn selection(config: &RouteConfig, from: &AnyEnd) -> Vec<String> {
     let names = config.source_names.iter().map(String::as_str);
@@ -230,7 +224,7 @@ impl GatewayState {
     /// Returns the hint for a route that has matched nothing.
     pub(crate) fn unmatched(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let watches = self.monitor.watches.lock();
-        watches.get(&watch_key(route))?.hint(self, route, now)
+        watches.get(route.id())?.hint(self, route, now)
     }
 
     /// Compares the sampled topics with the routes that have matched nothing, logs each such route
@@ -244,7 +238,7 @@ impl GatewayState {
             let config = route.config();
             let Some(from) = &config.from else { continue };
             let selection = selection(config, from);
-            let watch = match previous.remove(&watch_key(route)) {
+            let watch = match previous.remove(route.id()) {
                 Some(watch) if watch.selection == selection => watch,
                 known => {
                     let counters = known.map(|_| route.engine().counters());
@@ -257,14 +251,14 @@ impl GatewayState {
                     }
                 }
             };
-            watches.insert(watch_key(route), watch);
+            watches.insert(route.id().clone(), watch);
             let is_listener = from.adapter.role == RoleKind::Listener;
             let source = (is_listener, &*from.instance, &config.source.address);
             by_source.entry(source).or_default().push(route);
         }
         for ((is_listener, name, _), routes) in by_source {
             let is_silent = |route: &&&Arc<RouteHandle>| {
-                watches[&watch_key(route)].unmatched_messages(route) == Some(0)
+                watches[route.id()].unmatched_messages(route) == Some(0)
             };
             let silent = Vec::from_iter(routes.iter().filter(is_silent));
             let budget = if silent.is_empty() { 0 } else { MAX_SAMPLES };
@@ -291,13 +285,13 @@ impl GatewayState {
             let limit = MAX_COMPARISONS.div_ceil(filters.sum::<usize>().max(1));
             let topics = Vec::from_iter(topics.into_iter().take(limit));
             for route in silent {
-                if let Some(watch) = watches.get_mut(&watch_key(route)) {
+                if let Some(watch) = watches.get_mut(route.id()) {
                     watch.compare(route.config(), &topics);
                 }
             }
         }
         for route in routes.iter() {
-            if let Some(watch) = watches.get_mut(&watch_key(route))
+            if let Some(watch) = watches.get_mut(route.id())
                 && !watch.is_logged
                 && (now >= watch.since + LOG_DELAY || !watch.similar.is_empty())
                 && let Some(hint) = watch.hint(self, route, now)

@@ -35,8 +35,6 @@ pub(crate) enum OrphanError {
     NotFound,
     #[error("the route is still draining, or its messages are being moved; try again later")]
     Busy,
-    #[error("the destination route carries requests, so it cannot take stored messages")]
-    RequestRoute,
 }
 
 impl RouteShared {
@@ -70,7 +68,7 @@ impl RouteHandle {
     /// Opens the stored messages of a paused route.
     pub(crate) fn open_paused(&self) -> Result<Orphan, OrphanError> {
         let storage = self.shared.storage.clone().ok_or(OrphanError::NotFound)?;
-        if !self.engine().is_paused() || self.config().route.is_request {
+        if !self.engine().is_paused() {
             return Err(OrphanError::NotFound);
         }
         let exclusive = Arc::clone(&self.shared.orphan_lock).try_lock_owned();
@@ -164,7 +162,7 @@ impl Orphan {
     pub(crate) async fn remove(&self, page: &SpoolPage) {
         let bytes = page.iter().map(|(_, row)| row.spooled_bytes() as u64).sum();
         let numbers = page.iter().map(|(number, _)| *number).collect();
-        // This fails only for a route without a spool, which has no rows.
+        // The store retries a removal until it succeeds.
         let _: Result<(), _> = self.storage.remove(numbers).await;
         self.route.engine.forget_spooled(page.len() as u64, bytes);
     }

@@ -56,37 +56,13 @@ pub(crate) struct RouteRegistry {
     /// The rate limiter that the routes of each tenant share.
     tenant_rate_limiters: HashMap<Arc<str>, Arc<RateLimiter>>,
     /// The state of each route, until it is [released](Self::release_unused).
-    known: Mutex<HashMap<EngineKey, KnownRoute>>,
+    known: Mutex<HashMap<RouteId, KnownRoute>>,
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
     pauses: pauses::Pauses,
     /// Closes all routes, including the removed ones.
     pub(crate) close: CancellationToken,
-}
-
-/// The settings of a route whose change requires another engine.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct EngineKey {
-    id: RouteId,
-    is_request: bool,
-}
-
-impl EngineKey {
-    pub(crate) fn of(config: &RouteConfig) -> Self {
-        Self {
-            id: config.route.id.clone(),
-            is_request: config.route.is_request,
-        }
-    }
-
-    /// Returns the key of the engine that owns a spool.
-    const fn with_spool(id: RouteId) -> Self {
-        Self {
-            id,
-            is_request: false,
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -199,18 +175,18 @@ impl RouteRegistry {
         Arc::new(table)
     }
 
-    fn shared(&self, key: EngineKey) -> Arc<RouteShared> {
+    fn shared(&self, id: RouteId) -> Arc<RouteShared> {
         let persistence = self.persistence.as_deref();
         let mut known = self.known.lock();
-        let known = known.entry(key).or_insert_with_key(|key| KnownRoute {
-            route: RouteShared::new(&key.id, key.is_request, persistence),
+        let known = known.entry(id).or_insert_with_key(|id| KnownRoute {
+            route: RouteShared::new(id, persistence),
             is_started: false,
         });
         Arc::clone(&known.route)
     }
 
     fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
-        let shared = self.shared(EngineKey::of(config));
+        let shared = self.shared(config.route.id.clone());
         let tenant = config.route.tenant.as_ref();
         let rate = tenant
             .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
@@ -251,16 +227,13 @@ impl RouteRegistry {
 
         let mut draining = Vec::new();
         for old in before.all() {
-            // A route that changes between requests and one-way messages gets a new engine, so its
-            // old engine drains like a removed route.
-            let next = table.get(old.id());
-            if next.is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared())) {
+            if table.get(old.id()).is_some() {
                 continue;
             }
             let mut removed = self.removed.lock();
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));
-            let is_disabled = next.is_none() && table.configured.contains(old.id());
+            let is_disabled = table.configured.contains(old.id());
             let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);
             let drained = CancellationToken::new();
@@ -275,7 +248,6 @@ impl RouteRegistry {
             });
             draining.push(DrainingRoute {
                 route: Arc::clone(old),
-                is_removed: next.is_none(),
                 drained,
             });
         }
@@ -289,7 +261,7 @@ impl RouteRegistry {
     /// Starts the tasks of a route's engine, unless they are running.
     fn start_tasks(&self, route: &RouteHandle, tasks: &mut TaskScope) {
         let mut known = self.known.lock();
-        if let Some(known) = known.get_mut(&EngineKey::of(route.config()))
+        if let Some(known) = known.get_mut(route.id())
             && !known.is_started
         {
             known.is_started = true;
@@ -377,15 +349,13 @@ fn warn_orphan(route: &RouteHandle, is_disabled: bool) {
     Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
 }
 
-/// The routes that are draining because a reload removed them or replaced their engine.
+/// The routes that are draining because a reload removed them.
 #[derive(Debug)]
 pub(crate) struct DrainingRoutes(Vec<DrainingRoute>);
 
 #[derive(Debug)]
 struct DrainingRoute {
     route: Arc<RouteHandle>,
-    /// Whether the route was removed, as opposed to having its engine replaced.
-    is_removed: bool,
     drained: CancellationToken,
 }
 
@@ -414,7 +384,7 @@ impl DrainingRoutes {
         }
         // While the component keeps running, it must not push more messages into the removed
         // routes.
-        for draining in self.0.iter().filter(|draining| draining.is_removed) {
+        for draining in &self.0 {
             let source = draining.route.config().from.as_ref();
             if source.is_some_and(|source| serves(component, source)) {
                 draining.route.ends().suspend();
@@ -505,8 +475,7 @@ impl RouteTable for ComponentRoutes {
 
     fn open_queue(&self, name: &RouteId) -> Option<Box<dyn QueueStorage>> {
         let persistence = self.registry.persistence.as_ref()?;
-        let key = EngineKey::with_spool(name.clone());
-        if let Some(orphan) = self.registry.known.lock().remove(&key) {
+        if let Some(orphan) = self.registry.known.lock().remove(name) {
             orphan.route.set_stopped(false);
             orphan.route.released.cancel();
         }

@@ -278,7 +278,9 @@ impl RouteRules {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
-        if let Some(timeout) = self.timeout_of(envelope) {
+        if let Some(timeout) = self.timeout_of(envelope)
+            && !self.route.expects_reply(envelope)
+        {
             let end = envelope.received_at + timeout;
             envelope.deliver_by = Some(envelope.deliver_by.map_or(end, |earlier| earlier.min(end)));
         }

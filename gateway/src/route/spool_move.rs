@@ -55,9 +55,6 @@ impl Orphan {
         target: &RouteHandle,
         queue: Option<String>,
     ) -> Result<u64, OrphanError> {
-        if target.config.route.is_request {
-            return Err(OrphanError::RequestRoute);
-        }
         let messages = self.route.stored_messages();
         let permit = target.shared.moves.0.try_reserve();
         let permit = permit.map_err(|_| OrphanError::Busy)?;

@@ -214,13 +214,12 @@ impl Persistence {
         Arc::clone(store)
     }
 
-    /// Returns the storage for a route's engine. At most one engine per route ID may be given the
-    /// spool (`with_spool`).
-    pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
+    /// Returns the storage for a route's engine. At most one engine per route ID may have it.
+    pub(crate) fn route(&self, route: &RouteId) -> Arc<RouteStorage> {
         let store = self.route_store(&mut self.routes.lock(), route);
         Arc::new(RouteStorage {
             store,
-            spool: with_spool.then(|| self.spool(route)),
+            spool: self.spool(route),
             dead_letters: self.dead_letters(route),
             moves: Arc::clone(&self.moves),
             is_durable: self.is_durable,

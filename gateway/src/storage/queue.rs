@@ -34,7 +34,7 @@ pub(crate) struct QueueStore {
 impl QueueStore {
     pub(crate) fn open(persistence: &Arc<Persistence>, name: &RouteId) -> Self {
         Self {
-            spool: persistence.route(name, true),
+            spool: persistence.route(name),
             persistence: Arc::clone(persistence),
             name: name.clone(),
         }

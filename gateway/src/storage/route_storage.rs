@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use weida_engine::engine::{
-    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture,
 };
 use weida_engine::store::StoreClock;
 use weida_engine::{DeadLetterInfo, Envelope, Outcome, StoreError};
@@ -22,8 +22,7 @@ use crate::config::DeadLetterBounds;
 #[derive(Debug)]
 pub(crate) struct RouteStorage {
     pub(super) store: Arc<ScopedStore>,
-    /// `None` for a route that carries requests, which are never spooled.
-    pub(super) spool: Option<Arc<Spool>>,
+    pub(super) spool: Arc<Spool>,
     pub(super) dead_letters: Arc<DeadLetterQueue>,
     pub(super) moves: Arc<PendingMoves>,
     pub(super) is_durable: bool,
@@ -72,10 +71,7 @@ impl RouteStorage {
         max_rows: usize,
         max_bytes: usize,
     ) -> Result<SpoolPage, StoreError> {
-        match &self.spool {
-            Some(spool) => spool.read_page(from, max_rows, max_bytes).await,
-            None => Ok(Vec::new()),
-        }
+        self.spool.read_page(from, max_rows, max_bytes).await
     }
 
     /// Moves the dead letters of another route to this one, until its queue is full.
@@ -94,10 +90,6 @@ impl RouteStorage {
 
     pub(crate) fn envelope(&self, row: MessageRow<'_>) -> Option<Envelope> {
         row.envelope(&self.store.clock)
-    }
-
-    fn spool(&self) -> Result<&Spool, StoreUnavailable> {
-        self.spool.as_deref().ok_or(StoreUnavailable)
     }
 
     /// Sends a dead letter through `route`, and returns whether that route delivered it or
@@ -130,23 +122,20 @@ impl RouteStorage {
 
 impl RouteStore for RouteStorage {
     fn recovered(&self) -> SpoolContents {
-        let recovered = self.spool.as_ref().map(|spool| spool.recovered.clone());
-        recovered.unwrap_or_default()
+        self.spool.recovered.clone()
     }
 
     fn set_spooled_bytes(&self, bytes: u64) {
-        if let Some(spool) = &self.spool {
-            spool.bytes.store(bytes, Relaxed);
-        }
+        self.spool.bytes.store(bytes, Relaxed);
     }
 
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
-        Box::pin(async { self.spool()?.append(rows).await })
+        Box::pin(self.spool.append(rows))
     }
 
     fn read(&self, rows: Rows, max_bytes: usize) -> StoreFuture<'_, Vec<SpoolRow>> {
         Box::pin(async move {
-            let rows = self.spool()?.read(rows, max_bytes).await?.into_iter();
+            let rows = self.spool.read(rows, max_bytes).await?.into_iter();
             let rows = rows.map(|(seq, row)| SpoolRow {
                 seq,
                 envelope: row.and_then(|row| self.envelope(row)),
@@ -157,7 +146,7 @@ impl RouteStore for RouteStorage {
 
     fn remove(&self, rows: Vec<u64>) -> StoreFuture<'_, ()> {
         Box::pin(async {
-            self.spool()?.remove(rows).await;
+            self.spool.remove(rows).await;
             Ok(())
         })
     }
@@ -175,8 +164,7 @@ impl RouteStore for RouteStorage {
             {
                 return Ok(());
             }
-            let row = self.spool.as_ref().zip(dead_letter.row);
-            let row = row.map(|(spool, seq)| spool.key(seq));
+            let row = dead_letter.row.map(|seq| self.spool.key(seq));
             self.dead_letters
                 .push(&dead_letter, row, &settings.bounds)
                 .await

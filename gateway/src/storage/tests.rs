@@ -142,7 +142,7 @@ async fn large_spool_is_summarized_from_a_sample() {
     let disk = FaultyStore::new();
     let open = async || {
         let persistence = Persistence::load(disk.store(), CancellationToken::new()).await;
-        persistence.unwrap().route(&"r".into(), true)
+        persistence.unwrap().route(&"r".into())
     };
     let payload = Bytes::from(vec![0; 1000]);
     let message = Envelope::new(Topic::new(&WEIDA, "t"), payload, Instant::now());
@@ -160,7 +160,7 @@ async fn large_spool_is_summarized_from_a_sample() {
 
 async fn open(store: Arc<dyn Store>) -> Arc<RouteStorage> {
     let persistence = Persistence::load(store, CancellationToken::new()).await;
-    persistence.unwrap().route(&"r".into(), true)
+    persistence.unwrap().route(&"r".into())
 }
 
 fn message(topic: &str, bytes: usize) -> Arc<Envelope> {
@@ -260,7 +260,7 @@ async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
     let persistence = Persistence::load(disk.store(), CancellationToken::new()).await;
     let persistence = persistence.unwrap();
     for (route, expected) in [("first", 800), ("second", 100)] {
-        let storage = persistence.route(&route.into(), true);
+        let storage = persistence.route(&route.into());
         storage.configure(StorageSettings {
             bounds: DeadLetterBounds {
                 max_messages: 10,

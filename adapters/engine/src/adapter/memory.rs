@@ -509,7 +509,9 @@ impl EgressProbe {
         let mut source = self.0.source();
         source.prepare();
         let mut message = source.filter(Some(0), envelope.into(), true);
-        message.deadline = deadline;
+        if deadline.is_some() {
+            Arc::make_mut(&mut message.envelope).deliver_by = deadline;
+        }
         source.enqueue(message);
         let mut acks = Vec::new();
         let _: Poll<()> = source.poll_acks(&mut Context::from_waker(Waker::noop()), &mut acks);

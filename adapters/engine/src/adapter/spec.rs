@@ -297,7 +297,13 @@ impl RouteSpec {
             route.delivery = DeliveryClass::AtMostOnce;
         }
         let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
-        if redelivers && !self.accepts_loss() && !route.is_request {
+        let keeps_messages = redelivers && !self.accepts_loss();
+        route.one_way_delivery = if keeps_messages {
+            DeliveryClass::AtLeastOnce
+        } else {
+            DeliveryClass::AtMostOnce
+        };
+        if keeps_messages && !route.is_request {
             route.delivery = DeliveryClass::AtLeastOnce;
             if route.ack_on == AckOn::Sent {
                 route.ack_on = AckOn::Receipt;

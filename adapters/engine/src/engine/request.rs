@@ -9,12 +9,10 @@
 //! An [`Attempt`] reaches the sink through the route's queue, which applies the rate limit but
 //! does not retry.
 //!
-//! A [one-way](Envelope::is_one_way) message takes the same way, and ends when the destination has
-//! confirmed it. The layers keep no order, so it enters them only when the previous one of its
-//! source has reached the queue.
+//! A [one-way](Envelope::is_one_way) message does not enter these layers. The engine treats it as a
+//! one-way route would.
 
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::task::{Context, Poll};
@@ -22,8 +20,6 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 use tower::retry::Policy;
 use tower::util::BoxCloneSyncService;
@@ -35,7 +31,7 @@ use super::{Engine, RouteEnds};
 use crate::BoxFuture;
 use crate::engine::ack::Ack;
 use crate::message::envelope::Envelope;
-use crate::message::outcome::{DropCause, Outcome, Refusal, Reply};
+use crate::message::outcome::{DropCause, Outcome};
 use crate::message::reserved::remove_verified_names;
 
 pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
@@ -50,8 +46,6 @@ pub(super) struct Request {
     interrupted: AtomicBool,
     /// Set by the source to cancel the request, unless it has already reached the sink.
     recalled: Arc<AtomicBool>,
-    /// Dropping this lets the source's next one-way message start.
-    turn: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 pub(super) fn service(
@@ -145,11 +139,12 @@ struct Attempt {
 
 async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxError> {
     let mut message = PendingMessage::shared(Some(0), Arc::clone(&request.envelope));
-    message.deadline = Some(request.deadline);
-    let Some(id) = engine.update(|shared, now| shared.core.start_attempt(message, now)) else {
+    message.is_request = true;
+    let deadline = request.deadline;
+    let Some(id) = engine.update(|shared, now| shared.core.start_attempt(message, deadline, now))
+    else {
         return Ok(Outcome::Dropped(DropCause::Internal));
     };
-    *request.turn.lock() = None;
     let mut attempt = Attempt {
         engine,
         request,
@@ -200,39 +195,8 @@ impl Drop for Attempt {
 #[derive(Default)]
 pub(crate) struct OpenRequests {
     /// The mutex only makes the handle `Sync`. It is never locked.
-    calls: Mutex<FuturesUnordered<Call>>,
+    calls: Mutex<FuturesUnordered<BoxFuture<'static, Option<Ack>>>>,
     recalled: Arc<AtomicBool>,
-    /// Closes when the latest one-way message has reached the route's queue, or has ended.
-    last_turn: Option<oneshot::Receiver<()>>,
-}
-
-/// A request on its way through the service.
-struct Call {
-    future: BoxFuture<'static, Option<Ack>>,
-    /// Whether this is a one-way message that its sender does not send again.
-    outlives_source: bool,
-}
-
-impl Future for Call {
-    type Output = Option<Ack>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Ack>> {
-        self.future.as_mut().poll(cx)
-    }
-}
-
-impl Drop for OpenRequests {
-    fn drop(&mut self) {
-        // A client may disconnect as soon as it has sent a one-way message. The route's `timeout`
-        // ends the task, and so does closing the route.
-        let calls = std::mem::take(self.calls.get_mut()).into_iter();
-        let calls = FuturesUnordered::from_iter(calls.filter(|call| call.outlives_source));
-        if !calls.is_empty()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(calls.count());
-        }
-    }
 }
 
 /// A guard that records a request's outcome in the counters when dropped, even if the request is
@@ -265,30 +229,17 @@ impl OpenRequests {
         } else {
             Outcome::Dropped(DropCause::Expired)
         };
-        let is_one_way = message.envelope.is_one_way;
-        let outlives_source = is_one_way && !message.envelope.redeliverable;
-        let source_is_queue = ends.0.settings.source_is_queue;
-        let mut turn = None;
-        let mut previous_turn = None;
-        if is_one_way && verdict.is_none() {
-            let (sender, receiver) = oneshot::channel();
-            turn = Some(sender);
-            previous_turn = self.last_turn.replace(receiver);
-        }
         let mut open = OpenRequest {
             engine,
             message,
             outcome: cancelled,
         };
         let future = Box::pin(async move {
-            if let Some(previous_turn) = previous_turn {
-                let _: Result<(), _> = previous_turn.await;
-            }
             let envelope = Arc::clone(&open.message.envelope);
             let at_most_once =
                 envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
             let mut attempts = 0;
-            let mut outcome = match (verdict, service) {
+            let outcome = match (verdict, service) {
                 (Some(verdict), _) => verdict.0,
                 (None, None) => Outcome::Unavailable,
                 (None, Some((service, settings))) => {
@@ -298,7 +249,6 @@ impl OpenRequests {
                         attempts: AtomicU32::new(0),
                         interrupted: AtomicBool::new(false),
                         recalled,
-                        turn: Mutex::new(turn),
                     });
                     let result = service.oneshot(Arc::clone(&request)).await;
                     attempts = request.attempts.load(Relaxed);
@@ -311,13 +261,10 @@ impl OpenRequests {
                     })
                 }
             };
-            if is_one_way {
-                outcome = one_way_outcome(outcome, source_is_queue);
-            }
             if let Some(span) = span {
                 span.end(&outcome, attempts, None);
             }
-            open.outcome = outcome_for_counters(&outcome, is_one_way && !source_is_queue);
+            open.outcome = outcome_for_counters(&outcome);
             let open = open;
             Some(Ack {
                 tag: open.message.tag?,
@@ -325,10 +272,7 @@ impl OpenRequests {
                 outcome,
             })
         });
-        self.calls.get_mut().push(Call {
-            future,
-            outlives_source,
-        });
+        self.calls.get_mut().push(future);
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) {
@@ -346,32 +290,10 @@ impl OpenRequests {
     }
 }
 
-/// Returns the outcome of a one-way message. A delivery is an empty reply, because a gateway that
-/// has passed the message on as a request waits for one.
-fn one_way_outcome(outcome: Outcome, source_is_queue: bool) -> Outcome {
-    let achieved = match &outcome {
-        Outcome::Reply(reply) if reply.failure.is_some() => {
-            return Outcome::Refused(Refusal::Rejected);
-        }
-        Outcome::Reply(reply) => reply.achieved,
-        // No requester learns of the failure, so the queue's own dead-lettering must apply.
-        _ if outcome.had_no_subscribers() && source_is_queue => {
-            return Outcome::Refused(Refusal::UnknownEndpoint);
-        }
-        _ if classify(&outcome) == OutcomeClass::Delivered => outcome.reached(),
-        _ => return outcome,
-    };
-    Outcome::Reply(Box::new(Reply {
-        achieved,
-        ..Reply::default()
-    }))
-}
-
-/// Returns the outcome that a request, or else a publish, is counted under.
-fn outcome_for_counters(outcome: &Outcome, is_publish: bool) -> Outcome {
+/// Returns the outcome that a request is counted under.
+fn outcome_for_counters(outcome: &Outcome) -> Outcome {
     match outcome {
         Outcome::Reply(_) => Outcome::Receipt,
-        outcome if outcome.had_no_subscribers() && is_publish => Outcome::Filtered,
         // A request without a responder has failed, unlike a publish without a subscriber.
         outcome if outcome.had_no_subscribers() => Outcome::Dropped(DropCause::NoSubscriber),
         outcome => outcome.clone(),

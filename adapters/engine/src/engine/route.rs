@@ -36,6 +36,8 @@ pub struct Route {
     pub is_request: bool,
     /// The delivery guarantee.
     pub delivery: DeliveryClass,
+    /// The guarantee for the [one-way](Envelope::is_one_way) messages of a request route.
+    pub one_way_delivery: DeliveryClass,
     /// The level that the destination must reach before the source is acknowledged.
     pub ack_on: AckOn,
     /// The topic syntax of the source.
@@ -183,6 +185,7 @@ impl Route {
             id,
             is_request: false,
             delivery: DeliveryClass::AtLeastOnce,
+            one_way_delivery: DeliveryClass::AtLeastOnce,
             ack_on: AckOn::Receipt,
             source_syntax: &WEIDA,
             filters: vec!["#".to_owned()],
@@ -199,6 +202,31 @@ impl Route {
             replies: ReplyPolicy::default(),
             losses: Vec::new(),
         }
+    }
+
+    /// Returns whether the route is at-least-once for a message that has no reply address, if
+    /// `is_one_way`, or else for one that has.
+    #[must_use]
+    pub fn is_at_least_once(&self, is_one_way: bool) -> bool {
+        let delivery = if self.is_request && is_one_way {
+            self.one_way_delivery
+        } else {
+            self.delivery
+        };
+        delivery == DeliveryClass::AtLeastOnce
+    }
+
+    /// Returns whether the sender of a message waits for a reply.
+    #[must_use]
+    pub const fn expects_reply(&self, envelope: &Envelope) -> bool {
+        self.is_request && !envelope.is_one_way
+    }
+
+    /// Returns whether a sink may have a message sent again that may have arrived. For a request,
+    /// only the engine decides that.
+    #[must_use]
+    pub fn may_resend(&self, envelope: &Envelope) -> bool {
+        self.is_at_least_once(true) && !self.expects_reply(envelope) && !envelope.at_most_once
     }
 
     /// Renders a message's name at the destination.

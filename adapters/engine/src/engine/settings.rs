@@ -18,7 +18,8 @@ const MAX_OCCASIONAL_SPOOL_BYTES: usize = 8 << 20;
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteSettings {
-    /// The request/reply settings. `None` for a one-way route.
+    /// The settings for requests. `None` for a one-way route. The guarantees below are those of
+    /// one-way messages, which a request route carries too.
     pub requests: Option<RequestSettings>,
     /// Whether a message that may have arrived is dropped instead of resent.
     pub at_most_once: bool,
@@ -250,6 +251,8 @@ pub struct RequestSettings {
     pub idempotent: bool,
     /// How long one attempt of an idempotent request may take.
     pub attempt_timeout: Option<Duration>,
+    /// Whether a rejected request goes to the route's dead-letter target.
+    pub keeps_rejected: bool,
 }
 
 /// The policy for a message that arrives while the route is full.

@@ -410,9 +410,15 @@ impl SourceHandle {
         mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
+        let has_requests = self.settings().requests.is_some();
+        // No requester waits for a replayed message.
+        if has_requests && self.options.replay {
+            Arc::make_mut(&mut envelope).is_one_way = true;
+        }
+        let is_request = has_requests && !envelope.is_one_way;
         // A part is acknowledged through its original.
         let is_unacknowledged = envelope.at_most_once || (tag.is_none() && !envelope.is_part);
-        if is_unacknowledged && self.settings().keeps_received {
+        if is_unacknowledged && !is_request && self.settings().keeps_received {
             let envelope = Arc::make_mut(&mut envelope);
             envelope.at_most_once = false;
             envelope.is_unacknowledged = true;
@@ -438,6 +444,7 @@ impl SourceHandle {
         let mut message = PendingMessage::shared(tag, envelope);
         message.verdict = verdict.err().map(Box::new);
         message.span = span;
+        message.is_request = is_request;
         if let Some(span) = &mut message.span {
             span.record(match message.verdict.as_deref() {
                 None => SpanEvent::Passed(&message.envelope),

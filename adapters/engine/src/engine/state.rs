@@ -220,8 +220,8 @@ pub(crate) struct PendingMessage {
     /// The outcome, if the filter or the adapter has already decided it.
     pub(crate) verdict: Option<Box<(Outcome, Reason)>>,
     pub(crate) span: Option<Box<dyn Span>>,
-    /// When a request times out.
-    pub(crate) deadline: Option<Instant>,
+    /// Whether its sender waits for a reply.
+    pub(crate) is_request: bool,
 }
 
 impl PendingMessage {
@@ -244,7 +244,7 @@ impl PendingMessage {
             envelope,
             verdict: None,
             span: None,
-            deadline: None,
+            is_request: false,
         }
     }
 }
@@ -258,6 +258,8 @@ struct Entry {
     sender: Sender,
     /// See [`turns`]. 0 until the entry is queued.
     turn: u64,
+    /// Whether this is one attempt of a request, which is neither retried nor spooled.
+    is_request: bool,
     /// Whether the message has passed the backlog.
     is_passing: bool,
     size: usize,
@@ -415,6 +417,13 @@ impl RouteCore {
         if new.dead_letter != super::DeadLetterTarget::Stop {
             self.resume(now);
         }
+        if self.settings.requests.is_none() {
+            // The new destination would execute a request without replying.
+            for index in self.select(|entry| entry.is_request && entry.state == State::Queued) {
+                self.dequeue(index, now);
+                self.finish(index, Outcome::Unavailable, now);
+            }
+        }
         self.epoch = epoch;
         self.reset_evidence();
         self.phase = Phase::Running;
@@ -565,16 +574,16 @@ impl RouteCore {
                 entry.is_passing && entry.state == State::Queued && is_stopped
             }
         };
-        let entries = self.entries.iter().filter(|(_, entry)| !is_at_rest(entry));
-        entries.count().max(self.open_requests.count())
+        let entries = self.entries.one_way().filter(|entry| !is_at_rest(entry));
+        entries.count() + self.open_requests.count()
     }
 
     pub(crate) fn counters(&self) -> Counters {
         let queued = self.entries.iter().map(|(_, entry)| entry);
         let queued = queued.filter(|entry| !matches!(entry.state, State::InFlight { .. }));
         let bytes: usize = queued.map(|entry| entry.envelope.payload.len()).sum();
-        let in_memory =
-            self.entries.len().max(self.open_requests.count()) - self.window.in_flight();
+        let in_memory = self.entries.one_way().count() + self.open_requests.count();
+        let in_memory = in_memory.saturating_sub(self.window.in_flight());
         Counters {
             in_flight: self.window.in_flight() as u64,
             queued: in_memory as u64 + self.backlog.messages(),
@@ -617,17 +626,19 @@ impl RouteCore {
             self.sources.add_entry(id);
         }
         let envelope = message.envelope;
-        let deadline = message
-            .deadline
-            .into_iter()
-            .chain(envelope.deadline())
-            .min();
+        let deadline = envelope.deadline();
         self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
-        let size = message.size + ENTRY_OVERHEAD;
+        // `open_requests` has the size of a request.
+        let size = if message.is_request {
+            0
+        } else {
+            message.size + ENTRY_OVERHEAD
+        };
         self.entries.insert(Entry {
             key: key_of(&envelope, &self.settings),
             sender: message.sender,
             turn: 0,
+            is_request: message.is_request,
             is_passing: false,
             envelope,
             seq,

@@ -809,6 +809,7 @@ fn request_route(idempotent: bool) -> Route {
             timeout: SECOND * 10,
             idempotent,
             attempt_timeout: Some(SECOND),
+            keeps_rejected: idempotent,
         });
     })
 }
@@ -835,26 +836,54 @@ async fn request_times_out_whether_it_was_sent_or_still_waiting() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn one_way_message_does_not_pass_one_that_waits_for_the_concurrency_limit() {
-    let mut route = Route::new(|settings| {
-        settings.max_in_flight = 2;
-        settings.requests = Some(RequestSettings {
-            timeout: SECOND * 10,
-            idempotent: false,
-            attempt_timeout: None,
-        });
+fn mixed_route(settings: &mut RouteSettings) {
+    settings.spool = SpoolPlan::DEFAULT;
+    settings.requests = Some(RequestSettings {
+        timeout: SECOND * 10,
+        idempotent: false,
+        attempt_timeout: None,
+        keeps_rejected: false,
     });
-    let event = |number| Envelope {
+}
+
+fn event(number: u8) -> Envelope {
+    Envelope {
         is_one_way: true,
         ..message("a", number)
-    };
-    (1..=3).for_each(|number| route.push(event(number)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_route_spools_only_its_one_way_messages() {
+    for is_paused in [false, true] {
+        let mut route = Route::new(mixed_route);
+        route.sink.set_state(disconnected());
+        route.engine.set_paused(is_paused);
+        route.push(event(1));
+        route.send("a", [2]);
+        route.push(event(3));
+        sleep(SECOND * 60).await;
+        let mut acks = route.acks().await;
+        acks.sort_by_key(|ack| ack.0);
+        let stored = acks.iter().map(|ack| ack.2 == Outcome::Stored);
+        assert_eq!(Vec::from_iter(stored), [true, false, true]);
+        assert_eq!(route.engine.counters().difference(), 0);
+        let mut restarted = Route::with_store(Arc::clone(&route.store), mixed_route);
+        assert_eq!(restarted.accept_all().await, [1, 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_passes_a_one_way_message_that_waits() {
+    let mut route = Route::new(mixed_route);
+    route.push(event(1));
+    assert_eq!(route.complete_next(Outcome::Unavailable).await, [1]);
+    route.send("a", [2]);
+    let rejected = Outcome::Refused(Refusal::Rejected);
+    assert_eq!(route.complete_next(rejected.clone()).await, [2]);
+    assert_eq!(route.complete_next(rejected).await, [1]);
     route.acks().await;
-    assert_eq!(route.complete_next(Outcome::Receipt).await, [1, 2]);
-    route.push(event(4));
-    route.acks().await;
-    assert_eq!(numbers(&route.take().await), [3, 4]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::RefusedByDestination)]);
 }
 
 #[tokio::test(start_paused = true)]

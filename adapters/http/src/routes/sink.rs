@@ -127,12 +127,12 @@ impl RouteSink {
         config: &SinkConfig,
         ordering: Ordering,
     ) -> Self {
-        let is_ordered =
-            (config.ordered || ordering != Ordering::None) && !encoder.route.is_request;
+        // Requests stay concurrent, because the route gives each a key of its own.
+        let is_ordered = config.ordered || ordering != Ordering::None;
         if is_ordered && config.batch.is_none() {
             handle.limit_to_one_per_key();
         }
-        handle.set_preserves_order(is_ordered || encoder.route.is_request);
+        handle.set_preserves_order(is_ordered);
         Self {
             handle,
             encoder: Arc::new(encoder),

@@ -170,6 +170,7 @@ impl Webhook {
                 timeout: TIMEOUT,
                 idempotent: false,
                 attempt_timeout: None,
+                keeps_rejected: false,
             }),
             ..RouteSettings::default()
         };

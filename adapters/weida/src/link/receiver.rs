@@ -1,6 +1,6 @@
 //! The end of a stream that receives messages or requests, and reports their results.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -119,6 +119,8 @@ pub(crate) struct LinkReceiver {
     outstanding: usize,
     /// With [`Confirm::Receipt`], the numbers of the messages in the target's backlog.
     unadmitted: VecDeque<u64>,
+    /// With [`Confirm::Reply`], the outstanding messages that get an outcome instead.
+    one_way: HashSet<u64>,
     acks: Vec<Ack>,
     verdicts: Vec<(u64, Verdict)>,
     replies: Outbox<()>,
@@ -142,6 +144,7 @@ impl LinkReceiver {
             large_permit: None,
             outstanding: 0,
             unadmitted: VecDeque::new(),
+            one_way: HashSet::new(),
             acks: Vec::new(),
             verdicts: Vec::new(),
             replies: Outbox::new(now),
@@ -296,11 +299,16 @@ impl LinkReceiver {
             return self.verdicts.push((number, Err(EXPIRED)));
         }
         envelope.expires_at = arrived.expires_at;
-        if self.confirm != Confirm::Reply {
+        let mut confirm = self.confirm;
+        if confirm == Confirm::Reply && envelope.is_one_way {
+            confirm = Confirm::Outcome;
+            self.one_way.insert(number);
+        }
+        if confirm != Confirm::Reply {
             envelope.deliver_by = arrived.deadline;
         }
-        envelope.redeliverable = self.confirm == Confirm::Outcome;
-        envelope.accepts_several_replies &= self.confirm == Confirm::Reply;
+        envelope.redeliverable = confirm == Confirm::Outcome;
+        envelope.accepts_several_replies &= confirm == Confirm::Reply;
         // An anonymous peer is an ordinary client, whose times are not trusted.
         if peer.is_some() {
             envelope.arrival = NonZeroU64::new(arrived.arrival);
@@ -334,7 +342,7 @@ impl LinkReceiver {
         let has_progressed = target.poll_acks(cx, &mut acks).is_ready();
         self.outstanding -= acks.len();
         for ack in acks.drain(..) {
-            if self.confirm == Confirm::Reply {
+            if self.confirm == Confirm::Reply && !self.one_way.remove(&ack.tag) {
                 self.answer(ack, now);
             } else {
                 self.verdicts.push((ack.tag, verdict(&ack)));

@@ -96,9 +96,11 @@ impl WeidaRoute {
         filters.any(|filter| weida::filter::matches(topic, filter))
     }
 
-    /// Returns whether both are configurations of the same running route.
+    /// Returns whether both are configurations of the same running route, and agree on whether it
+    /// takes requests.
     pub(crate) fn has_engine_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.stats, &other.stats)
+            && self.spec.route.is_request == other.spec.route.is_request
     }
 
     /// Returns a value whose reference count is the number of link streams to the route, plus 1.

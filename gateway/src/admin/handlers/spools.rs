@@ -110,7 +110,6 @@ fn problem(name: &str, error: &OrphanError) -> Problem {
             Problem::new(StatusCode::NOT_FOUND, "not_found", "not found").with_detail(detail)
         }
         OrphanError::Busy => Problem::busy(detail),
-        OrphanError::RequestRoute => Problem::malformed(detail),
     }
 }
 

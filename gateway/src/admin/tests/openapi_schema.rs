@@ -137,7 +137,7 @@ async fn add_orphaned_spool(state: &Arc<GatewayState>) -> Topology {
     let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
     let load = || Persistence::load(store.clone(), CancellationToken::new());
     let message = Envelope::new(Topic::new(&WEIDA, "t"), "x".into(), Instant::now());
-    let spool = load().await.unwrap().route(&"old".into(), true);
+    let spool = load().await.unwrap().route(&"old".into());
     spool.append(vec![(0, Arc::new(message))]).await.unwrap();
     let cx = TopologyContext {
         process: Arc::default(),

@@ -78,10 +78,7 @@ impl Pools {
 
     /// Returns the size of each pool of `route` besides the window.
     fn route_sizes(self, route: &RouteConfig) -> Vec<usize> {
-        let mut sizes = vec![self.buffer];
-        if !route.route.is_request {
-            sizes.push(route.settings.spool.write_bytes(self.buffer));
-        }
+        let mut sizes = vec![self.buffer, route.settings.spool.write_bytes(self.buffer)];
         let report = route.settings.report;
         if report.is_some_and(|report| !report.interval.is_zero()) {
             sizes.push(self.buffer);

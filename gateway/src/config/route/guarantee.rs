@@ -12,6 +12,7 @@ use super::{DeadLetterTo, RouteOptions};
 
 /// A route whose source and destination have been validated, but whose defaults have not been
 /// derived yet.
+#[derive(Clone)]
 pub(super) struct RouteDraft {
     pub(super) section: Section,
     pub(super) options: RouteOptions,
@@ -23,6 +24,14 @@ pub(super) struct RouteDraft {
 }
 
 impl RouteDraft {
+    /// Returns the route as it applies to its one-way messages.
+    pub(super) fn one_way(&self) -> Self {
+        Self {
+            is_request: false,
+            ..self.clone()
+        }
+    }
+
     /// Returns the reason why the route cannot be at-least-once with this value of `idempotent`, or
     /// `None` if it can.
     pub(super) fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
@@ -194,8 +203,6 @@ impl RouteDraft {
     pub(super) fn on_unroutable(&self) -> Unroutable {
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
-            // The requester gets an immediate error if there is no responder.
-            _ if self.is_request => Unroutable::DeadLetter,
             _ if self.source.is_queue && !self.source.is_temporary => Unroutable::Retry,
             (None, Unroutable::DeadLetter) if !self.is_reliable() => Unroutable::Filter,
             (None, default) => default,
@@ -469,7 +476,7 @@ impl RouteDraft {
                 reason,
             );
         }
-        let to = self.dead_letter_to();
+        let to = self.one_way().dead_letter_to();
         if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {
             let reason =
                 "the route does not store dead letters unless `dead_letter.to` is \"store\"";

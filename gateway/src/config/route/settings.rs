@@ -26,18 +26,18 @@ impl RouteDraft {
     /// Returns the engine's settings, except those that depend on the open store and on other routes.
     pub(super) fn settings(&self, route: &Route, store_is_durable: bool) -> RouteSettings {
         let options = &self.options;
-        let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
-        let idempotent = options.idempotent && !at_most_once;
+        let one_way = self.one_way();
+        let at_most_once = route.one_way_delivery == DeliveryClass::AtMostOnce;
+        let idempotent = options.idempotent && route.delivery == DeliveryClass::AtLeastOnce;
         let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
         let has_attempt_timeout = attempt_timeout.is_some()
             || self.sink.times_out_request_attempts && !self.source.unbounded_peer_latency;
         let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
-        let source_keeps_unacked =
-            self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
-        let (request_timeout, message_timeout) = if route.is_request {
-            (route.timeout, None)
+        let source_keeps_unacked = self.source.is_queue || self.source.acks.is_yes();
+        let request_timeout = if route.is_request {
+            route.timeout
         } else {
-            (None, route.timeout)
+            None
         };
         let retry = options.retry;
         RouteSettings {
@@ -45,12 +45,13 @@ impl RouteDraft {
                 timeout,
                 idempotent,
                 attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
+                keeps_rejected: self.dead_letter_to() != DeadLetterTo::Discard,
             }),
             at_most_once,
-            keeps_received: self.keeps_received(),
+            keeps_received: one_way.keeps_received(),
             source_is_queue: self.source.is_queue,
             keeps_until_sent: !at_most_once
-                || self.keeps_received()
+                || one_way.keeps_received()
                 || source_keeps_unacked && !self.accepts_loss(),
             buffer_messages: options
                 .buffer
@@ -69,24 +70,22 @@ impl RouteDraft {
                 options.max_in_flight.get()
             },
             overflow: self.overflow(),
-            spool: self.spool_plan(route.ack_on, store_is_durable),
+            spool: one_way.spool_plan(route.ack_on, store_is_durable),
             refuses_in_order: self.sink.refuses_in_order,
-            forgets_at_most_once: self.sink.forgets_unless.is_some()
-                && options.timeout.is_none()
-                && !route.is_request,
+            forgets_at_most_once: self.sink.forgets_unless.is_some() && options.timeout.is_none(),
             fixed_destination: (route.topic.is_static() || self.sink.fixed_destination)
                 && !self.sink.is_partitioned,
             acks_in_order: self.source.acks_in_order,
             ordering: options.ordering,
-            timeout: message_timeout,
+            timeout: one_way.timeout(),
             unresponsive_after: attempt_timeout,
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
             has_keys_per_peer: options
                 .ordering_key
                 .as_ref()
                 .is_some_and(|key| key.contains("{peer}")),
-            on_unroutable: self.on_unroutable(),
-            dead_letter: match self.dead_letter_to() {
+            on_unroutable: one_way.on_unroutable(),
+            dead_letter: match one_way.dead_letter_to() {
                 DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
                 DeadLetterTo::Stop => DeadLetterTarget::Stop,
                 DeadLetterTo::Broker => DeadLetterTarget::Source,

@@ -7,7 +7,7 @@ use weida_engine::adapter::source_state::SourceStates;
 use weida_engine::metrics::RouteState;
 use weida_engine::{RouteId, StoreError};
 
-use super::{EngineKey, RouteRegistry, RouteSet};
+use super::{RouteRegistry, RouteSet};
 use crate::route::{Orphan, OrphanError, OwnedState, RouteHandle};
 
 impl RouteRegistry {
@@ -19,23 +19,19 @@ impl RouteRegistry {
         if let Some(persistence) = self.persistence() {
             messages.extend(persistence.unopened_spools());
         }
-        for (key, known) in self.known.lock().iter() {
-            let running = active.get(&key.id);
-            if !with_running && running.is_some_and(|route| EngineKey::of(route.config()) == *key) {
+        for (id, known) in self.known.lock().iter() {
+            let running = active.get(id);
+            if !with_running && running.is_some() {
                 continue;
             }
             let mut count = known.route.stored_messages();
-            if let Some(route) = running
-                && EngineKey::of(route.config()) == *key
-            {
+            if let Some(route) = running {
                 // `spooled` leaves out the messages that a running route has read into memory.
                 let counters = route.engine().counters();
                 count += counters.queued - counters.spooled + counters.in_flight;
             }
             if count > 0 {
-                // The two engines that an ID can have share their dead letters.
-                let listed = messages.entry(key.id.to_string()).or_default();
-                *listed = count.max(*listed);
+                messages.insert(id.to_string(), count);
             }
         }
         let states = self.process.shared::<SourceStates>();
@@ -104,7 +100,7 @@ impl RouteRegistry {
         {
             return Err(OrphanError::NotFound);
         }
-        self.shared(EngineKey::with_spool(id.into())).orphan()
+        self.shared(id.into()).orphan()
     }
 
     /// Deletes the positions of an ID and forgets its objects at brokers, unless a route uses them.

@@ -11,9 +11,8 @@ impl RouteRegistry {
     pub(crate) fn release_unused(&self) {
         let active = self.active.load();
         let mut known = self.known.lock();
-        let unused = known.extract_if(|key, known| {
-            !active.configured.contains(&key.id) && known.route.is_unused()
-        });
+        let unused = known
+            .extract_if(|id, known| !active.configured.contains(id) && known.route.is_unused());
         let unused = Vec::from_iter(unused);
         drop(known);
         for (_, known) in unused {

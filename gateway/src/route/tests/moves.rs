@@ -13,7 +13,7 @@ use crate::storage::Persistence;
 use crate::storage::tests::FaultyStore;
 
 fn open_old(persistence: &Persistence) -> Arc<RouteShared> {
-    RouteShared::new(&"old".into(), false, Some(persistence))
+    RouteShared::new(&"old".into(), Some(persistence))
 }
 
 /// Returns the route `old`, which is not running and has spooled the messages 1 to 3.

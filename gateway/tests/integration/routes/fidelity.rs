@@ -155,7 +155,8 @@ async fn one_way_message_stays_one_way_between_two_request_routes() {
     let (outcome, received) = tokio::join!(site.send("r", event), sink.accept());
     assert!(received.is_one_way);
     assert_eq!(received.headers.get("gateway.one-way"), None);
-    assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");
+    assert!(received.redeliverable);
+    assert!(outcome.reached().is_some(), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

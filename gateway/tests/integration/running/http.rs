@@ -213,6 +213,25 @@ fn one_way_message_on_a_request_route_outlives_its_sender() {
 }
 
 #[test]
+fn one_way_message_on_a_request_route_survives_an_outage_and_a_restart() {
+    let address = free_address();
+    let mut gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://{address}'\n\
+         [[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = 'in' }}\n\
+         to = {{ broker = 'hook', path = '/event', reply = true }}"
+    ));
+    let mut client = gateway.client("a");
+    client.send(0x32, b"\0\x02in\0\x01\0x");
+    client.receive(0x40);
+    gateway.stop();
+    let server = TcpListener::bind(address).unwrap();
+    gateway.start();
+    for status in [503, 200] {
+        assert_eq!(respond(&server, status)[0], "POST /event HTTP/1.1");
+    }
+}
+
+#[test]
 fn check_says_that_a_route_is_not_ordered() {
     let gateway = BlockingGateway::new(&format!(
         "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://localhost'\n[[route]]\nname = 'r'\n\

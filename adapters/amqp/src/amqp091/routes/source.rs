@@ -503,7 +503,8 @@ impl QueueConsumer {
         }
         let is_bound = bound.map(drop);
         let mut envelope = Envelope::new(self.last_topic.clone(), message.payload.clone(), now);
-        envelope.at_most_once = self.is_at_most_once();
+        let is_one_way = message.properties.reply_to.is_none();
+        envelope.at_most_once = !self.config.route.is_at_least_once(is_one_way);
         envelope.redeliverable = !envelope.at_most_once;
         envelope.session = Some(Arc::clone(&self.origin));
         let mut filled = self.fill_envelope(message, &mut envelope);

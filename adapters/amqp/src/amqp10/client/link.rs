@@ -114,7 +114,7 @@ impl LinkRequest {
         for (name, value) in &from.link_properties {
             set_entry(&mut link.attach.properties, name, to_value(value));
         }
-        if !config.is_at_most_once() {
+        if config.route.is_at_least_once(true) {
             link.attach.snd_settle_mode = SenderSettleMode::Unsettled;
         }
         link

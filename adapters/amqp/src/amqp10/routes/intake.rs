@@ -6,8 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_engine::metrics::Counter;
 use weida_engine::{
-    AckTag, DeliveryClass, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef,
-    SourceHandle, Topic,
+    AckTag, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef, SourceHandle, Topic,
 };
 
 use super::mapping::{PropertyMapper, ReplyTo};
@@ -58,8 +57,11 @@ impl Intake<'_> {
     ) -> ConvertedMessage {
         let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
         envelope.at_most_once = delivery.settled;
-        envelope.redeliverable =
-            self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
+        let is_one_way = message
+            .as_ref()
+            .is_ok_and(|message| message.properties.reply_to.is_none());
+        envelope.is_one_way = self.route.is_request && is_one_way;
+        envelope.redeliverable = self.route.is_at_least_once(is_one_way) && !delivery.settled;
         envelope.session = Some(Arc::clone(self.session));
 
         let converted = match &message {
@@ -120,7 +122,9 @@ impl Intake<'_> {
             envelope.topic = Topic::new(&AMQP, "");
         }
         let group = message.properties.group_id.as_deref();
-        if let Some(group) = group.filter(|group| !group.is_empty() && !self.route.is_request) {
+        if let Some(group) =
+            group.filter(|group| !group.is_empty() && !self.route.expects_reply(envelope))
+        {
             envelope.ordering_key = Some(Bytes::copy_from_slice(group.as_bytes()));
         }
         let client_headers = match (self.route.add_client_headers, is_client) {
@@ -138,7 +142,6 @@ impl Intake<'_> {
                 Vec::from_iter(user.map(|user| (crate::headers::USER_ID, user)))
             }
         };
-        envelope.is_one_way = self.route.is_request && message.properties.reply_to.is_none();
         let mapper = PropertyMapper {
             text_body: self.text_body,
             client_headers: &client_headers,

@@ -14,8 +14,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::{
-    Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderNames, Headers, HeadersError,
-    Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic,
+    Ack, AckAction, DropCause, Envelope, HeaderNames, Headers, HeadersError, Outcome, Refusal,
+    Reply, RequestFailure, Route, Template, Topic,
 };
 
 pub(crate) use self::headers::{PropertyMapper, from_envelope};
@@ -156,11 +156,6 @@ pub(crate) fn encode_message(message: &Message) -> Bytes {
     let mut encoded = BytesMut::with_capacity(message.body_bytes() + 256);
     message.encode(&mut encoded);
     encoded.freeze()
-}
-
-/// Returns whether a message that may have been processed must not be sent again.
-pub(crate) fn must_not_resend(route: &Route, envelope: &Envelope) -> bool {
-    route.is_request || route.delivery == DeliveryClass::AtMostOnce || envelope.at_most_once
 }
 
 /// Lifts the limit of 255 bytes that routing keys have and subjects do not.

@@ -116,12 +116,11 @@ impl RouteCore {
     /// limit, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
         let is_unacknowledged = self.settings.has_unacknowledged_input();
-        let is_request = self.settings.requests.is_some();
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
-                Some(_) => is_request && message.envelope.at_most_once,
+                Some(_) => message.is_request && message.envelope.at_most_once,
                 None => is_unacknowledged || message.envelope.at_most_once,
             };
             if !may_drop {
@@ -254,6 +253,9 @@ impl RouteCore {
             return Admission::Wait;
         }
         let is_held = self.holds_back(options);
+        if message.is_request {
+            return self.admit_request(message, is_held);
+        }
         if is_held && !self.must_not_wait(message, options) {
             return Admission::Wait;
         }
@@ -314,6 +316,34 @@ impl RouteCore {
             return Admission::Wait;
         }
         self.apply_overflow(size, exceeds_share, now)
+    }
+
+    /// Decides on a request. It passes the spool, and has slots of its own.
+    fn admit_request(&self, request: &PendingMessage, is_held: bool) -> Admission {
+        let refusal = Admission::Finish(Outcome::Refused(Refusal::QueueFull));
+        if is_held {
+            // It must not keep the one-way messages behind it from the spool.
+            let is_in_the_way =
+                self.settings.spool.while_stopped && self.sources.has_reliable_backlog();
+            return if is_in_the_way {
+                refusal
+            } else {
+                Admission::Wait
+            };
+        }
+        let open = self.open_requests.count();
+        let bytes = self.buffered_bytes() + request.size + ENTRY_OVERHEAD;
+        let fits = open < self.slots() && (open == 0 || bytes <= self.settings.buffer_bytes);
+        if fits || request.verdict.is_some() {
+            return Admission::Queue;
+        }
+        match self.settings.overflow {
+            Overflow::Block | Overflow::Spill => Admission::Wait,
+            Overflow::Reject => refusal,
+            Overflow::DropNewest | Overflow::DropOldest => {
+                Admission::Finish(Outcome::Dropped(DropCause::QueueFull))
+            }
+        }
     }
 
     /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
@@ -388,7 +418,7 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
-        if self.settings.requests.is_some() {
+        if message.is_request {
             if let Admission::Finish(outcome) = admission {
                 message.verdict = Some(Box::new((outcome, "".into())));
             }
@@ -428,7 +458,7 @@ impl RouteCore {
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
-        while !self.has_capacity(size) && self.settings.requests.is_none() {
+        while !self.has_capacity(size) {
             let waiting = self.keys.table.values().filter_map(|key| {
                 // Keep an accepted message while an earlier one of its key may be in flight. An
                 // earlier one that is only in the spool does not keep it.
@@ -449,13 +479,27 @@ impl RouteCore {
     /// Queues one attempt of an admitted request. The returned source receives its outcome.
     pub(crate) fn start_attempt(
         &mut self,
-        message: PendingMessage,
+        mut message: PendingMessage,
+        deadline: Instant,
         now: Instant,
     ) -> (SourceId, usize) {
+        // A request waits neither for the one-way backlog of its sender, nor for that of its key.
+        if self.is_behind(now) || !self.spool.is_drained() {
+            message.sender = message.sender.at_most_once();
+        }
         let id = self.add_source(SourceOptions::default());
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
         self.spool.bypass();
-        if self.is_closed() {
+        let entry = &mut self.entries[index];
+        // Such a sink would send the requests of one key one at a time.
+        entry.key = if self.sink.is_one_per_key {
+            !entry.seq
+        } else {
+            !entry.key
+        };
+        entry.deadline = Some(entry.deadline.map_or(deadline, |at| at.min(deadline)));
+        self.may_expire = true;
+        if self.is_closed() || self.spool_locks > 0 || self.settings.requests.is_none() {
             self.finish(index, Outcome::Unavailable, now);
         } else {
             self.enqueue(index, now);

@@ -9,7 +9,7 @@ use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::sink::DeliveryId;
-use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
+use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 use crate::message::remedy;
 
 /// The failure classes of `docs/guides/delivery.md`, and the two kinds of outcome that are not
@@ -137,7 +137,7 @@ impl RouteCore {
     pub(crate) fn complete(
         &mut self,
         id: DeliveryId,
-        outcome: Outcome,
+        mut outcome: Outcome,
         reason: Option<Reason>,
         now: Instant,
     ) {
@@ -148,6 +148,12 @@ impl RouteCore {
         self.advance_clock(now);
         self.clock.sink_active(now);
         let entry = &self.entries[id.index];
+        if let Outcome::Reply(reply) = &outcome
+            && entry.envelope.is_one_way
+            && !self.settings.pass_through
+        {
+            outcome = without_reply(reply);
+        }
         // The sink confirmed this message before an earlier one of its key. If that one fails, both
         // may be sent again, so this confirmation must not release the message yet.
         if entry.order.previous.is_some() && classify(&outcome) == OutcomeClass::Delivered {
@@ -322,7 +328,7 @@ impl RouteCore {
         if let Some(span) = entry.span.take() {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
-        if entry.row != Row::Written && self.settings.requests.is_none() {
+        if entry.row != Row::Written && !entry.is_request {
             self.latency.record(entry.envelope.received_at, now);
         }
         if let Some((id, tag)) = entry.source.take() {
@@ -352,7 +358,7 @@ impl RouteCore {
         let envelope = &self.entries[index].envelope;
         let action = action(&outcome, self.is_at_most_once(envelope));
         // The entry of a request is only one attempt. `finish_request` counts the request.
-        if self.settings.requests.is_none() {
+        if !self.entries[index].is_request {
             let is_returned = action == AckAction::Requeue && envelope.redeliverable;
             let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {
@@ -407,6 +413,19 @@ impl RouteCore {
             self.phase = Phase::Closed;
         }
         self.sources.notify_all();
+    }
+}
+
+/// Returns the outcome of a one-way message that a sink for requests has completed with a reply.
+fn without_reply(reply: &Reply) -> Outcome {
+    if reply.failure.is_some() {
+        return Outcome::Refused(Refusal::Rejected);
+    }
+    match reply.achieved {
+        None | Some(Level::Sent | Level::Receipt) => Outcome::Receipt,
+        Some(Level::Accepted) => Outcome::Accepted,
+        Some(Level::Stored) => Outcome::Stored,
+        Some(Level::Processed) => Outcome::Processed,
     }
 }
 

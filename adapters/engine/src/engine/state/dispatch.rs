@@ -230,6 +230,10 @@ impl RouteCore {
             dedup_id,
         };
         entry.sent_at = Some(now);
+        // A row does not have this flag, nor does a message from before the route carried requests.
+        if self.settings.requests.is_some() && !entry.is_request && !entry.envelope.is_one_way {
+            Arc::make_mut(&mut entry.envelope).is_one_way = true;
+        }
         if entry.may_have_arrived || entry.accepted.is_some() {
             self.counters.duplicates_possible += 1;
             entry.may_have_arrived = false;

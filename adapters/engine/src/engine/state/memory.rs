@@ -89,6 +89,12 @@ impl Entries {
         self.slab.iter()
     }
 
+    /// Iterates over the entries that are not attempts of requests.
+    pub(super) fn one_way(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.slab.iter().map(|(_, entry)| entry);
+        entries.filter(|entry| !entry.is_request)
+    }
+
     pub(super) fn iter_mut(&mut self) -> slab::IterMut<'_, Entry> {
         self.slab.iter_mut()
     }
@@ -131,8 +137,7 @@ impl IndexMut<usize> for Entries {
 
 /// The requests that were admitted and have not finished.
 ///
-/// A request also has an entry during each attempt. The route's usage is therefore the larger of
-/// these totals and those of [`Entries`], not their sum.
+/// A request also has an entry during each attempt, whose size is 0.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
     count: usize,

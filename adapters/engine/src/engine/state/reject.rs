@@ -50,8 +50,12 @@ impl RouteCore {
         self.record_event(index, SpanEvent::Failed(&reason));
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
-        let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
-        if entry.envelope.at_most_once || timed_out {
+        let keeps_request = cause != DropCause::Expired
+            && self
+                .settings
+                .requests
+                .is_some_and(|requests| requests.keeps_rejected);
+        if entry.envelope.at_most_once || (entry.is_request && !keeps_request) {
             return self.finish(index, outcome, now);
         }
         // A replayed message has no broker that could keep it.

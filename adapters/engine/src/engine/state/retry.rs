@@ -45,7 +45,7 @@ impl RouteCore {
     pub(super) fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
         let envelope = &self.entries[index].envelope;
         self.settings.pass_through
-            || self.settings.requests.is_some()
+            || self.entries[index].is_request
             || (class == OutcomeClass::Indeterminate && self.is_at_most_once(envelope))
     }
 
@@ -64,14 +64,13 @@ impl RouteCore {
         let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
             && self.is_at_most_once(&entry.envelope);
         if is_lost || self.is_final(index, class) {
-            if self.settings.requests.is_some() && class == OutcomeClass::NoSubscriber {
+            let is_request = entry.is_request;
+            if is_request && class == OutcomeClass::NoSubscriber {
                 self.note_failure(reason, now);
             }
             let outcome = match outcome {
                 Outcome::Uncertain if self.settings.pass_through => outcome,
-                Outcome::Uncertain if self.settings.requests.is_some() => {
-                    Outcome::Refused(Refusal::Rejected)
-                }
+                Outcome::Uncertain if is_request => Outcome::Refused(Refusal::Rejected),
                 Outcome::Uncertain => Outcome::Unavailable,
                 outcome => outcome,
             };

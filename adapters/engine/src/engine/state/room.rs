@@ -28,20 +28,19 @@ impl RouteCore {
     /// Returns the number of messages that count toward the buffer.
     pub(super) fn used_slots(&self) -> usize {
         let used = self.entries.len() - self.spool.arriving().0 - self.window.exempt_count();
-        let used = (used - self.reports.held.len()).saturating_sub(self.entries.passing().0);
-        used.max(self.open_requests.count())
+        (used - self.reports.held.len()).saturating_sub(self.entries.passing().0)
     }
 
     /// Returns the size of the entries that count toward the buffer.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.entries.bytes()
+        self.entries.bytes() + self.open_requests.bytes()
             - self.spool.arriving().1
             - self.window.exempt_bytes()
             - self.reports.held_bytes
     }
 
     pub(super) fn has_capacity(&self, size: usize) -> bool {
-        let bytes = self.buffered_bytes().max(self.open_requests.bytes());
+        let bytes = self.buffered_bytes();
         // An empty route admits a message of any size, which would otherwise wait forever.
         let is_empty = bytes <= self.entries.passing().1;
         self.used_slots() < self.slots() && (is_empty || bytes + size <= self.settings.buffer_bytes)
@@ -77,8 +76,8 @@ impl RouteCore {
         // Without a spool, a share would only make the buffer of a single client smaller.
         let has_rivals = settings.spool.takes_late() || self.ready.has_several_senders();
         let has_share = sender.is_site() || (sender.is_client() && has_rivals);
-        // A request has an entry only during an attempt, and dropping always makes room.
-        if !has_share || settings.requests.is_some() || settings.overflow == Overflow::DropOldest {
+        // Dropping always makes room.
+        if !has_share || settings.overflow == Overflow::DropOldest {
             return false;
         }
         if self.crowding_sites.contains(&sender) {

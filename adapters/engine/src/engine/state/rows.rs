@@ -149,6 +149,7 @@ impl RouteCore {
         entry.row == Row::None
             && entry.state != State::DeadLettering
             && !entry.recalled
+            && !entry.is_request
             && !self.is_expendable(&entry.envelope)
     }
 

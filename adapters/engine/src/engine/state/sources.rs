@@ -18,7 +18,7 @@ pub(super) struct Sources {
     blocked: VecDeque<SourceId>,
     /// Every source with `is_notified`. May also hold sources that have since polled or left.
     notified: Vec<SourceId>,
-    /// The messages in all backlogs that are not at-most-once.
+    /// The one-way messages in all backlogs that are not at-most-once.
     reliable: usize,
 }
 
@@ -82,7 +82,7 @@ impl Sources {
         !self.blocked.is_empty()
     }
 
-    /// Returns whether a backlog has a message that is not at-most-once.
+    /// Returns whether a backlog has a one-way message that is not at-most-once.
     pub(super) const fn has_reliable_backlog(&self) -> bool {
         self.reliable > 0
     }
@@ -134,7 +134,7 @@ impl Sources {
         let source = &mut self.slab[id];
         let message = source.backlog.pop_front()?;
         source.backlog_bytes -= message.size;
-        if !message.envelope.at_most_once {
+        if is_reliable(&message) {
             self.reliable -= 1;
         }
         if source.backlog.is_empty() {
@@ -252,10 +252,14 @@ impl Sources {
     }
 }
 
+fn is_reliable(message: &PendingMessage) -> bool {
+    !message.envelope.at_most_once && !message.is_request
+}
+
 fn count_reliable(messages: &VecDeque<PendingMessage>) -> usize {
     messages
         .iter()
-        .filter(|message| !message.envelope.at_most_once)
+        .filter(|message| is_reliable(message))
         .count()
 }
 

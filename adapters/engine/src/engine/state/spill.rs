@@ -167,7 +167,7 @@ impl RouteCore {
     fn check_if_behind(&mut self, now: Instant) {
         let mut undelivered = 0;
         let mut longest_wait = Duration::ZERO;
-        for (_, entry) in self.entries.iter() {
+        for entry in self.entries.one_way() {
             // Such a message is spooled by itself, and says nothing about the other keys.
             let key = self.keys.table.get(&entry.key);
             let is_isolated = entry.is_exempt_from_limits || key.is_some_and(Key::blocks_others);

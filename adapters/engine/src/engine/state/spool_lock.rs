@@ -19,7 +19,7 @@ impl RouteCore {
                 State::InFlight { .. } => !self.is_at_most_once(&entry.envelope) && !entry.recalled,
                 State::DeadLettering => false,
             };
-            may_spool && may_be_sent_again && entry.row == Row::None
+            may_spool && may_be_sent_again && !entry.is_request && entry.row == Row::None
         };
         for index in self.select(needs_row) {
             self.request_row(index);

@@ -138,14 +138,12 @@ impl RouteCore {
                     .iter()
                     .any(|(_, entry)| entry.deadline.is_some());
         }
-        if self.settings.requests.is_none() {
-            self.spool_waiting(now);
-            self.keep_unacknowledged(now);
-            self.unload_waiting(now);
-            self.shed_waiting(now);
-            self.evict_unroutable(now);
-            self.retry_budget.on_tick();
-        }
+        self.spool_waiting(now);
+        self.keep_unacknowledged(now);
+        self.unload_waiting(now);
+        self.shed_waiting(now);
+        self.evict_unroutable(now);
+        self.retry_budget.on_tick();
         self.update_suspension(now);
     }
 

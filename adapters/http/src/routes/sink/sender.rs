@@ -11,8 +11,7 @@ use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
-    Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
-    ResponseStatus,
+    Completer, Delivery, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure, ResponseStatus,
 };
 use weida_net::Disconnect;
 use weida_net::http::{BodyError, HttpError};
@@ -184,10 +183,9 @@ impl Sender {
 
     fn fail(&self, messages: &[Delivery], failure: &Failure) {
         let route = &self.encoder.route;
-        let may_resend = route.delivery == DeliveryClass::AtLeastOnce && !route.is_request;
         for message in messages {
             let mut outcome = failure.outcome.clone();
-            if failure.may_have_arrived && may_resend && !message.envelope.at_most_once {
+            if failure.may_have_arrived && route.may_resend(&message.envelope) {
                 self.completer.count_attempt(message.id);
             } else if failure.may_have_arrived {
                 outcome = Outcome::Indeterminate;
@@ -201,7 +199,7 @@ impl Sender {
     async fn attempt(&self, target: &Uri, messages: &[Delivery]) -> Result<Answer, Box<Failure>> {
         let route = &self.encoder.route;
         let first = &messages[0];
-        if route.is_request {
+        if route.expects_reply(&first.envelope) {
             let limit = BodyLimit {
                 bytes: route.max_message_bytes,
                 time: self.client.server.request_timeout,

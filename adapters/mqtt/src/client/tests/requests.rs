@@ -72,7 +72,7 @@ async fn filtered_request_fails_only_if_no_route_takes_it() {
 #[tokio::test(start_paused = true)]
 async fn broker_client_gets_the_reply_of_a_weida_peer() {
     let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
+    let probe = route_table.add_ingress("ask", Outcome::Receipt);
     let reply = Reply {
         payload: Bytes::from_static(b"yes"),
         ..Reply::default()
@@ -289,4 +289,18 @@ async fn request_for_a_reply_outside_the_prefix_is_not_forwarded() {
     peer.write(&request(Some("cmd/7/open"), 1)).await;
     peer.write(&request(Some("back/7"), 2)).await;
     assert_eq!(next_publish(&mut peer).await.topic.as_str(), "back/7");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_way_message_is_not_acknowledged_while_its_route_has_it() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("ask", Outcome::Receipt);
+    probe.hold();
+    let sources = vec![request_source("ask")];
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.accept_connection(false).await;
+    peer.write(&request(None, 1)).await;
+    assert!(probe.next().await.redeliverable);
+    peer.expect_idle().await;
+    fixture.kill().await;
 }

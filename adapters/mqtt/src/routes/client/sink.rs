@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_engine::{
-    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
-    Reason, Refusal, Reply, Resent, RouteId, SinkHandle, Via,
+    ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal,
+    Reply, Resent, RouteId, SinkHandle, Via,
 };
 
 use super::held::HeldValues;
@@ -454,6 +454,7 @@ impl BrokerSinks {
         // broker has stored it.
         let needs_subscriber = request.is_some()
             || (config.needs_subscriber && !publish.retain && !delivery.envelope.is_one_way);
+        let is_reliable = route.is_at_least_once(true) && !route.expects_reply(&delivery.envelope);
         PendingDelivery {
             sink: self.current,
             delivery,
@@ -461,7 +462,7 @@ impl BrokerSinks {
             needs_subscriber,
             held_key,
             topic_hash: AcceptedTopics::hash(&publish.topic),
-            is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+            is_reliable,
         }
     }
 

@@ -37,6 +37,8 @@ use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::{REPLY_MARK, REPLY_PREFIX, TopicCache, VIA};
 
+/// The lowest tag of a request. Any other message has the tag that the connection gave it.
+const FIRST_REQUEST_TAG: AckTag = 1 << 63;
 /// The backlog at which an at-most-once message suspends reading: in messages, and as a divisor of
 /// the route's window.
 const BLOCK_THRESHOLD: (usize, usize) = (1024, 4);
@@ -226,7 +228,7 @@ impl BrokerRouteSource {
             is_active: false,
             state: None,
             requesters: FxHashMap::default(),
-            next_request: 0,
+            next_request: FIRST_REQUEST_TAG,
         }
     }
 
@@ -262,10 +264,7 @@ impl BrokerRouteSource {
     /// Returns whether this source's messages must not overtake those of the retired source.
     fn follows(&self, retired: &Self) -> bool {
         let route = &self.config.route;
-        retired.recall != Recall::No
-            && route.id == retired.config.route.id
-            && self.defers_acks
-            && !route.is_request
+        retired.recall != Recall::No && route.id == retired.config.route.id && self.defers_acks
     }
 
     fn dispatch(
@@ -299,10 +298,7 @@ impl BrokerRouteSource {
         if route.is_request && (is_reply(publish) || incoming.novelty != Novelty::Live) {
             return self.discard(publish, &Outcome::Filtered);
         }
-        // A request route acknowledges a one-way message at once, like a request. It cannot spool,
-        // and a late acknowledgement would hold back those of all later messages.
-        let defers_ack = self.defers_acks && !route.is_request;
-        let tag = if defers_ack { incoming.tag } else { None };
+        let tag = if self.defers_acks { incoming.tag } else { None };
         if tag.is_some() {
             self.overflowed |= self.handle.is_window_full();
             if self.overflowed {
@@ -314,13 +310,7 @@ impl BrokerRouteSource {
             routed.dropped = true;
             return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
         }
-        if route.is_request {
-            // The tag keeps this source active, and the message advances only while it is polled.
-            self.next_request += 1;
-            self.push(Some(self.next_request), incoming, shared, is_orphan);
-        } else {
-            self.push(tag, incoming, shared, is_orphan);
-        }
+        self.push(tag, incoming, shared, is_orphan);
         if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_THRESHOLD)
         {
             let until = incoming.now + shared.max_block;
@@ -383,7 +373,7 @@ impl BrokerRouteSource {
         };
         let filled = self.headers.fill(mapped, &mut envelope);
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
-        envelope.redeliverable = tag.is_some() && !route.is_request;
+        envelope.redeliverable = tag.is_some() && !route.expects_reply(&envelope);
         envelope.session = Some(Arc::clone(&shared.session));
         if let Forwarding::Resent(resent) = self.resync.forwarding(incoming) {
             resent.mark(&mut envelope);
@@ -429,7 +419,7 @@ impl BrokerRouteSource {
         let changed = self.handle.poll_acks(cx, acks).is_ready();
         for ack in acks.drain(..) {
             self.oversized.take_if(|tag| *tag == ack.tag);
-            if self.config.route.is_request {
+            if ack.tag >= FIRST_REQUEST_TAG {
                 if let Some(requester) = self.requesters.remove(&ack.tag) {
                     requests.reply(requester, &ack.outcome);
                 }
@@ -503,7 +493,7 @@ impl BrokerSources {
         }
         let has_several_subscribers = subscribers > 1;
         for source in &mut sources {
-            let at_least_once = source.config.route.delivery == DeliveryClass::AtLeastOnce;
+            let at_least_once = source.config.route.is_at_least_once(true);
             let plan = source.handle.settings().spool;
             let keeps_messages = at_least_once || (plan.takes_late() && !plan.takes_at_most_once);
             source.defers_acks =
@@ -581,10 +571,8 @@ impl BrokerSources {
         if session_present {
             // The broker redelivers these messages, in order, to the current routes.
             for source in &mut self.retired {
-                if !source.config.route.is_request {
-                    source.handle.recall();
-                    source.recall = Recall::Queued;
-                }
+                source.handle.recall();
+                source.recall = Recall::Queued;
             }
         }
     }

@@ -28,8 +28,8 @@ use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::{
-    AckOn, BoxFuture, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Envelope,
-    Level, MessageId, Outcome, Reason, Reply, Resent, SinkHandle, Untrusted, remedy,
+    AckOn, BoxFuture, ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome,
+    Reason, Reply, Resent, SinkHandle, Untrusted, remedy,
 };
 
 use self::copies::CopySummary;
@@ -401,7 +401,7 @@ impl Egress {
         for delivery in batch.drain(..) {
             let route = &self.config.route;
             if let Some(reason) = self.blocked_keys.get(&delivery.key)
-                && !route.is_request
+                && !route.expects_reply(&delivery.envelope)
             {
                 self.sink
                     .fail(delivery.id, Outcome::Unavailable, reason.clone());
@@ -483,7 +483,7 @@ impl Egress {
         let mut commit = JournalToken::COMMITTED;
         if retained {
             let envelope = &delivery.envelope;
-            let result = if self.is_reliable(envelope) && !envelope.is_unacknowledged {
+            let result = if route.may_resend(envelope) && !envelope.is_unacknowledged {
                 router.retained().set(&message, now)
             } else {
                 router.retained().set_unacknowledged(&message, now)
@@ -498,7 +498,7 @@ impl Egress {
             }
         }
         let confirm = route.is_request || route.ack_on != AckOn::Sent;
-        let reliable = self.is_reliable(&delivery.envelope);
+        let reliable = route.may_resend(&delivery.envelope);
         let mut tracker = FanOutTracker::new(&self.waker, confirm, reliable);
         let mut fan_out = retained || !self.unroutable.contains_key(&topic);
         if let Some(earlier) = earlier {
@@ -542,11 +542,6 @@ impl Egress {
             self.settle(&published, status);
         }
         delivered.congested
-    }
-
-    fn is_reliable(&self, envelope: &Envelope) -> bool {
-        let route = &self.config.route;
-        route.delivery == DeliveryClass::AtLeastOnce && !route.is_request && !envelope.at_most_once
     }
 
     /// Completes a message that no responsive subscriber delays any more.

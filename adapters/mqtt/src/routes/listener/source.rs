@@ -43,10 +43,10 @@ pub(crate) struct RouteSource {
 }
 
 impl RouteSource {
-    /// Returns whether both feed the same engine. A route gets another one if it changes between
-    /// requests and one-way messages.
+    /// Returns whether both feed the same engine, and agree on whether it takes requests.
     pub(crate) fn has_engine_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.stats, &other.stats)
+            && self.config.route.is_request == other.config.route.is_request
     }
 }
 

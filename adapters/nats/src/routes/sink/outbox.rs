@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use weida_engine::{
-    AckOn, Delivery, DeliveryClass, DeliveryId, DropCause, Level, Outcome, Reason, Refusal, Reply,
+    AckOn, Delivery, DeliveryId, DropCause, Level, Outcome, Reason, Refusal, Reply, Route,
     SinkHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};
@@ -42,7 +42,7 @@ pub(super) struct Outbox {
     pub(super) delivered: Vec<DeliveryId>,
     /// The outcome to report for a successfully delivered message.
     success: Outcome,
-    may_resend: bool,
+    route: Route,
 }
 
 impl Outbox {
@@ -72,7 +72,7 @@ impl Outbox {
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
             success,
-            may_resend: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+            route: route.clone(),
         }
     }
 
@@ -121,7 +121,7 @@ impl Outbox {
             token,
             stored_size: stored_size(delivery),
             conditional: None,
-            may_resend: self.may_resend && !envelope.at_most_once,
+            may_resend: self.route.may_resend(envelope),
         })
     }
 

@@ -295,10 +295,10 @@ impl SubjectSource {
             return;
         };
         // A request may be retried if the route allows it.
-        converted.envelope.at_most_once = !self.route.is_request;
+        converted.envelope.at_most_once = reply_subject.is_none();
         converted.envelope.accepts_several_replies = reply_subject.is_some();
         converted.envelope.is_one_way = is_one_way;
-        let tag = self.route.is_request.then(|| {
+        let tag = reply_subject.is_some().then(|| {
             self.next_tag += 1;
             self.next_tag
         });

@@ -36,6 +36,7 @@ struct Pending {
     deadline: Option<Instant>,
     expires_at: Option<Instant>,
     is_at_most_once: bool,
+    is_request: bool,
 }
 
 /// A frame of the peer that the owner of the [`Deliveries`] has to act on.
@@ -139,7 +140,8 @@ impl Deliveries {
             Err(failure) => return self.fail(delivery.id, failure),
         };
         let mut message = message::encode(envelope, &topic, delivery.key, &mut self.buffer);
-        if self.is_request() {
+        let is_request = self.route.spec().route.expects_reply(envelope);
+        if is_request {
             message.deadline = delivery.deadline;
             if envelope.ordering_key.is_none() {
                 message.key = None;
@@ -150,6 +152,7 @@ impl Deliveries {
             deadline: delivery.deadline,
             expires_at: envelope.expires_at,
             is_at_most_once: envelope.at_most_once || self.route.settings().at_most_once,
+            is_request,
         };
         self.sender.push(message, Some(pending));
     }
@@ -193,7 +196,7 @@ impl Deliveries {
             let failure = if code == EXPIRED && limit.is_some_and(|limit| limit > now) {
                 is_clock_wrong = true;
                 SendFailure::Unavailable("the message was too long on its way".into())
-            } else if self.is_request() {
+            } else if message.is_request {
                 SendFailure::from_request_code(code)
             } else {
                 SendFailure::from_code(code)

@@ -32,7 +32,7 @@ impl TestRoute {
         let persistence = Persistence::load(store, CancellationToken::new())
             .await
             .unwrap();
-        let spool = persistence.route(&"r".into(), true);
+        let spool = persistence.route(&"r".into());
         let dead_letters = Arc::clone(spool.dead_letters());
         Self {
             spool,

@@ -14,8 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_engine::{
-    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, MessageId, Outcome, Reason,
-    Refusal, Reply,
+    ConnectionState, Delivery, DeliveryId, DropCause, MessageId, Outcome, Reason, Refusal, Reply,
 };
 
 use super::ExchangePublisher;
@@ -276,9 +275,7 @@ impl<'a> PublishSession<'a> {
             may_be_returned: false,
             size: message.payload.len(),
             is_persistent: message.properties.delivery_mode == DeliveryMode::Persistent,
-            may_resend: config.route.delivery == DeliveryClass::AtLeastOnce
-                && !config.route.is_request
-                && !delivery.envelope.at_most_once,
+            may_resend: config.route.may_resend(&delivery.envelope),
             is_resent: delivery.attempt > 0,
             correlation_id,
         };

@@ -12,7 +12,7 @@
 //! destination. The next consumer could overtake that message, and closing the channel would
 //! duplicate it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -95,6 +95,8 @@ pub(super) struct ConsumeSession<'a> {
     /// Deliveries that the route asked to requeue.
     to_requeue: Vec<u64>,
     requesters: HashMap<u64, Requester>,
+    /// The open requests that were acknowledged on arrival.
+    acknowledged: HashSet<u64>,
     /// Replies being published. A request is acknowledged after its reply.
     replies: FuturesUnordered<BoxFuture<'static, (u64, AckAction)>>,
     /// This session's share of the `prefetch_used` gauge.
@@ -127,6 +129,7 @@ impl<'a> ConsumeSession<'a> {
             rejected: Vec::new(),
             to_requeue: Vec::new(),
             requesters: HashMap::new(),
+            acknowledged: HashSet::new(),
             replies: FuturesUnordered::new(),
             gauge: 0,
             state: ConnectionState::Connected,
@@ -306,8 +309,12 @@ impl<'a> ConsumeSession<'a> {
             self.unacked.complete(tag);
             return verdict;
         }
-        let is_request = source.config.route.is_request;
-        let is_at_most_once = source.is_at_most_once();
+        let is_one_way = message.properties.reply_to.is_none();
+        let is_request = source.config.route.is_request && !is_one_way;
+        let is_at_most_once = !source.config.route.is_at_least_once(is_one_way);
+        if is_request && is_at_most_once {
+            self.acknowledged.insert(tag);
+        }
         source.push(
             (is_request || !is_at_most_once).then_some(tag),
             &mut message,
@@ -341,12 +348,13 @@ impl<'a> ConsumeSession<'a> {
             // gets an error.
             let is_stream = self.is_stream || self.source.position.is_known();
             let config = &self.source.config;
-            if !is_stream && !ends_with_consumer(config) && !config.route.is_request {
+            if !is_stream && !ends_with_consumer(config) && !self.requesters.contains_key(&ack.tag)
+            {
                 return self.leave_at_broker(bytes);
             }
             ack.action = AckAction::Reject;
         }
-        let is_final = ack.action != AckAction::Requeue || self.source.is_at_most_once();
+        let is_final = ack.action != AckAction::Requeue || self.acknowledged.contains(&ack.tag);
         if is_final {
             self.source.connection.backoff.reset();
             self.source.position.on_finished(ack.tag);
@@ -374,7 +382,7 @@ impl<'a> ConsumeSession<'a> {
     }
 
     fn settle(&mut self, tag: u64, action: AckAction) {
-        if self.source.is_at_most_once() {
+        if !self.acknowledged.is_empty() && self.acknowledged.remove(&tag) {
             return;
         }
         match action {

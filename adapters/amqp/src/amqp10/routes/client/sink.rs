@@ -28,7 +28,7 @@ use crate::amqp10::codec::{Condition, DeliveryState, Message, Value};
 use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
 use crate::amqp10::routes::listener::PendingRequests;
 use crate::amqp10::routes::mapping::{
-    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+    allow_long_subjects, describe, encode_message, from_envelope,
 };
 use crate::amqp10::state::{Event, LinkId};
 use crate::headers::{DURABLE, PERSISTENT, is_from_amqp};
@@ -442,8 +442,9 @@ impl SendingLink<'_> {
             }
             return;
         }
+        let is_request = config.route.expects_reply(&sent.delivery.envelope);
         let outcome = match state {
-            Some(DeliveryState::Released) if config.route.is_request => {
+            Some(DeliveryState::Released) if is_request => {
                 Outcome::Dropped(DropCause::NoSubscriber)
             }
             // An exchange with `unroutableMessageBehaviour = REJECT` has no matching binding.
@@ -465,7 +466,7 @@ impl SendingLink<'_> {
             outcome,
             Outcome::Unavailable | Outcome::Uncertain | Outcome::Refused(Refusal::QueueFull)
         );
-        let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
+        let is_retried = (is_unroutable || is_waiting) && !is_request;
         let detail = format_args!("the broker {}", describe(state));
         let mut reason = self.writer.reason(&sent.subject, detail);
         if let Some(DeliveryState::Rejected(Some(error))) = state {
@@ -516,7 +517,7 @@ impl SendingLink<'_> {
         let suspect_id = suspect.map(|(id, _)| *id);
         let writer = &*self.writer;
         for (&id, sent) in &self.in_flight {
-            let may_resend = !must_not_resend(&writer.config.route, &sent.delivery.envelope);
+            let may_resend = writer.config.route.may_resend(&sent.delivery.envelope);
             let outcome = match &cause {
                 EndCause::Lost => Some(Outcome::Indeterminate),
                 // These are resent, although they may have arrived.

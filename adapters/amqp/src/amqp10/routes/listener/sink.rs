@@ -36,7 +36,7 @@ use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
 use crate::amqp10::config::listener::{EgressRoute, MAX_BUFFERED_BYTES};
 use crate::amqp10::routes::mapping::{
-    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+    allow_long_subjects, describe, encode_message, from_envelope,
 };
 use crate::amqp10::termini::StoredRow;
 
@@ -447,7 +447,7 @@ impl OutgoingAddress {
             _ => (*disposition == DeliveryResult::Unsent, false),
         };
         // A message that may be sent only once must not be processed twice.
-        let is_at_most_once = must_not_resend(&self.config.route, &message.envelope);
+        let is_at_most_once = !self.config.route.may_resend(&message.envelope);
         if is_at_most_once && !is_unprocessed {
             return self.fail(message, Outcome::Indeterminate, detail);
         }

@@ -70,9 +70,8 @@ pub(super) struct RouteInput {
     outdated: bool,
     headers: HeaderCache,
     acks: Vec<Ack>,
-    /// The open messages of a request route by tag. A one-way message has no requester. The serial
-    /// number is set if the PUBLISH has not been acknowledged yet.
-    requests: FxHashMap<AckTag, (Option<Requester>, Option<u64>)>,
+    /// The open requests by tag. The serial number is set if the PUBLISH is not acknowledged yet.
+    requests: FxHashMap<AckTag, (Requester, Option<u64>)>,
     next_request: AckTag,
     /// An upper bound on the QoS 0 messages in the backlog.
     waiting_qos0: usize,
@@ -135,7 +134,7 @@ impl RouteInput {
         }
         let mut tag = serial;
         let mut verdict = None;
-        if self.route().is_request {
+        if let Some(requester) = requester {
             if self.route().ack_on == AckOn::Sent {
                 verdict = Some(PublishVerdict::Accepted);
                 self.requests.insert(self.next_request, (requester, None));
@@ -211,8 +210,7 @@ impl RouteInput {
     }
 
     pub(super) fn set_spool_when_slow(&mut self, enabled: bool) {
-        let is_request = self.route().is_request;
-        self.handle.set_spool_when_slow(enabled && !is_request);
+        self.handle.set_spool_when_slow(enabled);
     }
 
     /// Passes the backlog to the route and reports the results that are ready.
@@ -255,8 +253,7 @@ impl RouteInput {
             if ack.tag >= FIRST_REQUEST_TAG
                 && let Some((requester, unacknowledged)) = self.requests.remove(&ack.tag)
             {
-                let reply = requester.and_then(|requester| requester.into_reply(&ack.outcome));
-                if let Some(reply) = reply {
+                if let Some(reply) = requester.into_reply(&ack.outcome) {
                     let topic = reply.topic.clone();
                     let message = move || Arc::new(Message::new(reply, now));
                     routes

@@ -59,6 +59,8 @@ struct UnsettledEntry {
     delivery: Delivery,
     bytes: usize,
     lock: Option<MessageLock>,
+    /// Whether it stays unsettled until the route has finished with it.
+    is_kept: bool,
 }
 
 /// One receiving link with its messages.
@@ -316,6 +318,7 @@ impl<'a> ReceivingLink<'a> {
         // The transfer was in flight when the credit was withdrawn.
         let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
         let mut lock = None;
+        let mut is_kept = false;
         if is_returned {
             self.quiet_at = Some(now + QUIET_TIME);
         } else {
@@ -345,6 +348,7 @@ impl<'a> ReceivingLink<'a> {
                 converted.0.at_most_once = false;
                 converted.0.redeliverable = true;
             }
+            is_kept = converted.0.redeliverable;
             let reply_to = intake.push(&mut self.source, tag, converted);
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, (reply_to, jms_kind))));
@@ -357,6 +361,7 @@ impl<'a> ReceivingLink<'a> {
                 delivery,
                 bytes,
                 lock,
+                is_kept,
             },
         );
         reader.metrics.prefetch_used.inc();
@@ -386,17 +391,20 @@ impl<'a> ReceivingLink<'a> {
             .push(ack.tag, node, encode_message(&reply), until);
     }
 
-    /// Accepts the messages of an at-most-once route as soon as the route has admitted them.
+    /// Accepts at-most-once messages as soon as the route has admitted them.
     fn accept_admitted(&mut self, connection: &mut BrokerConnection) {
         if !self.reader.config.is_at_most_once() || self.state != ReceiveState::Consuming {
             return;
         }
         // Limit the number of pending replies, which grows if requesters do not receive them.
         let credit = self.reader.config.from.credit.get();
-        while self.unsettled.len() > self.source.backlog()
-            && self.requests.len() + self.replies.len() < credit + self.unsettled.len()
-            && let Some(tag) = self.unsettled.keys().next().copied()
-        {
+        let admitted = self.unsettled.len().saturating_sub(self.source.backlog());
+        let admitted = self.unsettled.iter().take(admitted);
+        let due = admitted.filter(|(_, entry)| !entry.is_kept);
+        for tag in Vec::from_iter(due.map(|(tag, _)| *tag)) {
+            if self.requests.len() + self.replies.len() >= credit + self.unsettled.len() {
+                break;
+            }
             self.settle(tag, DeliveryState::Accepted, connection);
         }
     }
@@ -416,6 +424,7 @@ impl<'a> ReceivingLink<'a> {
             mut delivery,
             bytes,
             lock,
+            ..
         }) = self.unsettled.remove(&tag)
         else {
             return;
