@@ -46,7 +46,7 @@ pub use self::counters::{CauseCounts, Counters};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
-    DeadLetterTarget, DedupSettings, Ordering, Overflow, ReportSettings, RequestSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Ordering, Overflow, ReportSettings, RequestSettings,
     RouteSettings, SpoolPlan, Spooling, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};

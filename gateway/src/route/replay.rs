@@ -3,6 +3,7 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
 use std::task::Poll;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::engine::RouteEnds;
@@ -93,6 +94,7 @@ impl ReplayWindow<'_> {
         };
         envelope.pin_arrival();
         envelope.received_at = Instant::now();
+        envelope.prior_age = Duration::ZERO;
         envelope.clear_expiry();
         for source in &mut self.sources {
             source.push(Some(number), envelope.clone());

@@ -8,7 +8,6 @@ mod place;
 mod second_pass;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -21,15 +20,12 @@ use weida_engine::message::fields::{
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
-    ReservedNames, RetainPolicy, Route, RouteId, Template,
+    ReservedNames, Route, RouteId, Template,
 };
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
 use crate::config::{RouteConfig, paths};
-
-/// How long an at-most-once message waits for a destination that expects it soon or never.
-const AT_MOST_ONCE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
@@ -46,9 +42,6 @@ pub struct RouteRules {
     /// The name of the reply address, if the route removes it.
     reply_address: Option<HeaderNames>,
     ordering_key: Option<Template>,
-    carried_timeout: Option<Duration>,
-    /// The lifetime of an at-most-once message, and the headers that exempt one from it.
-    at_most_once_lifetime: Option<(Duration, &'static [&'static str])>,
     series: Vec<Template>,
     query_values: Vec<Template>,
     /// Whether the destination's format contains the arrival time.
@@ -80,11 +73,6 @@ impl RouteRules {
         gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
-        // A message must not time out while `report` holds it.
-        let held = config
-            .settings
-            .report
-            .map_or(Duration::ZERO, |report| report.interval);
         let headers = &config.headers;
         let replaced = headers.set.keys().chain(headers.compute.keys());
         let pipeline = config.pipeline.as_deref();
@@ -110,15 +98,6 @@ impl RouteRules {
                 .removes_reply_address
                 .then(|| HeaderNames::from_iter([REPLY_TO])),
             ordering_key: config.ordering_key.clone(),
-            carried_timeout: config.carried_timeout.map(|timeout| timeout + held),
-            at_most_once_lifetime: match config.sink.forgets_unless {
-                Some(headers) if config.settings.forgets_at_most_once => {
-                    let is_retained = config.route.retain == RetainPolicy::AsPublished;
-                    let exempt = if is_retained { headers } else { &[] };
-                    Some((AT_MOST_ONCE_LIFETIME + held, exempt))
-                }
-                Some(_) | None => None,
-            },
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
@@ -278,12 +257,6 @@ impl RouteRules {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;
-        if let Some(timeout) = self.timeout_of(envelope)
-            && !self.route.expects_reply(envelope)
-        {
-            let end = envelope.received_at + timeout;
-            envelope.deliver_by = Some(envelope.deliver_by.map_or(end, |earlier| earlier.min(end)));
-        }
         self.loops.mark_place(&self.route, envelope);
         if self.reports && has_topic && !is_final {
             envelope.pin_arrival();
@@ -293,18 +266,6 @@ impl RouteRules {
             envelope.pin_arrival();
         }
         Ok(())
-    }
-
-    /// Returns how long after its arrival a message may still be sent.
-    fn timeout_of(&self, envelope: &Envelope) -> Option<Duration> {
-        match self.at_most_once_lifetime {
-            Some((lifetime, exempt)) if envelope.at_most_once => {
-                let mut headers = envelope.headers.iter();
-                let is_retained = headers.any(|(name, _)| exempt.contains(&name));
-                (!is_retained).then_some(lifetime)
-            }
-            Some(_) | None => self.carried_timeout,
-        }
     }
 
     /// Lets `report.on_change` see the value of a message that the route does not forward.

@@ -76,6 +76,7 @@ pub(super) fn correct(clock: &StoreClock, step: FirstStep, envelope: &mut Envelo
         let earlier = |at: Instant| at.checked_sub(step.downtime()).unwrap_or(start).max(start);
         envelope.expires_at = envelope.expires_at.map(earlier);
         envelope.deliver_by = envelope.deliver_by.map(earlier);
+        envelope.prior_age += step.downtime();
     } else if let Some(arrival) = envelope.arrival {
         let repaired = step.repair_arrival(clock.millis(envelope.received_at), arrival.get());
         envelope.arrival = repaired.try_into().ok();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
@@ -103,6 +104,7 @@ impl RouteStorage {
             })),
             redeliverable: true,
             received_at: Instant::now(),
+            prior_age: Duration::ZERO,
             arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),
             ..Envelope::clone(&dead_letter.envelope)
         };

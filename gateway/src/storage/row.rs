@@ -191,12 +191,13 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn new(envelope: &'a Envelope, store: &'a ScopedStore) -> Self {
         let timestamp = |at| store.clock.millis(at);
         let (syntax, topic) = envelope.topic.to_stored();
+        let first_received = envelope.received_at.checked_sub(envelope.prior_age);
         Self {
             route: store.route.as_str().into(),
             syntax,
             topic,
             payload: envelope.payload.clone(),
-            received_at: timestamp(envelope.received_at),
+            received_at: timestamp(first_received.unwrap_or(envelope.received_at)),
             content_type: envelope.content_type.as_deref().map(Into::into),
             trace: envelope
                 .trace
@@ -281,6 +282,7 @@ impl<'a> MessageRow<'a> {
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         };
         let age = clock.age(self.received_at, clock.started_at());
+        envelope.prior_age = age;
         let is_provisional = clock.provisional(self.received_at).is_some();
         if let Some(arrival) = self.arrival {
             let repaired = clock.repair_arrival(self.received_at, arrival.get());
@@ -357,6 +359,21 @@ mod tests {
         envelope.change(|envelope| envelope.payload = "new".into());
         let value = encode_row(b"key", &envelope.original);
         assert_eq!(&value[1..value.len() - 4], b"\x01\x01\x03old\0\0\0");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn age_counts_a_downtime_also_after_the_row_is_written_again() {
+        const WALL: u64 = 1_800_000_000_000;
+        let mut clock = StoreClock::boot_at(None, WALL);
+        let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
+        for minutes in 1..=2 {
+            let next = StoreClock::boot_at(Some(clock.reading()), WALL + minutes * 60_000);
+            let store = crate::storage::tests::FaultyStore::new().store();
+            let store = ScopedStore::new(store, clock, "r".into(), Default::default());
+            envelope = MessageRow::new(&envelope, &store).envelope(&next).unwrap();
+            assert_eq!(envelope.prior_age.as_secs(), minutes * 60);
+            clock = next;
+        }
     }
 
     /// All fields survive, and the verified peer identity is restored as text only.

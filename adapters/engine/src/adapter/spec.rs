@@ -223,9 +223,6 @@ pub struct RouteSpec {
     pub allows_own_window: bool,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
-    /// The explicit `timeout` of a one-way route, which sets
-    /// [`Envelope::deliver_by`](crate::Envelope::deliver_by).
-    pub carried_timeout: Option<Duration>,
     /// The changes to each message's headers.
     pub headers: HeaderChanges,
     /// The maximum number of requests that wait for a reply.
@@ -253,7 +250,6 @@ impl RouteSpec {
             checks_subscribers: false,
             allows_own_window: true,
             ordering_key: None,
-            carried_timeout: None,
             headers: HeaderChanges::default(),
             max_pending_replies: 256,
             is_two_way: false,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::rate::{Rate, RateLimiter};
 use crate::message::envelope::Envelope;
@@ -14,6 +15,9 @@ const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
 
 /// The most bytes in the spool writes of such a route.
 const MAX_OCCASIONAL_SPOOL_BYTES: usize = 8 << 20;
+
+/// How long an at-most-once message waits for a destination that expects it soon or never.
+const AT_MOST_ONCE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,9 +63,8 @@ pub struct RouteSettings {
     /// Whether the sink never delivers a message after it has refused an earlier one of its key. The
     /// key then returns to full speed as soon as a retry succeeds.
     pub refuses_in_order: bool,
-    /// Whether an at-most-once message counts as expired, and not as dropped, at its
-    /// [`deliver_by`](Envelope::deliver_by).
-    pub forgets_at_most_once: bool,
+    /// The limit on all time since the arrival of a one-way message.
+    pub lifetime: Lifetime,
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
@@ -70,7 +73,7 @@ pub struct RouteSettings {
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
-    /// disconnected or accepts no messages. [`Envelope::deliver_by`] counts all time.
+    /// disconnected or accepts no messages. `lifetime` counts all time.
     pub timeout: Option<Duration>,
     /// How long the sink may be unresponsive before the route's status reports it.
     pub unresponsive_after: Duration,
@@ -119,7 +122,7 @@ impl Default for RouteSettings {
             can_spool: false,
             max_waiting_keys: Self::MAX_WAITING_KEYS,
             refuses_in_order: false,
-            forgets_at_most_once: false,
+            lifetime: Lifetime::Unlimited,
             fixed_destination: false,
             acks_in_order: false,
             ordering: Ordering::None,
@@ -156,6 +159,24 @@ impl RouteSettings {
         envelope.at_most_once && self.spool.takes_late() && !self.spool.takes_at_most_once
     }
 
+    /// Returns the end of the route's [`Lifetime`] for a message.
+    pub(crate) fn timeout_at(&self, envelope: &Envelope) -> Option<Instant> {
+        let lifetime = match self.lifetime {
+            Lifetime::Unlimited => return None,
+            Lifetime::Timeout(timeout) => timeout,
+            Lifetime::ShortUnless(exempt) => {
+                let mut headers = envelope.headers.iter();
+                if !envelope.at_most_once || headers.any(|(name, _)| exempt.contains(&name)) {
+                    return None;
+                }
+                AT_MOST_ONCE_LIFETIME
+            }
+        };
+        // A message must not time out while `report` holds it.
+        let held = self.report.map_or(Duration::ZERO, |report| report.interval);
+        Some(envelope.received_at + (lifetime + held).saturating_sub(envelope.prior_age))
+    }
+
     /// Returns how many messages of the largest size fit into the source's window, at least 1.
     #[must_use]
     pub fn window_messages(&self) -> usize {
@@ -167,6 +188,18 @@ impl RouteSettings {
     pub(crate) const fn has_unacknowledged_input(&self) -> bool {
         self.at_most_once || self.keeps_received
     }
+}
+
+/// How long after its arrival a message may be sent. It is not stored with the message, so that a
+/// change applies to the backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    /// There is no limit.
+    Unlimited,
+    /// An explicit `timeout`, which the sink passes on as [`Envelope::deliver_by`].
+    Timeout(Duration),
+    /// An at-most-once message expires after a minute, unless it has one of these headers.
+    ShortUnless(&'static [&'static str]),
 }
 
 /// When a route writes a message to its spool.

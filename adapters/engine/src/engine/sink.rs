@@ -30,8 +30,17 @@ pub struct Delivery {
     pub key: u64,
     /// How many earlier attempts may have reached the destination.
     pub attempt: u32,
-    /// When the request times out or the message expires.
+    /// When the message times out or expires.
     pub deadline: Option<Instant>,
+}
+
+impl Delivery {
+    /// Returns when a route's timeout ends, unless the message expires before that.
+    #[must_use]
+    pub fn timeout_at(&self) -> Option<Instant> {
+        self.deadline
+            .filter(|at| Some(*at) != self.envelope.expires_at)
+    }
 }
 
 /// Receives a route's messages and reports their outcomes.

@@ -294,11 +294,19 @@ struct Entry {
     sent_at: Option<Instant>,
     /// The value of the route's `RouteClock` at admission.
     clock: Duration,
-    deadline: Option<Instant>,
+    /// The end of the request's timeout, or of the route's lifetime for the message.
+    timeout_at: Option<Instant>,
     span: Option<Box<dyn Span>>,
 }
 
 impl Entry {
+    fn deadline(&self) -> Option<Instant> {
+        self.timeout_at
+            .into_iter()
+            .chain(self.envelope.deadline())
+            .min()
+    }
+
     const fn rank(&self) -> Rank {
         (self.turn, self.seq)
     }
@@ -413,7 +421,6 @@ impl RouteCore {
         if old.dedup != new.dedup {
             self.dedup = new.dedup.clone().map(DedupCache::new);
         }
-        self.may_expire |= new.timeout.is_some();
         if new.dead_letter != super::DeadLetterTarget::Stop {
             self.resume(now);
         }
@@ -424,6 +431,7 @@ impl RouteCore {
                 self.finish(index, Outcome::Unavailable, now);
             }
         }
+        self.correct_times(|_| {});
         self.epoch = epoch;
         self.reset_evidence();
         self.phase = Phase::Running;
@@ -479,12 +487,14 @@ impl RouteCore {
         self.controls.memory_limit = messages;
     }
 
-    /// See [`Engine::correct_times`](super::Engine::correct_times).
+    /// Lets `correct` change each message in memory, and then computes its timeout again.
     pub(crate) fn correct_times(&mut self, correct: impl Fn(&mut Envelope)) {
+        self.may_expire |= !self.entries.is_empty();
         for (_, entry) in self.entries.iter_mut() {
             correct(Arc::make_mut(&mut entry.envelope));
-            let deadlines = [entry.deadline, entry.envelope.deadline()];
-            entry.deadline = deadlines.into_iter().flatten().min();
+            if !entry.is_request {
+                entry.timeout_at = self.settings.timeout_at(&entry.envelope);
+            }
         }
     }
 
@@ -626,8 +636,10 @@ impl RouteCore {
             self.sources.add_entry(id);
         }
         let envelope = message.envelope;
-        let deadline = envelope.deadline();
-        self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
+        let timeout_at = self.settings.timeout_at(&envelope);
+        self.may_expire |= timeout_at.is_some()
+            || envelope.deadline().is_some()
+            || self.settings.timeout.is_some();
         // `open_requests` has the size of a request.
         let size = if message.is_request {
             0
@@ -661,7 +673,7 @@ impl RouteCore {
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,
-            deadline,
+            timeout_at,
             span: message.span,
         })
     }

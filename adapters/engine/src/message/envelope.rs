@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -41,8 +42,8 @@ pub struct Envelope {
     pub trace: Option<Box<Trace>>,
     /// When the message expires.
     pub expires_at: Option<Instant>,
-    /// The end of a route's `timeout`, which also holds in a queue and at the next gateway. Unlike
-    /// an expiry, it is not passed to the destination.
+    /// The end of an earlier route's `timeout`, which holds across paths, queues and links. A route
+    /// adds its own for its sink. Unlike an expiry, it is not passed to the destination.
     pub deliver_by: Option<Instant>,
     /// Messages with the same key keep their order. Defaults to the topic, together with the
     /// [sending peer](Self::peer_name).
@@ -90,6 +91,8 @@ pub struct Envelope {
     pub id: MessageId,
     /// When the gateway received the message, or began to replay it.
     pub received_at: Instant,
+    /// How long the gateway had held the message at `received_at`, which is never before its start.
+    pub prior_age: Duration,
     /// The pinned value of [`arrival_nanos`](Self::arrival_nanos).
     pub arrival: Option<NonZeroU64>,
 }
@@ -125,6 +128,7 @@ impl Envelope {
             is_part: false,
             id: MessageId::next(),
             received_at,
+            prior_age: Duration::ZERO,
             arrival: None,
         }
     }

@@ -388,7 +388,6 @@ impl<'a> RouteLoader<'a> {
             },
             checks_message_size: options.max_message_bytes.is_some(),
             checks_subscribers: options.on_unroutable.is_some(),
-            carried_timeout: options.timeout.map(|timeout| timeout.get()),
             allows_own_window: !section.has("max_in_flight"),
             ordering_key,
             headers: options.headers.clone(),

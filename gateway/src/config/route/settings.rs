@@ -5,9 +5,9 @@ use std::time::Duration;
 use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
-    DeadLetterTarget, DedupSettings, Rate, ReportSettings, RequestSettings, RouteSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Rate, ReportSettings, RequestSettings, RouteSettings,
 };
-use weida_engine::{DeliveryClass, Route};
+use weida_engine::{DeliveryClass, RetainPolicy, Route};
 
 use super::guarantee::RouteDraft;
 use super::{DeadLetterBounds, DeadLetterTo};
@@ -72,7 +72,14 @@ impl RouteDraft {
             overflow: self.overflow(),
             spool: one_way.spool_plan(route.ack_on, store_is_durable),
             refuses_in_order: self.sink.refuses_in_order,
-            forgets_at_most_once: self.sink.forgets_unless.is_some() && options.timeout.is_none(),
+            lifetime: match (options.timeout, self.sink.forgets_unless) {
+                (Some(timeout), _) => Lifetime::Timeout(timeout.get()),
+                (None, Some(retained)) if route.retain == RetainPolicy::AsPublished => {
+                    Lifetime::ShortUnless(retained)
+                }
+                (None, Some(_)) => Lifetime::ShortUnless(&[]),
+                (None, None) => Lifetime::Unlimited,
+            },
             fixed_destination: (route.topic.is_static() || self.sink.fixed_destination)
                 && !self.sink.is_partitioned,
             acks_in_order: self.source.acks_in_order,

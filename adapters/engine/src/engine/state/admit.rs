@@ -497,7 +497,7 @@ impl RouteCore {
         } else {
             !entry.key
         };
-        entry.deadline = Some(entry.deadline.map_or(deadline, |at| at.min(deadline)));
+        entry.timeout_at = Some(deadline);
         self.may_expire = true;
         if self.is_closed() || self.spool_locks > 0 || self.settings.requests.is_none() {
             self.finish(index, Outcome::Unavailable, now);

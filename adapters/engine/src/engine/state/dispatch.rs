@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::turns::Rank;
 use super::{Phase, RouteCore, State};
 use crate::engine::dedup::DedupId;
+use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
 use crate::message::outcome::Outcome;
 
@@ -239,12 +240,22 @@ impl RouteCore {
             entry.may_have_arrived = false;
             entry.accepted = None;
         }
+        let mut envelope = Arc::clone(&entry.envelope);
+        // Only the sink's copy gets this, because the route may still write its own to the spool.
+        if matches!(self.settings.lifetime, Lifetime::Timeout(_)) && !entry.is_request {
+            let earliest = envelope
+                .deliver_by
+                .into_iter()
+                .chain(entry.timeout_at)
+                .min();
+            Arc::make_mut(&mut envelope).deliver_by = earliest;
+        }
         Delivery {
             id: DeliveryId { serial, index },
-            envelope: Arc::clone(&entry.envelope),
+            envelope,
             key: entry.key,
             attempt: entry.attempts,
-            deadline: entry.deadline,
+            deadline: entry.deadline(),
         }
     }
 

@@ -96,9 +96,9 @@ impl RouteCore {
         // The count and the timeout start over, or the message would halt the route again at once.
         entry.connection_losses = 0;
         entry.clock = self.clock.elapsed;
-        if cause == DropCause::Expired && entry.envelope.deliver_by.is_some() {
+        if cause == DropCause::Expired {
             Arc::make_mut(&mut entry.envelope).deliver_by = None;
-            entry.deadline = entry.envelope.deadline();
+            entry.timeout_at = None;
         }
         let key = entry.key;
         self.retry(index, None, now);

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::sources::Source;
 use super::{Entry, Phase, RouteCore, State};
-use crate::engine::settings::Overflow;
+use crate::engine::settings::{Lifetime, Overflow};
 use crate::message::outcome::{DropCause, Outcome};
 
 /// The interval of the periodic checks. They run only while the route holds messages.
@@ -136,7 +136,7 @@ impl RouteCore {
                 || self
                     .entries
                     .iter()
-                    .any(|(_, entry)| entry.deadline.is_some());
+                    .any(|(_, entry)| entry.deadline().is_some());
         }
         self.spool_waiting(now);
         self.keep_unacknowledged(now);
@@ -164,7 +164,7 @@ impl RouteCore {
     fn is_expired(&self, entry: &Entry, now: Instant) -> bool {
         let is_timed_out = |timeout| self.clock.elapsed - entry.clock >= timeout;
         entry.state == State::Queued
-            && (entry.deadline.is_some_and(|at| at <= now)
+            && (entry.deadline().is_some_and(|at| at <= now)
                 || (entry.may_be_removed() && self.settings.timeout.is_some_and(is_timed_out)))
     }
 
@@ -175,9 +175,10 @@ impl RouteCore {
         }
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
-        let is_forgotten = self.settings.forgets_at_most_once
+        let is_forgotten = matches!(self.settings.lifetime, Lifetime::ShortUnless(_))
             && envelope.at_most_once
-            && envelope.deliver_by.is_some_and(|at| at <= now);
+            && !self.entries[index].is_request
+            && self.entries[index].deadline().is_some_and(|at| at <= now);
         if envelope.is_expired(now) || is_forgotten {
             self.finish(index, Outcome::Expired, now);
         } else {

@@ -154,7 +154,7 @@ async fn keys_that_waited_together_drain_in_one_line_at_full_speed() {
 async fn deadline_counts_an_outage_in_memory_and_on_disk() {
     let mut route = Route::new(|settings| {
         settings.spool = SpoolPlan::DEFAULT;
-        settings.forgets_at_most_once = true;
+        settings.lifetime = Lifetime::ShortUnless(&[]);
     });
     route.sink.set_state(disconnected());
     for (number, topic, at_most_once) in [(1, "a", false), (2, "a", true), (3, "b", true)] {
@@ -170,4 +170,37 @@ async fn deadline_counts_an_outage_in_memory_and_on_disk() {
     assert_eq!(route.accept_all().await, [4]);
     assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
     assert_eq!(route.engine.counters().expired, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn changed_timeout_applies_to_the_backlog() {
+    let short = Lifetime::Timeout(SECOND * 10);
+    let changes = [
+        (Lifetime::Unlimited, short, vec![]),
+        (short, Lifetime::Timeout(SECOND * 100), vec![1]),
+        (short, Lifetime::Unlimited, vec![1]),
+    ];
+    for plan in [SpoolPlan::DEFAULT, SpoolPlan::TO_UNBLOCK] {
+        for (before, after, expected) in &changes {
+            let mut route = Route::new(|settings| {
+                settings.spool = plan;
+                settings.lifetime = *before;
+            });
+            route.sink.set_state(disconnected());
+            route.send("a", [1]);
+            sleep(SECOND * 6).await;
+            let ends = route.engine.prepare(RouteSettings {
+                lifetime: *after,
+                ..route.source.settings().clone()
+            });
+            ends.activate();
+            route.sink = ends.sink().unwrap();
+            sleep(SECOND * 6).await;
+            assert_eq!(
+                route.accept_all().await,
+                *expected,
+                "{before:?} to {after:?}"
+            );
+        }
+    }
 }

@@ -172,8 +172,7 @@ impl PendingDelivery {
 
     /// Returns whether the route's `timeout` has ended.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        let deliver_by = self.delivery.envelope.deliver_by;
-        deliver_by.is_some_and(|at| at <= now)
+        self.delivery.timeout_at().is_some_and(|at| at <= now)
     }
 
     pub(crate) fn message_id(&self) -> MessageId {

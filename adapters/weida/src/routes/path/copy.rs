@@ -54,6 +54,7 @@ impl Copier {
             // Two readers may write to one stream, which discards a message with a known ID.
             id: MessageId::from_parts(prefix ^ self.key, number),
             arrival: message.arrival,
+            prior_age: message.prior_age,
             ..Envelope::new(
                 message.topic.clone(),
                 message.payload.clone(),
