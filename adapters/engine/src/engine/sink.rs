@@ -152,6 +152,25 @@ impl Completer {
         });
     }
 
+    /// Completes a delivery whose deadline has passed, and returns whether it did. A sink calls this
+    /// before it sends a delivery that it has held back.
+    #[must_use]
+    pub fn end_if_overdue(&self, delivery: &Delivery) -> bool {
+        if delivery.deadline.is_none_or(|at| Instant::now() < at) {
+            return false;
+        }
+        let outcome = match delivery.timeout_at() {
+            Some(_) => Outcome::Dropped(DropCause::Expired),
+            None => Outcome::Expired,
+        };
+        self.fail(
+            delivery.id,
+            outcome,
+            "the route's timeout ended while the destination was busy",
+        );
+        true
+    }
+
     /// Takes back deliveries that were in flight when the gateway itself closed the connection, for
     /// example after a protocol error in the other direction.
     ///

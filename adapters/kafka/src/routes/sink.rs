@@ -19,7 +19,7 @@ use weida_engine::adapter::status::BrokerState;
 use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
 use weida_engine::engine::Ordering;
 use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
-use weida_net::{Disconnect, OpenConnection};
+use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::linger::Linger;
 use self::outbox::{BatchResult, Outbox, Partitioning};
@@ -157,6 +157,11 @@ impl Sink {
                 }
                 () = &mut timer => match ending {
                     Some(disconnect) => return disconnect,
+                    // Only closing the producer ends the library's retries.
+                    None if outbox.has_timed_out_batch(Instant::now()) => {
+                        let reason = "a batch was not confirmed within the route's timeout";
+                        return Disconnect::new(DisconnectKind::Requested, reason).route_only();
+                    }
                     None => {
                         is_due = true;
                         timer.as_mut().reset(Instant::now() + REFRESH_INTERVAL);

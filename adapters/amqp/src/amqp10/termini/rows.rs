@@ -217,7 +217,7 @@ impl MessageRow {
             payload: envelope.payload.clone(),
             content_type: envelope.content_type.clone(),
             trace: trace.map(|trace| (trace.parent.clone(), trace.state.clone())),
-            expires_at: envelope.expires_at.map(|at| clock.millis(at)),
+            expires_at: envelope.deadline().map(|at| clock.millis(at)),
             headers: envelope.headers.clone(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             peer: envelope.peer_text().map(|text| text.as_ref().into()),

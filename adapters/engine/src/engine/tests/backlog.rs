@@ -204,3 +204,19 @@ async fn changed_timeout_applies_to_the_backlog() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn delivery_that_a_sink_holds_beyond_the_timeout_is_dead_lettered() {
+    let mut route = Route::new(|settings| settings.lifetime = Lifetime::Timeout(SECOND * 5));
+    route.send("a", [1]);
+    let delivery = route.take().await.remove(0);
+    assert_eq!(
+        delivery.envelope.deliver_by,
+        Some(Instant::now() + SECOND * 5)
+    );
+    assert!(!route.sink.end_if_overdue(&delivery));
+    sleep(SECOND * 5).await;
+    assert!(route.sink.end_if_overdue(&delivery));
+    route.acks().await;
+    assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
+}

@@ -125,9 +125,13 @@ impl Sender {
                     }
                     !must_wait
                 });
-                if part.is_empty() {
-                    continue;
-                }
+            }
+            if part.iter().any(|message| message.deadline.is_some()) {
+                part.to_mut()
+                    .retain(|message| !self.completer.end_if_overdue(message));
+            }
+            if part.is_empty() {
+                continue;
             }
             match self.attempt(&target, &part).await {
                 Ok(Answer::Each(failures)) => {

@@ -159,6 +159,14 @@ impl Outbox {
         self.batches > 0
     }
 
+    /// Returns whether the producer holds a message whose route's timeout has ended.
+    pub(super) fn has_timed_out_batch(&self, now: Instant) -> bool {
+        let queues = self.topics.values().flat_map(|topic| &topic.partitions);
+        let batches = queues.filter_map(|queue| queue.sent.as_ref());
+        let mut sent = batches.flat_map(|(sent, _)| sent);
+        sent.any(|queued| queued.delivery.timeout_at().is_some_and(|at| at <= now))
+    }
+
     pub(super) fn has_unknown_topics(&self) -> bool {
         !self.unknown.is_empty()
     }
@@ -340,6 +348,9 @@ impl Outbox {
             while records.len() < max_records
                 && let Some(queued) = queue.waiting.pop_front()
             {
+                if self.completer.end_if_overdue(&queued.delivery) {
+                    continue;
+                }
                 let mut record = self.encoder.encode(&name, &queued.delivery.envelope);
                 if queued.is_restamped {
                     restamp(&mut record, unix_millis());

@@ -19,8 +19,8 @@ pub(crate) struct Message {
     expires_at: Option<Instant>,
     /// Overrides `expires_at` for a message that was stored before this boot.
     provisional_expiry: Option<Arc<ProvisionalTime>>,
-    /// Whether the expiry is at most the end of a route's `timeout`. This is not stored.
-    has_timeout: bool,
+    /// Whether the expiry is at most the end of a route's `timeout`.
+    pub(crate) has_timeout: bool,
     cost: usize,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
@@ -51,7 +51,7 @@ impl Message {
 
     /// Returns whether the message has a route's `timeout`, and must no longer be resent.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        self.has_timeout && self.expires_at.is_some_and(|at| at <= now)
+        self.has_timeout && self.expires_at().is_some_and(|at| at <= now)
     }
 
     /// Creates a message with the given receive and expiry times.
@@ -90,6 +90,7 @@ impl Message {
     pub(crate) fn duplicate(&self) -> Self {
         Self {
             provisional_expiry: self.provisional_expiry.clone(),
+            has_timeout: self.has_timeout,
             ..Self::with_expiry(self.publish.clone(), self.received_at, self.expires_at)
         }
     }

@@ -208,10 +208,11 @@ fn released_row(key: &[u8]) -> Bytes {
 /// Converts a message to its row.
 pub(super) fn message_row<'a>(message: &'a Message, clock: &StoreClock) -> MessageRow<'a> {
     let expires_at = message.expiry_timestamp(clock);
-    MessageRow::new(
-        message.publish(),
-        expires_at.map(|millis| UNIX_EPOCH + Duration::from_millis(millis)),
-    )
+    let expires_at = expires_at.map(|millis| UNIX_EPOCH + Duration::from_millis(millis));
+    MessageRow {
+        has_timeout: message.has_timeout,
+        ..MessageRow::new(message.publish(), expires_at)
+    }
 }
 
 fn ids(ids: &SubscriptionIds) -> Vec<u32> {

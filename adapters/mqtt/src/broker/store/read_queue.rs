@@ -108,8 +108,10 @@ pub(super) fn decode_message(
     location: ContentLocation,
 ) -> Option<Arc<Message>> {
     let expires_at = row.expires_at;
+    let has_timeout = row.has_timeout;
     let (publish, _) = row.into_publish()?;
-    let message = Message::restored(publish, expires_at, clock);
+    let mut message = Message::restored(publish, expires_at, clock);
+    message.has_timeout = has_timeout;
     message.store_as(|| location);
     Some(Arc::new(message))
 }

@@ -183,6 +183,9 @@ pub struct MessageRow<'a> {
     /// Expiry time as a timestamp of the store's clock.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
+    /// Whether the expiry is the end of a route's `timeout`, which also ends resends.
+    #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_timeout: bool,
     /// Payload Format Indicator.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub payload_is_utf8: Option<bool>,
@@ -237,6 +240,7 @@ impl<'a> MessageRow<'a> {
             payload: publish.payload.clone(),
             flags: publish.qos.bits() << 1 | u8::from(publish.retain),
             expires_at: expires_at.map(millis),
+            has_timeout: false,
             payload_is_utf8: message.payload_is_utf8,
             content_type: message
                 .content_type

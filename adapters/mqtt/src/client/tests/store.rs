@@ -328,3 +328,23 @@ async fn in_flight_messages_of_a_removed_broker_are_deleted_from_the_store() {
         assert_eq!(&*rows(&store).await, expected_rows);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn restart_does_not_resend_a_message_after_its_timeout() {
+    let store = store();
+    for is_restart in [false, true] {
+        let routes = MemoryRouteTable::new();
+        let out = routes.add_egress("out", 8);
+        let sinks = vec![sink("out", 1)];
+        let mut fixture =
+            Fixture::start_with_store(&store, broker(), routes.clone(), Vec::new(), sinks).await;
+        let mut peer = fixture.accept_connection(is_restart).await;
+        let mut command = envelope("a", "open");
+        command.deliver_by = Some(command.received_at + Duration::from_secs(60));
+        let _outcome = out.push(command);
+        assert!(!peer.expect_publish().await.dup);
+        peer.expect_idle().await;
+        fixture.kill().await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+    }
+}

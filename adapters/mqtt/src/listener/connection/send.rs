@@ -181,7 +181,7 @@ impl ConnectionDriver {
     }
 
     /// Resends what an earlier connection left unfinished: PUBREL after a PUBREC, otherwise PUBLISH
-    /// with DUP. Such a message no longer expires, except at QoS 1 by a route's `timeout`.
+    /// with DUP. Such a message no longer expires, except by a route's `timeout`.
     fn resend(&mut self, entry: InFlightCopy) -> Result<SendResult<InFlightCopy>, CloseReason> {
         // The client already has the message, so the ACL no longer matters.
         if entry.pubrec_received {
@@ -192,7 +192,16 @@ impl ConnectionDriver {
             self.discard(entry.copy);
             return Ok(SendResult::Done);
         }
-        if entry.copy.qos == QoS::AtLeastOnce && entry.copy.message.is_overdue(self.now) {
+        if entry.copy.message.is_overdue(self.now) {
+            // The client may hold the identifier, so it gets a PUBREL. That is not repeated, because
+            // some clients close the connection if they do not know the identifier.
+            if entry.copy.qos == QoS::ExactlyOnce {
+                if self.connection.resume_released(entry.packet_id).is_err() {
+                    return Ok(SendResult::Blocked(entry));
+                }
+                let pubrel = Packet::PubRel(Ack::new(entry.packet_id, ReasonCode::Success));
+                self.send_after_commit(JournalToken::COMMITTED, pubrel)?;
+            }
             self.server.metrics.expired.add(1);
             self.discard(entry.copy);
             return Ok(SendResult::Done);

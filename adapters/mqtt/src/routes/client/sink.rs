@@ -165,9 +165,12 @@ pub(crate) struct PendingDelivery {
 }
 
 impl PendingDelivery {
-    /// Returns whether the message would be lost if the process ended now.
+    /// Returns whether the session has to store the message, which a crash would lose. One with a
+    /// timeout is left to its route, because the session would resend it at any age.
     pub(crate) fn is_only_copy(&self) -> bool {
-        self.is_reliable && !self.delivery.envelope.redeliverable
+        self.is_reliable
+            && !self.delivery.envelope.redeliverable
+            && self.delivery.timeout_at().is_none()
     }
 
     /// Returns whether the route's `timeout` has ended.

@@ -474,7 +474,7 @@ impl Egress {
         let route = &self.config.route;
         let router = &self.shared.router;
         // The route's `timeout` also holds in the queue of a session. A retained value is state.
-        let deliver_by = if retained || delivery.envelope.at_most_once {
+        let deliver_by = if retained {
             None
         } else {
             delivery.envelope.deliver_by

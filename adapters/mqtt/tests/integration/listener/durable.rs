@@ -392,3 +392,33 @@ async fn ack_on_stored_waits_for_durable_sessions() {
     assert!(reader.session_present());
     assert_eq!(&reader.next_message().await.payload[..], b"1");
 }
+
+#[tokio::test]
+async fn message_in_flight_at_a_crash_is_not_resent_after_its_timeout() {
+    for qos in [QOS1, QoS::ExactlyOnce] {
+        let disk = Disk::new();
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_egress("out", 16);
+        let mut config = persistent_config();
+        config.egress = vec![egress("out", AckOn::Stored)];
+        config.egress[0].to.qos = weida_engine::config::Count::new(2);
+        let server = TestServer::with_disk_and_routes(config, &disk, route_table).await;
+        let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+        reader.subscribe("cmd", qos).await;
+        let mut command = envelope("cmd", b"old");
+        command.deliver_by = Some(command.received_at + Duration::from_secs(600));
+        assert_eq!(probe.push(command).await, Outcome::Stored);
+        assert_eq!(reader.next_message().await.qos, qos);
+        let server = crash_and_restart(server, persistent_config(), &disk).await;
+        advance_clock(Duration::from_secs(1800)).await;
+        let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+        if qos == QoS::ExactlyOnce {
+            let Some(Packet::PubRel(release)) = reader.next().await else {
+                panic!("expected PUBREL");
+            };
+            reader.send(&Packet::PubComp(release)).await;
+        }
+        server.client("p").await.publish_acked("cmd", b"new").await;
+        assert_eq!(reader.next_message().await.payload, "new");
+    }
+}

@@ -40,6 +40,7 @@ fn message(topic: &'static str, payload: &'static [u8], flags: u8) -> MessageRow
         payload: Bytes::from_static(payload),
         flags,
         expires_at: None,
+        has_timeout: false,
         payload_is_utf8: None,
         content_type: None,
         response_topic: None,

@@ -89,6 +89,9 @@ impl Outbox {
         inbox: Option<&Subject>,
         token: u64,
     ) -> Option<InFlight> {
+        if self.sink.end_if_overdue(delivery) {
+            return None;
+        }
         let envelope = &*delivery.envelope;
         let (subject, headers) = match self.encoder.encode(envelope) {
             Ok(encoded) => encoded,

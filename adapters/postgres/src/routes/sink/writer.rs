@@ -271,9 +271,10 @@ impl Writer {
         let Some(table) = self.table.clone() else {
             return Ok(());
         };
-        let batch = self
+        let mut batch = self
             .outbox
             .pop(self.batch_size.get(), self.batch_bytes.window());
+        batch.retain(|(delivery, _)| !self.handle.end_if_overdue(delivery));
         if batch.is_empty() {
             return Ok(());
         }

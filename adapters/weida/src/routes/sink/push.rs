@@ -220,6 +220,9 @@ impl<'a> PushState<'a> {
     fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
             let delivery = self.unsent.pop_front()?;
+            if self.sink.end_if_overdue(&delivery) {
+                continue;
+            }
             let mut meta = match encoder.encode(&delivery.envelope) {
                 Ok(meta) => meta,
                 Err(failure) => {

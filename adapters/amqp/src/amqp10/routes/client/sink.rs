@@ -358,8 +358,8 @@ impl SendingLink<'_> {
         if config.route.is_request && !writer.sink.is_pending(delivery.id) {
             return;
         }
-        if envelope.is_expired(now) {
-            return self.completed.push((delivery.id, Outcome::Expired));
+        if writer.sink.end_if_overdue(&delivery) {
+            return;
         }
         let subject = match writer.subject(envelope, now) {
             Ok(subject) => subject,

@@ -602,7 +602,9 @@ impl OutgoingAddress {
 
     fn build_message(delivery: &UnsettledDelivery, now: Instant) -> Option<Message> {
         let envelope = &delivery.envelope;
-        (!envelope.is_expired(now))
+        envelope
+            .deadline()
+            .is_none_or(|at| now < at)
             .then(|| from_envelope(envelope, &delivery.subject, delivery.delivery_count, now))
     }
 

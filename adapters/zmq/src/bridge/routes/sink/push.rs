@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use weida_engine::{DeliveryId, Outcome, Refusal};
+use weida_engine::{Delivery, DeliveryId, Outcome, Refusal};
 
 use crate::bridge::BATCH_MESSAGES;
 use crate::bridge::output::RouteOutputs;
@@ -44,7 +44,9 @@ impl PushSink {
             let sink = &mut self.sinks.routes[index];
             let count = batch.len();
             let prepared = batch.drain(..);
-            unsent.extend(prepared.filter_map(|next| Some((next.id, sink.prepare(&next)?))));
+            unsent.extend(
+                prepared.filter_map(|next| sink.prepare(&next).map(|frames| (next, frames))),
+            );
             loop {
                 send(socket_context, &mut unsent, &mut results);
                 sink.handle.complete(results.drain(..));
@@ -61,10 +63,13 @@ impl PushSink {
                 };
                 if !can_continue {
                     // The route keeps these for the next peer, or for the next sink after a reload.
-                    let returned = unsent.drain(..).map(|(id, _)| (id, Outcome::Unavailable));
+                    let returned = unsent
+                        .drain(..)
+                        .map(|(next, _)| (next.id, Outcome::Unavailable));
                     sink.handle.complete(returned);
                     break;
                 }
+                unsent.retain(|(next, _)| !sink.handle.end_if_overdue(next));
             }
             crate::bridge::consume_budget(count).await;
         }
@@ -74,17 +79,17 @@ impl PushSink {
 /// Queues messages in order until all peers are at their high-water mark.
 fn send(
     socket_context: &SocketContext,
-    unsent: &mut VecDeque<(DeliveryId, Frames)>,
+    unsent: &mut VecDeque<(Delivery, Frames)>,
     results: &mut Vec<(DeliveryId, Outcome)>,
 ) {
     let mut core = socket_context.core();
-    while let Some((id, frames)) = unsent.pop_front() {
+    while let Some((next, frames)) = unsent.pop_front() {
         match core.send(frames) {
-            Ok(()) => results.push((id, SENT)),
+            Ok(()) => results.push((next.id, SENT)),
             Err((Error::MessageTooLarge { .. }, _)) => {
-                results.push((id, Outcome::Refused(Refusal::TooLarge)));
+                results.push((next.id, Outcome::Refused(Refusal::TooLarge)));
             }
-            Err((_, frames)) => return unsent.push_front((id, frames)),
+            Err((_, frames)) => return unsent.push_front((next, frames)),
         }
     }
 }
