@@ -18,6 +18,7 @@ use weida_engine::message::fields::{
     EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
+use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, Route, RouteId, Template,
@@ -379,7 +380,8 @@ impl RouteRules {
         };
         let key = self.route.render(template, envelope).map_err(|error| {
             let reason = format!("cannot build the ordering key `{template}`: {error}");
-            (Outcome::Dropped(error.cause()), reason.into())
+            let reason = Reason::from(reason).with_remedy(CORRECT_TEMPLATE);
+            (Outcome::Dropped(error.cause()), reason)
         })?;
         envelope.ordering_key = Some(key.into());
         Ok(())
@@ -491,7 +493,10 @@ fn evaluate<'a>(
             Err((Outcome::Dropped(DropCause::Internal), reason.into()))
         }
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
-        Err(error) => Err((Outcome::Dropped(error.cause()), error.to_string().into())),
+        Err(error) => {
+            let reason = Reason::from(error.to_string()).with_remedy(CORRECT_EXPRESSION);
+            Err((Outcome::Dropped(error.cause()), reason))
+        }
     }
 }
 

@@ -298,6 +298,26 @@ async fn full_spool_of_a_paused_route_is_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn timeout_expression_and_template_have_a_remedy() {
+    use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, RAISE_TIMEOUT};
+
+    for (keys, remedy) in [
+        ("timeout = '1s'", RAISE_TIMEOUT),
+        ("transform = 'json.a'", CORRECT_EXPRESSION),
+        ("ordering_key = '{meta.absent}'", CORRECT_TEMPLATE),
+        ("", CORRECT_TEMPLATE),
+    ] {
+        let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", keys);
+        route.send("t", [1]).await;
+        route
+            .complete_all(Outcome::Dropped(DropCause::BadName))
+            .await;
+        let failure = route.handle.engine().failure(Instant::now()).unwrap();
+        assert_eq!(failure.remedy(), Some(remedy), "{keys}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn explicit_timeout_counts_an_outage() {
     let persistence = open_persistence(&FaultyStore::new()).await;
     let mut route = TestRoute::new(&persistence, "r", &format!("{SPILL}\ntimeout = '30s'"));

@@ -43,6 +43,15 @@ pub const SPEED_UP: &str = "Speed up the destination or the line to it, or send 
 /// A route's dead-letter queue is at its limit.
 pub const EMPTY_DEAD_LETTERS: &str = "Fix the cause that `weida-gateway routes dead list {route}` \
                                       shows, then replay or delete the dead letters.";
+/// A message has exceeded its route's `timeout`.
+pub const RAISE_TIMEOUT: &str = "Restore or speed up the destination. If older messages should \
+                                 still arrive, raise the route's `timeout`.";
+/// An expression fails for a message.
+pub const CORRECT_EXPRESSION: &str = "Correct the expression, or exclude such messages with `when`. \
+                                      `weida-gateway tap {route}` shows them.";
+/// A template gives no valid name for a message.
+pub const CORRECT_TEMPLATE: &str = "Give the route a template that suits these messages, or exclude \
+                                    them with `when`. `weida-gateway tap {route}` shows them.";
 
 /// Returns the remedy that follows from a sink's outcome alone.
 #[must_use]
@@ -58,6 +67,8 @@ pub const fn for_outcome(outcome: &Outcome) -> Option<&'static str> {
              `max_message_bytes`, or send smaller messages.",
         ),
         Outcome::Refused(Refusal::QueueFull) => Some(DRAIN_QUEUE),
+        Outcome::Dropped(DropCause::Expired) => Some(RAISE_TIMEOUT),
+        Outcome::Dropped(DropCause::BadName | DropCause::NameTooLong) => Some(CORRECT_TEMPLATE),
         _ => None,
     }
 }

@@ -7,7 +7,8 @@ use tokio::time::Instant;
 use super::sources::Source;
 use super::{Entry, Phase, RouteCore, State};
 use crate::engine::settings::{Lifetime, Overflow};
-use crate::message::outcome::{DropCause, Outcome};
+use crate::message::outcome::{DropCause, Outcome, Reason};
+use crate::message::remedy::RAISE_TIMEOUT;
 
 /// The interval of the periodic checks. They run only while the route holds messages.
 pub(super) const TICK: Duration = Duration::from_millis(100);
@@ -188,7 +189,8 @@ impl RouteCore {
                 "the message was not delivered within the route's timeout"
             };
             let cause = DropCause::Expired;
-            self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
+            let reason = Reason::advised(reason, RAISE_TIMEOUT);
+            self.reject(index, Outcome::Dropped(cause), cause, reason, now);
         }
         true
     }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::metrics::Gauge;
+use weida_engine::remedy::CORRECT_EXPRESSION;
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Reason, Refusal, Route,
     SinkHandle,
@@ -256,7 +257,9 @@ impl Writer {
             self.refresh(connection).await?;
         }
         for (delivery, error) in self.outbox.unfit.drain(..) {
+            let advice = matches!(error, RowError::Expression(_)).then_some(CORRECT_EXPRESSION);
             let NameRejected { cause, reason } = error.into();
+            let reason = Reason::from(reason).or_remedy(advice);
             self.handle
                 .fail(delivery.id, Outcome::Dropped(cause), reason);
         }
