@@ -74,6 +74,8 @@ const MAX_CONNECTIONS: usize = 64;
 const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Time allowed for in-flight responses to finish after shutdown begins.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a connection waits for a discard, which takes as long as there are messages.
+pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_hours(1);
 /// Maximum size of a request body, in bytes.
 pub(crate) const MAX_BODY: usize = 1 << 20;
 

@@ -236,6 +236,11 @@ impl ClientInfo {
             .is_some_and(|slot| slot.authorized.get().is_none())
     }
 
+    /// Keeps the connection open while messages are discarded.
+    pub(super) fn wait_for_discard(&self) {
+        self.extra_lifetime.get_or_init(|| super::DISCARD_TIMEOUT);
+    }
+
     /// Marks the request as complete, which ends the request timeout.
     pub(super) fn mark_request_received(&self) {
         self.request_received.store(true, Ordering::Relaxed);

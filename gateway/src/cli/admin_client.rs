@@ -188,11 +188,15 @@ impl AdminClient {
         }
     }
 
-    /// Returns the gateway's status, or null if the request fails.
+    /// Returns the JSON at `path`, or null if the request fails.
+    pub(super) fn peek(&self, path: &str) -> Value {
+        let response = self.get(path).ok();
+        let json = response.and_then(|response| serde_json::from_str(&response.body).ok());
+        json.unwrap_or_default()
+    }
+
     fn status(&self) -> Value {
-        let response = self.get("/api/v1/status").ok();
-        let status = response.and_then(|response| serde_json::from_str(&response.body).ok());
-        status.unwrap_or_default()
+        self.peek("/api/v1/status")
     }
 
     pub(super) fn is_standby(&self) -> bool {

@@ -1,5 +1,10 @@
 //! `routes dead`: inspects, replays and discards the dead letters of a running gateway.
 
+use std::io::{self, IsTerminal as _};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
 use clap::Subcommand;
 use serde_json::{Value, json};
 use weida_engine::message::untrusted::escape;
@@ -9,6 +14,11 @@ use super::admin_client::{AdminClient, sanitize};
 use super::http::Method;
 use super::screen::{BOLD, Screen, merge_names};
 use super::{Exit, terminal};
+
+/// How often a long command reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A replay or a list of this many dead letters shows its progress at a terminal.
+const MANY: u64 = 10_000;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -58,21 +68,60 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<Exit, Exit>
 }
 
 fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<Exit, Exit> {
-    let result = match id {
+    let route = percent_encode(name);
+    let path = match id {
         Some(id) => {
-            let path = format!(
-                "/api/v1/deadletters/{}",
-                percent_encode(&full_id(name, id)?)
-            );
-            client.json(Method::Post(""), &format!("{path}:{action}"))?
+            let id = percent_encode(&full_id(name, id)?);
+            format!("/api/v1/deadletters/{id}:{action}")
         }
-        None => {
-            let route = percent_encode(name);
-            let path = format!("/api/v1/deadletters:{action}?route={route}");
-            client.json(Method::Post(""), &path)?
-        }
+        None => format!("/api/v1/deadletters:{action}?route={route}"),
     };
-    Ok(terminal::out(summary(&result, action)))
+    let left = || client.peek(&format!("/api/v1/routes/{route}"))["dead_letters"].as_u64();
+    if action == "discard" {
+        return discard(client, &path, left);
+    }
+    let result = client.json(Method::Post(""), &path)?;
+    let code = terminal::out(summary(&result, action));
+    if result["messages"].as_u64() >= Some(MANY) && io::stderr().is_terminal() {
+        follow_replay(left);
+    }
+    Ok(code)
+}
+
+/// Sends a discard request, and reports how many messages are `left` until it has finished.
+pub(super) fn discard(
+    client: &AdminClient,
+    path: &str,
+    left: impl Fn() -> Option<u64> + Send,
+) -> Result<Exit, Exit> {
+    let result = thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                if let Some(left) = left() {
+                    terminal::note(format!("{left} messages left"));
+                }
+            }
+        });
+        client.json(Method::Discard, path)
+    })?;
+    Ok(terminal::out(summary(&result, "discard")))
+}
+
+/// Reports how many dead letters are `left`, for as long as that number falls.
+fn follow_replay(left: impl Fn() -> Option<u64>) {
+    let mut before = u64::MAX;
+    while let Some(left @ 1..) = left() {
+        if left >= before {
+            return terminal::note("their number has stopped falling; see `weida-gateway status`");
+        }
+        terminal::note(format!(
+            "{left} dead letters left; Ctrl-C does not stop the replay"
+        ));
+        before = left;
+        #[expect(clippy::disallowed_methods, reason = "the command has no executor")]
+        thread::sleep(PROGRESS_INTERVAL);
+    }
 }
 
 /// Returns the ID in the form `ROUTE.NUMBER`. The argument may omit the route, but must not name
@@ -103,6 +152,8 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exi
     let empty = json!({ "schema": 1, "deadletters": [] }).to_string();
     let (mut separator, end) = empty.split_at(empty.find(']').unwrap_or_default());
     let mut code = Exit::Success;
+    let shows_progress = io::stderr().is_terminal() && !io::stdout().is_terminal();
+    let mut listed = 0;
     client.for_each_page("/api/v1/deadletters", &filter, |page| {
         let printed = if as_json {
             let items = Vec::from_iter(page.iter().map(Value::to_string)).join(",");
@@ -112,6 +163,11 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exi
             print_page(page)
         };
         code = code.max(printed);
+        let before = listed;
+        listed += page.len() as u64;
+        if shows_progress && listed / MANY > before / MANY {
+            terminal::note(format!("{listed} dead letters listed"));
+        }
     })?;
     if as_json {
         code = code.max(terminal::out(end));

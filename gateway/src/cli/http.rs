@@ -108,6 +108,8 @@ pub(super) enum Method<'a> {
     Get,
     /// A POST request with a JSON body, which may be empty.
     Post(&'a str),
+    /// An empty POST request that discards any number of messages, and so may take long.
+    Discard,
     Delete,
 }
 
@@ -169,6 +171,10 @@ fn exchange<T>(
     let (request, body) = match method {
         Method::Get => (Request::get(path), ""),
         Method::Delete => (Request::delete(path), ""),
+        Method::Discard => (
+            Request::post(path).header(CONTENT_TYPE, "application/json"),
+            "",
+        ),
         Method::Post(body) => {
             let request = Request::post(path).header(CONTENT_TYPE, "application/json");
             (request, body)
@@ -185,10 +191,13 @@ fn exchange<T>(
             .enable_all()
             .build()?;
         let result = runtime.block_on(async {
-            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            let limit = match method {
+                Method::Discard => crate::admin::DISCARD_TIMEOUT,
+                Method::Get | Method::Post(_) | Method::Delete => REQUEST_TIMEOUT,
+            };
+            let deadline = Instant::now() + limit;
             let response = timeout_at(deadline, Box::pin(client.send(request))).await;
-            let response =
-                response.map_err(|_| format!("no response within {REQUEST_TIMEOUT:?}"))??;
+            let response = response.map_err(|_| format!("no response within {limit:?}"))??;
             read(response, deadline).await
         });
         // Dropping the runtime would wait for a name lookup that hangs.

@@ -84,8 +84,11 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         Command::Discard(selection) => {
             let path = spool_path(&selection.name);
             let path = format!("{path}:discard{}", selection.query('?'));
-            let result = client.json(Method::Post(""), &path)?;
-            Ok(terminal::out(dead_letter::summary(&result, "discard")))
+            dead_letter::discard(&client, &path, || {
+                let spools = client.peek("/api/v1/spools?running=true&limit=1000");
+                let mut spools = as_array(&spools["items"]).iter();
+                spools.find(|spool| spool["route"] == selection.name)?["messages"].as_u64()
+            })
         }
     }
 }

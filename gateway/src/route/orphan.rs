@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use tracing::{info, warn};
-use weida_engine::RouteId;
 use weida_engine::engine::RouteStore as _;
+use weida_engine::{RouteId, TopicSyntax};
 
 use super::{RouteHandle, RouteShared};
 use crate::storage::{MessageRow, RouteStorage, SpoolPage};
@@ -24,7 +24,8 @@ const UNLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Orphan {
     pub(super) route: Arc<RouteShared>,
     pub(super) storage: Arc<RouteStorage>,
-    is_running: bool,
+    /// The syntax of the route's source, if the route is running.
+    source_syntax: Option<&'static TopicSyntax>,
     _exclusive: OwnedMutexGuard<()>,
 }
 
@@ -58,7 +59,7 @@ impl RouteShared {
         Ok(Orphan {
             route: Arc::clone(self),
             storage,
-            is_running: false,
+            source_syntax: None,
             _exclusive: exclusive,
         })
     }
@@ -75,7 +76,7 @@ impl RouteHandle {
         Ok(Orphan {
             route: Arc::clone(&self.shared),
             storage,
-            is_running: true,
+            source_syntax: Some(self.config().route.source_syntax),
             _exclusive: exclusive.map_err(|_| OrphanError::Busy)?,
         })
     }
@@ -87,7 +88,17 @@ impl Orphan {
     }
 
     pub(crate) const fn is_running(&self) -> bool {
-        self.is_running
+        self.source_syntax.is_some()
+    }
+
+    /// Returns the syntax of the oldest spooled message, or else of the source or a dead letter.
+    pub(crate) async fn syntax(&self) -> Option<&'static TopicSyntax> {
+        if let Some((_, row)) = self.storage.read_spool_page(0, 1, 1).await.ok()?.pop() {
+            return row.syntax();
+        }
+        let first = self.storage.dead_letters().page(0..u64::MAX, 1).await;
+        self.source_syntax
+            .or_else(|| first.ok()?.pop()?.1.message.syntax())
     }
 
     /// Deletes the selected messages from the spool, and returns how many there were.
@@ -97,7 +108,7 @@ impl Orphan {
     ) -> Result<usize, OrphanError> {
         let lock = self.route.engine.lock_spool();
         let mut discarded = 0;
-        if self.is_running && timeout(UNLOAD_TIMEOUT, lock.unload()).await.is_err() {
+        if self.is_running() && timeout(UNLOAD_TIMEOUT, lock.unload()).await.is_err() {
             // A full store has no room for the messages in memory, until others are deleted.
             let in_memory = lock.in_memory();
             discarded = self
@@ -148,7 +159,7 @@ impl Orphan {
         let page = self.storage.read_spool_page(*from, PAGE_ROWS, PAGE_BYTES);
         let page = page.await.ok()?;
         *from = page.last()?.0 + 1;
-        (self.is_running || self.route.is_stopped()).then_some(page)
+        (self.is_running() || self.route.is_stopped()).then_some(page)
     }
 
     /// Resets the count of an empty spool, which still includes the rows that were quarantined.

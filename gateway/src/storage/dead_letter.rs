@@ -33,6 +33,9 @@ const PAGE_BYTES: usize = 1 << 20;
 const ROOM_DIVISOR: u64 = 2;
 const MIN_ROOM_DIVISOR: u64 = 16;
 
+/// Dead letters with their numbers, oldest first.
+type DeadLetterPage = Vec<(u64, DeadLetterRow<'static>)>;
+
 /// The dead-letter queues that share the room in a store on disk.
 pub(super) type SharedRoom = Mutex<Vec<Weak<DeadLetterQueue>>>;
 
@@ -233,12 +236,11 @@ impl DeadLetterQueue {
     pub(crate) async fn adopt(&self, other: &Self, mut bounds: DeadLetterBounds) {
         bounds.on_full = DeadLetterOverflow::Refuse;
         bounds.evicts_overflow = false;
-        let mut after = None;
-        while let Ok(Some(number)) = other.number_after(after).await {
-            after = Some(number);
-            let Ok(Some(mut row)) = other.read(number).await else {
-                continue;
-            };
+        let mut from = 0;
+        while let Ok(mut page) = other.page(from..u64::MAX, 1).await
+            && let Some((number, mut row)) = page.pop()
+        {
+            from = number + 1;
             row.message.route = self.store.route.as_str().to_owned().into();
             let old_key = Table::DeadLetter.key(other.store.hash, number);
             // A crash leaves the dead letter in one of the two queues.
@@ -344,12 +346,13 @@ impl DeadLetterQueue {
     }
 
     /// Reads the first rows of `numbers`, and returns them with the number up to which it has read.
-    async fn scan(
+    async fn scan_rows(
         &self,
         numbers: Range<u64>,
-    ) -> Result<(Vec<(u64, DeadLetterUsage)>, u64), StoreError> {
+        limit: usize,
+    ) -> Result<(DeadLetterPage, u64), StoreError> {
         let range = Table::DeadLetter.range(self.store.hash, numbers.start, numbers.end);
-        let rows = self.store.scan_page(range, PAGE_ROWS, PAGE_BYTES).await?;
+        let rows = self.store.scan_page(range, limit, PAGE_BYTES).await?;
         let mut found = Vec::new();
         let mut end = numbers.end;
         for (key, value) in rows {
@@ -358,12 +361,43 @@ impl DeadLetterQueue {
             };
             end = number + 1;
             match decode_row(&key, &value) {
-                Ok(row) => found.push((number, self.index.lock().usage(&row))),
-                Err(StoreError::Corrupt { .. }) => self.store.quarantine(key, value).await,
+                Ok(row) => found.push((number, row)),
+                Err(StoreError::Corrupt { .. }) => {
+                    self.store.quarantine(key, value).await;
+                    self.index.lock().remove(number);
+                }
                 Err(error) => return Err(error),
             }
         }
         Ok((found, end))
+    }
+
+    /// Like [`scan_rows`](Self::scan_rows), for the index.
+    async fn scan(
+        &self,
+        numbers: Range<u64>,
+    ) -> Result<(Vec<(u64, DeadLetterUsage)>, u64), StoreError> {
+        let (rows, end) = self.scan_rows(numbers, PAGE_ROWS).await?;
+        let usage = |(number, row)| (number, self.index.lock().usage(&row));
+        Ok((rows.into_iter().map(usage).collect(), end))
+    }
+
+    /// Returns up to `limit` of the first dead letters in `numbers`. Only an empty page is the end.
+    pub(crate) async fn page(
+        &self,
+        mut numbers: Range<u64>,
+        limit: usize,
+    ) -> Result<DeadLetterPage, StoreError> {
+        while !numbers.is_empty() {
+            let (mut rows, end) = self.scan_rows(numbers.clone(), limit).await?;
+            numbers.start = end;
+            let index = self.index.lock();
+            rows.retain(|(number, _)| index.rows.contains_key(number) || index.is_in_tail(*number));
+            if !rows.is_empty() {
+                return Ok(rows);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Returns one dead letter.
@@ -375,25 +409,15 @@ impl DeadLetterQueue {
         Ok(row.map(|row| StoredDeadLetter::new(number, row, &self.store.clock)))
     }
 
-    /// Returns the lowest number above `after` that may be a dead letter, or the lowest of all if
-    /// `after` is `None`.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be read.
-    pub async fn number_after(&self, after: Option<u64>) -> Result<Option<u64>, StoreError> {
-        let from = after.map_or(0, |after| after.saturating_add(1));
-        let start = {
-            let index = self.index.lock();
-            let indexed = index.rows.range(from..).next().map(|(number, _)| *number);
-            match index.tail_start() {
-                Some(start) if indexed.is_none_or(|number| number >= start) => start,
-                Some(_) | None => return Ok(indexed),
-            }
-        };
-        let range = Table::DeadLetter.range(self.store.hash, start.max(from), u64::MAX);
-        let first = self.store.scan(range, 1).await?.pop();
-        let first = first.and_then(|(key, _)| Table::DeadLetter.parse(&key));
-        Ok(first.map(|(_, number)| number))
+    /// Like [`page`](Self::page), as the admin API shows the dead letters from the number `from` on.
+    pub(crate) async fn list(
+        &self,
+        from: u64,
+        limit: usize,
+    ) -> Result<Vec<StoredDeadLetter>, StoreError> {
+        let rows = self.page(from..u64::MAX, limit).await?;
+        let show = |(number, row)| StoredDeadLetter::new(number, row, &self.store.clock);
+        Ok(rows.into_iter().map(show).collect())
     }
 
     /// Returns the numbers of the oldest dead letters, which are all of them unless there are many
@@ -451,25 +475,8 @@ impl DeadLetterQueue {
         &self,
         number: u64,
     ) -> Result<Option<DeadLetterRow<'static>>, StoreError> {
-        {
-            let index = self.index.lock();
-            if !index.rows.contains_key(&number) && !index.is_in_tail(number) {
-                return Ok(None);
-            }
-        }
-        let key = Table::DeadLetter.key(self.store.hash, number);
-        let Some(value) = self.store.get(key.clone()).await? else {
-            return Ok(None);
-        };
-        match decode_row(&key, &value) {
-            Ok(row) => Ok(Some(row)),
-            Err(StoreError::Corrupt { .. }) => {
-                self.store.quarantine(key, value).await;
-                self.index.lock().remove(number);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
+        let mut page = self.page(number..number.saturating_add(1), 1).await?;
+        Ok(page.pop().map(|(_, row)| row))
     }
 
     /// Removes dead letters, and returns how many of them existed.

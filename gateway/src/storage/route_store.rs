@@ -278,14 +278,6 @@ impl ScopedStore {
         self.store.summarize(range).await
     }
 
-    /// Reads one row.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be read.
-    pub(crate) async fn get(&self, key: Bytes) -> Result<Option<Bytes>, StoreError> {
-        self.store.get(key).await
-    }
-
     /// Moves an unreadable row to the quarantine table for later inspection. If the write fails,
     /// the row stays until the next start. This does not wait for a sync, because one damaged file
     /// can hold thousands of rows.

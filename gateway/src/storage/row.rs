@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, TopicSyntax,
+    Via,
 };
 
 use super::clock::provisional_mark;
@@ -230,6 +231,11 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn matches(&self, filter: &str) -> bool {
         let topic = Topic::from_stored(self.syntax, &self.topic);
         topic.is_some_and(|topic| topic.syntax().matches(filter, topic.as_str()))
+    }
+
+    /// Returns the syntax of the message's source.
+    pub(crate) fn syntax(&self) -> Option<&'static TopicSyntax> {
+        Topic::from_stored(self.syntax, &self.topic).map(|topic| topic.syntax())
     }
 
     /// See [`Envelope::deadline`].

@@ -15,9 +15,6 @@ use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row, encode_row};
 
-/// Rows per scan. A row can be as large as a message.
-const SCAN_ROWS: usize = 8;
-
 /// Rows whose numbers differ by at most this much are read in one scan, with those between them.
 /// The store reads its files in larger pieces anyway.
 const MAX_GAP: u64 = 32;
@@ -163,7 +160,11 @@ impl Spool {
         let mut page = SpoolPage::new();
         let mut bytes = 0;
         loop {
-            let rows = self.store.scan(range.clone(), SCAN_ROWS).await?;
+            let limit = max_rows - page.len();
+            let rows = self
+                .store
+                .scan_page(range.clone(), limit, MAX_SCAN_BYTES)
+                .await?;
             let Some((last, _)) = rows.last() else {
                 return Ok(page);
             };

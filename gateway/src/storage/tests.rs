@@ -127,13 +127,15 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
 
 /// Returns all dead letters of a queue, oldest first.
 pub(crate) async fn list(queue: &DeadLetterQueue) -> Vec<StoredDeadLetter> {
-    let mut all = Vec::new();
-    let mut after = None;
-    while let Some(number) = queue.number_after(after).await.unwrap() {
-        after = Some(number);
-        all.extend(queue.get(number).await.unwrap());
+    let mut all = Vec::<StoredDeadLetter>::new();
+    loop {
+        let from = all.last().map_or(0, |last| last.number + 1);
+        let page = queue.list(from, 100).await.unwrap();
+        if page.is_empty() {
+            return all;
+        }
+        all.extend(page);
     }
-    all
 }
 
 #[tokio::test]

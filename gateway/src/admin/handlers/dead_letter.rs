@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{ConnectInfo, Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use data_encoding::HEXLOWER;
@@ -15,6 +15,7 @@ use weida_engine::StoreError;
 
 use super::routes::find;
 use crate::admin::access::Caller;
+use crate::admin::listener::ClientInfo;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::Role;
@@ -172,14 +173,6 @@ pub(super) fn store_error(error: &StoreError) -> Problem {
     Problem::new(status, code, "store unavailable").with_detail(error.to_string())
 }
 
-pub(super) async fn number_after(
-    queue: &DeadLetterQueue,
-    after: Option<u64>,
-) -> Result<Option<u64>, Problem> {
-    let number = queue.number_after(after).await;
-    number.map_err(|error| store_error(&error))
-}
-
 fn dead_letter_queue(route: &RouteHandle) -> Result<&Arc<DeadLetterQueue>, Problem> {
     let queue = route.dead_letters();
     queue.ok_or_else(|| Problem::unknown("route with a dead-letter queue", route.name().as_str()))
@@ -230,20 +223,22 @@ pub(in crate::admin) async fn list(
         let Some(queue) = route.dead_letters() else {
             continue;
         };
-        let mut after = match from {
-            Some((_, number)) if start == Some(index) => Some(number),
-            _ => None,
+        let mut next = match from {
+            Some((_, number)) if start == Some(index) => number.saturating_add(1),
+            _ => 0,
         };
-        // Load one at a time: payloads can be large, and are dropped unless requested.
-        while let Some(number) = number_after(queue, after).await? {
-            has_more = items.len() == limit || bytes >= PAGE_BYTES;
-            if has_more {
-                break 'routes;
+        loop {
+            let page = queue.list(next, limit + 1 - items.len()).await;
+            let page = page.map_err(|error| store_error(&error))?;
+            if page.is_empty() {
+                break;
             }
-            after = Some(number);
-            let found = queue.get(number).await;
-            // Skip an entry that was removed in the meantime or cannot be decoded.
-            if let Some(dead_letter) = found.map_err(|error| store_error(&error))? {
+            for dead_letter in page {
+                has_more = items.len() == limit || bytes >= PAGE_BYTES;
+                if has_more {
+                    break 'routes;
+                }
+                next = dead_letter.number + 1;
                 let view = DeadLetterView::new(route, dead_letter, with_payload);
                 bytes += view.bytes();
                 items.push(view);
@@ -381,8 +376,10 @@ pub(in crate::admin) async fn replay_all(
 pub(in crate::admin) async fn discard_all(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
+    ConnectInfo(client): ConnectInfo<ClientInfo>,
     ApiQuery(query): ApiQuery<Selection>,
 ) -> Result<Json<Done>, Problem> {
+    client.wait_for_discard();
     apply_to_all(&state, &caller, &query, "discard").await
 }
 

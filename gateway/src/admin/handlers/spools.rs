@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{ConnectInfo, Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use data_encoding::BASE64;
@@ -13,9 +13,10 @@ use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::HeaderNames;
 
-use super::dead_letter::{Done, PAGE_BYTES, number_after, store_error};
+use super::dead_letter::{Done, PAGE_BYTES, store_error};
 use super::routes::find;
 use crate::admin::access::Caller;
+use crate::admin::listener::ClientInfo;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::monitor::GatewayState;
@@ -90,6 +91,27 @@ pub(crate) struct TopicQuery {
 }
 
 impl TopicQuery {
+    /// Rejects a filter that is not valid for the stored messages.
+    async fn check(&self, orphan: &Orphan) -> Result<(), Problem> {
+        let Some(filter) = &self.topic else {
+            return Ok(());
+        };
+        // At a weida path the empty filter matches everything, and a script may pass it by mistake.
+        if filter.is_empty() {
+            return Err(Problem::malformed(
+                "`topic` is empty: give a filter, or remove it to select all messages",
+            ));
+        }
+        if let Some(syntax) = orphan.syntax().await
+            && let Err(error) = syntax.filter_to(syntax, filter)
+        {
+            return Err(Problem::malformed(format!(
+                "{filter:?} is not a filter in the syntax of the route's source: {error}"
+            )));
+        }
+        Ok(())
+    }
+
     fn matches(&self, row: &MessageRow<'_>) -> bool {
         self.topic.as_ref().is_none_or(|filter| row.matches(filter))
     }
@@ -168,16 +190,17 @@ pub(in crate::admin) async fn export(
     ApiQuery(query): ApiQuery<TopicQuery>,
 ) -> Result<Json<Page<ExportedMessage>>, Problem> {
     let orphan = open_or_paused(&state, &name)?;
+    query.check(&orphan).await?;
     let storage = orphan.storage();
     let invalid = || Problem::malformed("invalid `cursor`: use the one from the previous page");
     let parse = |number: &str| number.parse::<u64>().map_err(|_| invalid());
-    let (spool_from, mut dead_after) = match paging.cursor().map(|id| id.split_once('.')) {
+    let (spool_from, dead_from) = match paging.cursor().map(|id| id.split_once('.')) {
         None => {
             caller.audit(&state, "spool-export", json!({ "route": name }));
-            (Some(0), None)
+            (Some(0), 0)
         }
-        Some(Some(("spool", number))) => (parse(number)?.checked_add(1), None),
-        Some(Some(("dead", number))) => (None, Some(parse(number)?)),
+        Some(Some(("spool", number))) => (parse(number)?.checked_add(1), 0),
+        Some(Some(("dead", number))) => (None, parse(number)?.saturating_add(1)),
         Some(_) => return Err(invalid()),
     };
     let mut items = Vec::new();
@@ -192,19 +215,11 @@ pub(in crate::admin) async fn export(
         }
     }
     // Dead letters start on a page of their own.
-    let limit = if cursor.is_none() { paging.limit() } else { 0 };
-    let queue = storage.dead_letters();
-    let mut rows = 0;
-    let mut bytes = 0;
-    while rows < limit
-        && bytes < PAGE_BYTES
-        && let Some(number) = number_after(queue, dead_after).await?
-    {
-        dead_after = Some(number);
-        let row = queue.read(number).await;
-        if let Some(row) = row.map_err(|error| store_error(&error))? {
-            rows += 1;
-            bytes += row.message.size();
+    if cursor.is_none() {
+        let page = storage
+            .dead_letters()
+            .page(dead_from..u64::MAX, paging.limit());
+        for (number, row) in page.await.map_err(|error| store_error(&error))? {
             let id = cursor.insert(format!("dead.{number}"));
             if query.matches(&row.message) {
                 items.push(ExportedMessage {
@@ -220,6 +235,7 @@ pub(in crate::admin) async fn export(
 pub(in crate::admin) async fn apply_action(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
+    ConnectInfo(client): ConnectInfo<ClientInfo>,
     Path(segment): Path<String>,
     ApiQuery(query): ApiQuery<MoveQuery>,
     ApiQuery(selection): ApiQuery<TopicQuery>,
@@ -232,7 +248,10 @@ pub(in crate::admin) async fn apply_action(
             ));
         }
         "move" => move_spool(&state, name, &query).await?,
-        "discard" => discard_spool(&state, name, &selection).await?,
+        "discard" => {
+            client.wait_for_discard();
+            discard_spool(&state, name, &selection).await?
+        }
         _ => return Err(Problem::malformed("append `:move` or `:discard`")),
     };
     info!(
@@ -331,16 +350,11 @@ pub(in crate::admin) async fn discard_spool(
     name: &str,
     query: &TopicQuery,
 ) -> Result<usize, Problem> {
-    // At a weida path the empty filter matches everything, and a script may pass it by mistake.
-    if query.topic.as_deref() == Some("") {
-        return Err(Problem::malformed(
-            "`topic` is empty: give a filter, or remove it to discard all messages",
-        ));
-    }
     if query.topic.is_none() && registry(state, name)?.forget_left_behind(name) {
         return Ok(0);
     }
     let orphan = open_or_paused(state, name)?;
+    query.check(&orphan).await?;
     if query.topic.is_some() || orphan.is_running() {
         let discarded = orphan.discard_spooled(|row| query.matches(row)).await;
         return discarded.map_err(|error| problem(name, &error));

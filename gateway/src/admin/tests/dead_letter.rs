@@ -21,6 +21,7 @@ pub(super) async fn with_dead_letters(payloads: [&[u8]; 3]) -> Arc<GatewayState>
         let payload = Bytes::copy_from_slice(payload);
         let mut message = Envelope::new(Topic::new(&WEIDA, "plant.a"), payload, Instant::now());
         message.headers.push("site", "7").unwrap();
+        message.headers.push("Authorization", "hunter2").unwrap();
         let dead_letter = DeadLetter {
             cause: DropCause::RefusedByDestination,
             attempts: 2,
@@ -164,4 +165,26 @@ async fn dead_letters_are_grouped_by_reason_and_an_action_takes_one_group() {
     let (_, result) = parse_json(request(server.address(), "POST", &path, bearer));
     assert_eq!(result["messages"], 2);
     assert_eq!(groups(), before[1..]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn export_masks_credentials_and_refuses_an_invalid_filter() {
+    let state = with_dead_letters([b"a", b"b", b"c"]).await;
+    state.routes()[0].engine().set_paused(true);
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
+    for path in ["deadletters", "spools/up", "spools/up?topic=plant.a"] {
+        let (_, body) = get(server.address(), &format!("/api/v1/{path}"), bearer);
+        assert!(body.contains(r#"["Authorization","***"]"#), "{body}");
+    }
+    for filter in ["", "%23/a"] {
+        for (method, action) in [("GET", ""), ("POST", ":discard")] {
+            let path = format!("/api/v1/spools/up{action}?topic={filter}");
+            assert_eq!(
+                request(server.address(), method, &path, bearer).0,
+                400,
+                "{path}"
+            );
+        }
+    }
 }
