@@ -154,6 +154,16 @@ impl RouteSettings {
         self.spool.write_bytes(self.buffer_bytes)
     }
 
+    pub(crate) const fn is_at_most_once(&self, envelope: &Envelope) -> bool {
+        self.at_most_once || envelope.at_most_once
+    }
+
+    /// Returns whether this message must not be sent twice, so that it is better lost in a restart
+    /// than spooled.
+    pub(crate) const fn is_expendable(&self, envelope: &Envelope) -> bool {
+        envelope.at_most_once || (self.at_most_once && !self.keeps_until_sent)
+    }
+
     /// Returns whether the route spools late messages, but this one only to keep its key in order.
     pub(crate) const fn passes_spool(&self, envelope: &Envelope) -> bool {
         envelope.at_most_once && self.spool.takes_late() && !self.spool.takes_at_most_once

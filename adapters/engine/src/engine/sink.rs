@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -250,7 +251,7 @@ impl Completer {
     /// free.
     pub fn retry_now(&self) {
         let engine = self.ends.engine();
-        engine.update(|shared, now| shared.core.retry_now(now));
+        engine.update(|shared, now| shared.core.shorten_waits(Duration::ZERO, now));
     }
 
     /// Like [`retry_now`](Self::retry_now), but only for these [keys](Delivery::key). The route is

@@ -255,6 +255,10 @@ impl SourceHandle {
     /// [`Requeue`](super::AckAction::Requeue).
     /// Those in flight finish, but are not retried.
     pub fn recall(&mut self) {
+        self.take_back(false);
+    }
+
+    fn take_back(&mut self, has_copies: bool) {
         let Some(active) = &mut self.active else {
             return;
         };
@@ -262,7 +266,9 @@ impl SourceHandle {
             requests.recall();
         }
         self.ends.engine().update(|shared, now| {
-            shared.core.recall(active.id, &mut active.pushed, now);
+            shared
+                .core
+                .recall(active.id, &mut active.pushed, has_copies, now);
         });
         if let Some(splitter) = &mut self.splitter {
             splitter.recall();
@@ -272,11 +278,7 @@ impl SourceHandle {
     /// Like [`recall`](Self::recall), but also takes back the rest of the backlog. This is for a
     /// source that has kept a copy of every message.
     pub fn withdraw(&mut self) {
-        self.recall();
-        if let Some(active) = &self.active {
-            let engine = self.ends.engine();
-            engine.update(|shared, _| shared.core.withdraw(active.id));
-        }
+        self.take_back(true);
         if let Some(splitter) = &mut self.splitter {
             splitter.withdraw();
         }

@@ -73,9 +73,9 @@ use self::turns::{Rank, Turns};
 use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
-use super::settings::RouteSettings;
+use super::settings::{RouteSettings, SpoolPlan};
 use super::store::SpoolContents;
-use super::{ConnectionState, Span};
+use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
@@ -225,6 +225,16 @@ pub(crate) struct PendingMessage {
 }
 
 impl PendingMessage {
+    /// Returns whether the route has to keep a message that its sender has not kept.
+    fn is_only_copy(&self, settings: &RouteSettings) -> bool {
+        // The splitter tags parts for its own use.
+        let may_be_unacknowledged =
+            self.tag.is_none() || (self.envelope.is_part && settings.keeps_received);
+        may_be_unacknowledged
+            && !self.envelope.redeliverable
+            && !settings.is_expendable(&self.envelope)
+    }
+
     #[inline]
     pub(crate) fn new(tag: Option<AckTag>, envelope: Envelope) -> Self {
         Self::shared(tag, Arc::new(envelope))
@@ -300,6 +310,12 @@ struct Entry {
 }
 
 impl Entry {
+    fn record(&mut self, event: SpanEvent<'_>) {
+        if let Some(span) = &mut self.span {
+            span.record(event);
+        }
+    }
+
     fn deadline(&self) -> Option<Instant> {
         self.timeout_at
             .into_iter()
@@ -395,10 +411,14 @@ impl RouteCore {
     pub(crate) fn reconfigure(
         &mut self,
         epoch: u64,
-        settings: RouteSettings,
+        mut settings: RouteSettings,
         sink: SinkState,
         now: Instant,
     ) {
+        if !self.has_store {
+            settings.can_spool = false;
+            settings.spool = SpoolPlan::TO_UNBLOCK;
+        }
         // The destination may be another one, which has no values yet.
         self.reset_reports(now);
         let old = std::mem::replace(&mut self.settings, settings);
@@ -426,7 +446,10 @@ impl RouteCore {
         }
         if self.settings.requests.is_none() {
             // The new destination would execute a request without replying.
-            for index in self.select(|entry| entry.is_request && entry.state == State::Queued) {
+            for index in self
+                .entries
+                .select(|entry| entry.is_request && entry.state == State::Queued)
+            {
                 self.dequeue(index, now);
                 self.finish(index, Outcome::Unavailable, now);
             }
@@ -438,26 +461,16 @@ impl RouteCore {
         // To keep the order, the new sink waits for the outcomes of the old one.
         self.window.start_handover(now);
         self.set_sink(sink, now);
-        self.retry_now(now);
+        self.shorten_waits(Duration::ZERO, now);
         self.sources.notify_all();
     }
 
     pub(crate) fn set_sink(&mut self, sink: SinkState, now: Instant) {
-        self.advance_clock(now);
-        let was_connected = self.is_connected();
-        self.sink = sink;
-        if self.is_connected() != was_connected {
-            self.connection_changed(now);
-        }
+        self.change_connection(|core| core.sink = sink, now);
     }
 
     pub(crate) fn set_hold(&mut self, reason: Option<&'static str>, now: Instant) {
-        self.advance_clock(now);
-        let was_connected = self.is_connected();
-        self.controls.hold = reason;
-        if self.is_connected() != was_connected {
-            self.connection_changed(now);
-        }
+        self.change_connection(|core| core.controls.hold = reason, now);
     }
 
     /// See [`Engine::pending_range`](super::Engine::pending_range).
@@ -509,7 +522,7 @@ impl RouteCore {
         let is_passing = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
-                && (entry.source.is_some() || self.is_at_most_once(&entry.envelope))
+                && (entry.source.is_some() || self.settings.is_at_most_once(&entry.envelope))
         };
         let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
         let backlogs = self.sources.blocked().map(|source| source.backlog.len());
@@ -613,16 +626,6 @@ impl RouteCore {
         self.sources.poll_notified()
     }
 
-    fn is_at_most_once(&self, envelope: &Envelope) -> bool {
-        self.settings.at_most_once || envelope.at_most_once
-    }
-
-    /// Returns whether this message must not be sent twice, so that it is better lost in a restart
-    /// than spooled.
-    fn is_expendable(&self, envelope: &Envelope) -> bool {
-        envelope.at_most_once || (self.settings.at_most_once && !self.settings.keeps_until_sent)
-    }
-
     /// Adds an entry that is in no queue yet.
     fn insert(
         &mut self,
@@ -676,13 +679,5 @@ impl RouteCore {
             timeout_at,
             span: message.span,
         })
-    }
-
-    /// Returns the indices of the entries that satisfy `predicate`, oldest first.
-    fn select(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<usize> {
-        let entries = self.entries.iter().filter(|(_, entry)| predicate(entry));
-        let mut indices: Vec<_> = entries.map(|(index, _)| index).collect();
-        indices.sort_unstable_by_key(|index| self.entries[*index].seq);
-        indices
     }
 }

@@ -9,7 +9,7 @@ use super::sender::key_of;
 use super::spill::{SPOOL_AFTER, SpoolReason};
 use super::{
     ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
-    SourceOptions, State,
+    SourceOptions, State, classify,
 };
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::Overflow;
@@ -44,15 +44,19 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources.set_options(id, options);
-        self.admit_with_priority(id, now);
+        self.sources.prioritize(id);
+        self.admit_backlogs(now);
     }
 
     /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         let source = self.sources.remove(id);
+        let lost = Outcome::Dropped(match self.phase {
+            Phase::Running => DropCause::QueueFull,
+            Phase::Draining | Phase::Closed => DropCause::Shutdown,
+        });
         for message in source.backlog {
             if !message.envelope.redeliverable {
-                let lost = Outcome::Dropped(self.backlog_drop_cause());
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
             }
         }
@@ -81,10 +85,12 @@ impl RouteCore {
         let must_spool = self.is_stopped()
             && self.settings.keeps_received
             && !self.settings.source_is_queue
-            && batch.iter().any(|message| self.is_only_copy(message));
+            && batch
+                .iter()
+                .any(|message| message.is_only_copy(&self.settings));
         self.sources.set_must_spool(id, must_spool);
         self.sources.append(id, batch);
-        self.admit_with_priority(id, now);
+        self.sources.prioritize(id);
         self.admit_backlogs(now);
     }
 
@@ -139,11 +145,12 @@ impl RouteCore {
     }
 
     /// Returns to a source the messages that it can redeliver. `batch` holds those that the source
-    /// has not handed to the route yet.
+    /// has not handed to the route yet. A source that `has_copies` gets its whole backlog back.
     pub(crate) fn recall(
         &mut self,
         id: SourceId,
         batch: &mut VecDeque<PendingMessage>,
+        has_copies: bool,
         now: Instant,
     ) {
         self.sources.append(id, batch);
@@ -152,7 +159,7 @@ impl RouteCore {
             entry.envelope.redeliverable && entry.source.is_some_and(|(source, _)| source == id)
         };
         let probes = self.probes();
-        for index in self.select(is_recalled) {
+        for index in self.entries.select(is_recalled) {
             let entry = &self.entries[index];
             match entry.state {
                 State::Queued | State::DeadLettering if probes.contains(&index) => {
@@ -168,16 +175,9 @@ impl RouteCore {
                 State::Spilling | State::Held | State::DeadLettering => {}
             }
         }
-        let is_redeliverable = |message: &PendingMessage| message.envelope.redeliverable;
+        let is_redeliverable =
+            |message: &PendingMessage| has_copies || message.envelope.redeliverable;
         for message in self.sources.remove_from_backlog(id, is_redeliverable) {
-            self.sources
-                .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
-        }
-    }
-
-    /// Returns a source's whole backlog to it, without counting the messages.
-    pub(crate) fn withdraw(&mut self, id: SourceId) {
-        for message in self.sources.remove_from_backlog(id, |_| true) {
             self.sources
                 .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
@@ -191,28 +191,13 @@ impl RouteCore {
             return Vec::new();
         }
         let mut seen = BTreeSet::new();
-        let mut probes = self.select(|_| true);
+        let mut probes = self.entries.select(|_| true);
         probes.retain(|index| {
             let entry = &self.entries[*index];
             entry.state == State::DeadLettering
                 || (seen.insert(entry.key) && self.keys.table.contains_key(&entry.key))
         });
         probes
-    }
-
-    fn backlog_drop_cause(&self) -> DropCause {
-        match self.phase {
-            Phase::Running => DropCause::QueueFull,
-            Phase::Draining | Phase::Closed => DropCause::Shutdown,
-        }
-    }
-
-    /// Moves a source to the front of the admission queue if it may be admitted while others are
-    /// blocked.
-    fn admit_with_priority(&mut self, id: SourceId, now: Instant) {
-        if self.sources.prioritize(id) {
-            self.admit_backlogs(now);
-        }
     }
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
@@ -312,7 +297,7 @@ impl RouteCore {
         }
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.
-        if !is_spool_drained && !self.is_expendable(&message.envelope) {
+        if !is_spool_drained && !self.settings.is_expendable(&message.envelope) {
             return Admission::Wait;
         }
         self.apply_overflow(size, exceeds_share, now)
@@ -385,16 +370,6 @@ impl RouteCore {
         self.controls.paused || self.halted || self.dead_letters.is_store_full()
     }
 
-    /// Returns whether the route has to keep a message that its sender has not kept.
-    pub(super) fn is_only_copy(&self, message: &PendingMessage) -> bool {
-        // The splitter tags parts for its own use.
-        let may_be_unacknowledged =
-            message.tag.is_none() || (message.envelope.is_part && self.settings.keeps_received);
-        may_be_unacknowledged
-            && !message.envelope.redeliverable
-            && !self.is_expendable(&message.envelope)
-    }
-
     /// Applies the `overflow` policy to a message that can be neither queued in order nor spooled.
     fn apply_overflow(&mut self, size: usize, exceeds_share: bool, now: Instant) -> Admission {
         let overflow = self.settings.overflow;
@@ -439,7 +414,16 @@ impl RouteCore {
         }
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
-            (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
+            (_, Some(verdict)) => {
+                let (outcome, reason) = *verdict;
+                if let OutcomeClass::Rejected(cause) = classify(&outcome)
+                    && cause != DropCause::QueueFull
+                {
+                    self.reject(index, outcome, cause, reason, now);
+                } else {
+                    self.finish(index, outcome, now);
+                }
+            }
             (Admission::Spill(reason), None) => self.spill(index, reason),
             (Admission::Pass, None) => {
                 self.entries.set_passing(index);

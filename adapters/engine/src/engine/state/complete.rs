@@ -6,7 +6,6 @@ use super::keys::{Keys, Queue};
 use super::report::Reports;
 use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
-use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::sink::DeliveryId;
 use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
@@ -157,7 +156,8 @@ impl RouteCore {
         // The sink confirmed this message before an earlier one of its key. If that one fails, both
         // may be sent again, so this confirmation must not release the message yet.
         if entry.order.previous.is_some() && classify(&outcome) == OutcomeClass::Delivered {
-            self.defer_confirmation(id.index, outcome, now);
+            self.send_lists
+                .defer(&mut self.entries[id.index], outcome, now);
             return;
         }
         let next = entry.order.next;
@@ -256,7 +256,7 @@ impl RouteCore {
         if up_to > self.epoch {
             return;
         }
-        for index in self.select(is_abandoned) {
+        for index in self.entries.select(is_abandoned) {
             if let Some(State::InFlight { serial, .. }) = self.entries.get(index).map(|e| e.state) {
                 self.interrupt(DeliveryId { serial, index }, now);
             }
@@ -290,7 +290,7 @@ impl RouteCore {
     /// Updates the counters for an entry that is no longer in flight. The caller requeues or
     /// finishes the entry and refreshes its key.
     pub(super) fn leave_sink(&mut self, index: usize, delivered: bool, now: Instant) {
-        self.unlink(index);
+        self.send_lists.unlink(index, &mut self.entries);
         let entry = &mut self.entries[index];
         let State::InFlight {
             epoch, dedup_id, ..
@@ -307,12 +307,6 @@ impl RouteCore {
         }
         if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
             dedup.record_completed(id, delivered, now);
-        }
-    }
-
-    pub(super) fn record_event(&mut self, index: usize, event: SpanEvent<'_>) {
-        if let Some(span) = &mut self.entries[index].span {
-            span.record(event);
         }
     }
 
@@ -356,7 +350,7 @@ impl RouteCore {
             self.forget_value(index);
         }
         let envelope = &self.entries[index].envelope;
-        let action = action(&outcome, self.is_at_most_once(envelope));
+        let action = action(&outcome, self.settings.is_at_most_once(envelope));
         // The entry of a request is only one attempt. `finish_request` counts the request.
         if !self.entries[index].is_request {
             let is_returned = action == AckAction::Requeue && envelope.redeliverable;
@@ -395,7 +389,7 @@ impl RouteCore {
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();
         }
-        for index in self.select(|_| true) {
+        for index in self.entries.select(|_| true) {
             let entry = &self.entries[index];
             if entry.row == Row::Written {
                 first_row = first_row.min(entry.seq);

@@ -158,7 +158,7 @@ impl RouteCore {
         let deliveries = self.evidence.deliveries;
         let is_spreading = self.evidence.is_spreading;
         let key = self.keys.table.get(&key_id);
-        let isolated_after = if self.cannot_skip() {
+        let isolated_after = if self.spool.is_reader_stopped() {
             // After an outage, the spool's reader can get this far within a few retries.
             1
         } else if self.is_full()

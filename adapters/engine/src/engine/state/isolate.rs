@@ -199,11 +199,6 @@ impl RouteCore {
         self.crowding_sites.retain(|sender| sender.is_site());
     }
 
-    /// Returns whether the rows of waiting keys have stopped the spool's reader.
-    pub(super) fn cannot_skip(&self) -> bool {
-        !self.spool.has_room_for_rows() && !self.spool.is_drained()
-    }
-
     /// Returns whether more messages are needed to tell the cause of an uncertain failure.
     pub(super) fn needs_evidence(&self) -> bool {
         self.keys.table.values().any(|key| {
@@ -258,7 +253,7 @@ impl RouteCore {
         if stops || !self.dead_letters.is_empty() {
             return;
         }
-        let is_spool_full = self.cannot_skip() || self.calls.is_failing();
+        let is_spool_full = self.spool.is_reader_stopped() || self.calls.is_failing();
         let is_full = self.is_full();
         let is_in_the_way = |index: usize| {
             let entry = &self.entries[index];

@@ -96,6 +96,15 @@ pub(super) struct Keys {
     pub(super) other_keys_delivering: bool,
 }
 
+impl Keys {
+    /// Returns whether further rows of this key stay on disk.
+    pub(super) fn is_skipped(&self, key: u64) -> bool {
+        self.table.get(&key).is_some_and(|key| {
+            key.first_skipped().is_some() || (key.wait().is_some() && !key.queue.is_empty())
+        })
+    }
+}
+
 /// The state and the messages of an ordering key.
 #[derive(Debug, Default)]
 pub(super) struct Key {
@@ -343,11 +352,6 @@ impl RouteCore {
         }
     }
 
-    /// Ends the backoff of every key.
-    pub(crate) fn retry_now(&mut self, now: Instant) {
-        self.shorten_waits(Duration::ZERO, now);
-    }
-
     /// Ends the backoff of one key.
     pub(crate) fn retry_key_now(&mut self, key_id: u64, now: Instant) {
         if let Some(key) = self.keys.table.get_mut(&key_id)
@@ -365,7 +369,7 @@ impl RouteCore {
     }
 
     /// Ends the backoff of every key at most `delay` after its last failure.
-    pub(super) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
+    pub(crate) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
         let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
             if let Some(wait) = self.key_mut(key).state.wait_mut() {

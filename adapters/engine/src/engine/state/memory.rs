@@ -95,6 +95,14 @@ impl Entries {
         entries.filter(|entry| !entry.is_request)
     }
 
+    /// Returns the indices of the entries that satisfy `predicate`, oldest first.
+    pub(super) fn select(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<usize> {
+        let entries = self.slab.iter().filter(|(_, entry)| predicate(entry));
+        let mut indices: Vec<_> = entries.map(|(index, _)| index).collect();
+        indices.sort_unstable_by_key(|index| self.slab[*index].seq);
+        indices
+    }
+
     pub(super) fn iter_mut(&mut self) -> slab::IterMut<'_, Entry> {
         self.slab.iter_mut()
     }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
+use super::memory::Entries;
 use super::{Entry, RouteCore};
 use crate::engine::settings::Ordering;
 use crate::message::id::MessageId;
@@ -35,6 +36,30 @@ pub(super) struct SendLists {
 }
 
 impl SendLists {
+    /// Removes an entry from the list of its key. The caller then calls `complete_deferred`.
+    pub(super) fn unlink(&mut self, index: usize, entries: &mut Entries) {
+        let entry = &mut entries[index];
+        if !entry.order.is_linked {
+            return;
+        }
+        let key = entry.key;
+        let order = std::mem::take(&mut entry.order);
+        if let Some(previous) = order.previous {
+            entries[previous].order.next = order.next;
+        }
+        match (order.next, order.previous) {
+            (Some(next), previous) => entries[next].order.previous = previous,
+            (None, Some(previous)) => drop(self.tails.insert(key, previous)),
+            (None, None) => drop(self.tails.remove(&key)),
+        }
+    }
+
+    /// Keeps a confirmation until the earlier messages of its key have their outcomes.
+    pub(super) fn defer(&mut self, entry: &mut Entry, outcome: Outcome, now: Instant) {
+        entry.accepted = Some(Box::new(Confirmation { outcome, at: now }));
+        self.has_deferred = true;
+    }
+
     pub(super) const fn has_deferred(&self) -> bool {
         self.has_deferred
     }
@@ -104,30 +129,6 @@ impl RouteCore {
         }
     }
 
-    /// Removes an entry from the list of its key. The caller then calls `complete_deferred`.
-    pub(super) fn unlink(&mut self, index: usize) {
-        let entry = &mut self.entries[index];
-        if !entry.order.is_linked {
-            return;
-        }
-        let key = entry.key;
-        let order = std::mem::take(&mut entry.order);
-        if let Some(previous) = order.previous {
-            self.entries[previous].order.next = order.next;
-        }
-        match (order.next, order.previous) {
-            (Some(next), previous) => self.entries[next].order.previous = previous,
-            (None, Some(previous)) => drop(self.send_lists.tails.insert(key, previous)),
-            (None, None) => drop(self.send_lists.tails.remove(&key)),
-        }
-    }
-
-    /// Keeps a confirmation until the earlier messages of its key have their outcomes.
-    pub(super) fn defer_confirmation(&mut self, index: usize, outcome: Outcome, now: Instant) {
-        self.entries[index].accepted = Some(Box::new(Confirmation { outcome, at: now }));
-        self.send_lists.has_deferred = true;
-    }
-
     /// Handles the deferred confirmations from `next` on, if no message before them is in flight.
     pub(super) fn complete_deferred(&mut self, mut next: Option<usize>, now: Instant) {
         while let Some(index) = next
@@ -151,7 +152,7 @@ impl RouteCore {
             }
             entry.accepted.as_ref().map(|accepted| accepted.at)
         };
-        for mut index in self.select(|entry| deferred_at(entry).is_some()) {
+        for mut index in self.entries.select(|entry| deferred_at(entry).is_some()) {
             match self.entries.get(index).and_then(deferred_at) {
                 Some(at) if at + DEFER_FOR <= now => {}
                 Some(_) => {
@@ -164,7 +165,7 @@ impl RouteCore {
             while let Some(previous) = self.entries[index].order.previous {
                 match self.entries[previous].accepted {
                     Some(_) => index = previous,
-                    None => self.unlink(previous),
+                    None => self.send_lists.unlink(previous, &mut self.entries),
                 }
             }
             self.complete_deferred(Some(index), now);
@@ -179,7 +180,7 @@ impl RouteCore {
         }
         let may_resend = (self.has_ordered_destination()
             || self.settings.ordering != Ordering::None)
-            && !self.is_at_most_once(&entry.envelope)
+            && !self.settings.is_at_most_once(&entry.envelope)
             && !entry.recalled;
         let key_id = entry.key;
         let seq = entry.seq;

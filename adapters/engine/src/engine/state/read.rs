@@ -169,10 +169,10 @@ impl RouteCore {
         }
         let is_unread = matches!(selection, Selection::Unread(_));
         let is_removed = |envelope: &Envelope| {
-            self.is_expendable(envelope)
+            self.settings.is_expendable(envelope)
                 && !(is_unread
                     && self.settings.spool.takes_late()
-                    && self.is_skipped(key_of(envelope, &self.settings)))
+                    && self.keys.is_skipped(key_of(envelope, &self.settings)))
         };
         let removed = rows
             .iter()
@@ -182,13 +182,6 @@ impl RouteCore {
             selection,
             rows,
         }
-    }
-
-    /// Returns whether further rows of this key stay on disk.
-    pub(super) fn is_skipped(&self, key: u64) -> bool {
-        self.keys.table.get(&key).is_some_and(|key| {
-            key.first_skipped().is_some() || (key.wait().is_some() && !key.queue.is_empty())
-        })
     }
 
     /// Queues or skips the rows of a read, and counts those that are missing as dropped.
@@ -204,8 +197,8 @@ impl RouteCore {
                     };
                     let key = key_of(&envelope, &self.settings);
                     let is_removed = page.expendable.binary_search(&seq).is_ok();
-                    let stays_on_disk =
-                        !is_removed && (self.is_expendable(&envelope) || self.is_skipped(key));
+                    let stays_on_disk = !is_removed
+                        && (self.settings.is_expendable(&envelope) || self.keys.is_skipped(key));
                     let message = PendingMessage::new(None, envelope);
                     if stays_on_disk {
                         self.skip(key, message.sender, seq, now);

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::dead_letters::PendingDeadLetter;
-use super::{OutcomeClass, RouteCore, Row, State, classify};
+use super::{RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::settings::DeadLetterTarget;
@@ -14,26 +14,6 @@ use crate::engine::store::{DeadLetter, StoreUnavailable};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
-    /// Finishes or dead-letters a message that the filter or the source's adapter has rejected.
-    pub(super) fn finish_unsent(
-        &mut self,
-        index: usize,
-        outcome: Outcome,
-        reason: Reason,
-        now: Instant,
-    ) {
-        match classify(&outcome) {
-            OutcomeClass::Rejected(DropCause::QueueFull)
-            | OutcomeClass::Delivered
-            | OutcomeClass::Removed
-            | OutcomeClass::Unavailable
-            | OutcomeClass::NoSubscriber
-            | OutcomeClass::Indeterminate
-            | OutcomeClass::Uncertain => self.finish(index, outcome, now),
-            OutcomeClass::Rejected(cause) => self.reject(index, outcome, cause, reason, now),
-        }
-    }
-
     /// Sends a message that is in no queue to the route's dead-letter target.
     pub(super) fn reject(
         &mut self,
@@ -47,7 +27,7 @@ impl RouteCore {
         if self.entries[index].accepted.is_some() {
             return self.finish(index, outcome, now);
         }
-        self.record_event(index, SpanEvent::Failed(&reason));
+        self.entries[index].record(SpanEvent::Failed(&reason));
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
         let keeps_request = cause != DropCause::Expired

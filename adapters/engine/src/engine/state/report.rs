@@ -106,7 +106,8 @@ impl RouteCore {
         let is_due = state.due <= arrival;
         let held = state.held;
         // A message that a crash may lose must not replace one that it may not.
-        let is_expendable = |index: usize| self.is_expendable(&self.entries[index].envelope);
+        let is_expendable =
+            |index: usize| self.settings.is_expendable(&self.entries[index].envelope);
         let is_weaker = held.is_some_and(|(_, held)| is_expendable(index) && !is_expendable(held));
         let is_forced = sample.is_forced || is_early;
         let may_wait = !is_forced && self.phase == Phase::Running;
@@ -170,11 +171,11 @@ impl RouteCore {
             self.suppress(replaced, now);
         }
         let entry = &self.entries[index];
-        if self.is_expendable(&entry.envelope) {
+        if self.settings.is_expendable(&entry.envelope) {
             if entry.source.is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }
-        } else if self.settings.can_spool && self.has_store {
+        } else if self.settings.can_spool {
             // After a crash, the spool is sent before what the source redelivers. The earlier messages
             // need rows too, or one of them would arrive last.
             for (seq, index) in needs_rows {

@@ -46,7 +46,7 @@ impl RouteCore {
         let envelope = &self.entries[index].envelope;
         self.settings.pass_through
             || self.entries[index].is_request
-            || (class == OutcomeClass::Indeterminate && self.is_at_most_once(envelope))
+            || (class == OutcomeClass::Indeterminate && self.settings.is_at_most_once(envelope))
     }
 
     pub(super) fn handle_failure(
@@ -57,12 +57,12 @@ impl RouteCore {
         was_alone: bool,
         now: Instant,
     ) {
-        self.record_event(index, SpanEvent::Failed(&reason));
+        self.entries[index].record(SpanEvent::Failed(&reason));
         let class = classify(&outcome);
         let entry = &self.entries[index];
         // A fan-out never waits for one slow subscriber if the message may be lost.
         let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
-            && self.is_at_most_once(&entry.envelope);
+            && self.settings.is_at_most_once(&entry.envelope);
         if is_lost || self.is_final(index, class) {
             let is_request = entry.is_request;
             if is_request && class == OutcomeClass::NoSubscriber {
@@ -108,7 +108,8 @@ impl RouteCore {
         // subscriber may have left unacknowledged, waits for one (`docs/guides/delivery.md`).
         let is_spooled =
             entry.row != Row::None && !entry.has_incidental_row && !entry.envelope.is_live;
-        let must_deliver = (is_spooled || entry.retried) && !self.is_at_most_once(&entry.envelope);
+        let must_deliver =
+            (is_spooled || entry.retried) && !self.settings.is_at_most_once(&entry.envelope);
         let policy = if entry.envelope.waits_for_subscriber {
             Unroutable::Retry
         } else {

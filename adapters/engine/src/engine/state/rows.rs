@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::keys::Key;
+use super::memory::Entries;
 use super::read::{Page, Selection};
 use super::sender::Sender;
 use super::spill::{SPOOL_AFTER, SpoolReason};
@@ -82,6 +83,16 @@ impl StoreCalls {
         self.finished.is_empty() && self.removing.is_none() && self.appending.is_none()
     }
 
+    /// Returns whether finished rows can be removed now. A row is not removed while a write that
+    /// could create it is running.
+    fn can_remove(&self, entries: &Entries) -> bool {
+        if self.finished.is_empty() || self.removing.is_some() {
+            return false;
+        }
+        let is_gone = |&(seq, index): &(u64, usize)| entries.get_live(seq, index).is_none();
+        !self.appending.iter().flatten().any(is_gone)
+    }
+
     fn can_read(&self) -> bool {
         match self.reading {
             Reading::Idle => true,
@@ -138,7 +149,9 @@ impl RouteCore {
     /// Writes the messages in memory that match `predicate` to the spool, and returns whether there
     /// are any.
     pub(super) fn request_rows(&mut self, predicate: impl Fn(&Entry) -> bool) -> bool {
-        let indices = self.select(|entry| predicate(entry) && self.may_get_row(entry));
+        let indices = self
+            .entries
+            .select(|entry| predicate(entry) && self.may_get_row(entry));
         for &index in &indices {
             self.request_row(index);
         }
@@ -150,7 +163,7 @@ impl RouteCore {
             && entry.state != State::DeadLettering
             && !entry.recalled
             && !entry.is_request
-            && !self.is_expendable(&entry.envelope)
+            && !self.settings.is_expendable(&entry.envelope)
     }
 
     pub(super) fn request_row(&mut self, index: usize) {
@@ -186,7 +199,7 @@ impl RouteCore {
                 && entry.state != State::DeadLettering
                 && (entry.retried || is_late)
         };
-        for index in self.select(is_unacknowledged) {
+        for index in self.entries.select(is_unacknowledged) {
             let entry = &mut self.entries[index];
             entry.has_incidental_row = true;
             Arc::make_mut(&mut entry.envelope).is_live = false;
@@ -213,7 +226,7 @@ impl RouteCore {
         let may_retry = calls.retry_at.is_none();
         let may_use = may_retry || !calls.io_failed;
         (may_retry && calls.appending.is_none() && !calls.unwritten.is_empty())
-            || (may_use && self.can_remove())
+            || (may_use && self.calls.can_remove(&self.entries))
             || (may_use && calls.can_read() && self.next_read().is_some())
             || self.dead_letters.has_writes()
     }
@@ -226,7 +239,7 @@ impl RouteCore {
         }
         let may_retry = self.calls.retry_at.is_none();
         let may_use = may_retry || !self.calls.io_failed;
-        if may_use && self.can_remove() {
+        if may_use && self.calls.can_remove(&self.entries) {
             let rows = std::mem::take(&mut self.calls.finished);
             self.calls.removing = Some(rows.clone());
             if let Reading::Removing { has_started, .. } = &mut self.calls.reading {
@@ -272,17 +285,6 @@ impl RouteCore {
         Some(StoreRequest::DeadLetter(seq, letter))
     }
 
-    /// Returns whether finished rows can be removed now. A row is not removed while a write that
-    /// could create it is running.
-    fn can_remove(&self) -> bool {
-        let calls = &self.calls;
-        if calls.finished.is_empty() || calls.removing.is_some() {
-            return false;
-        }
-        let is_gone = |&(seq, index): &(u64, usize)| self.entries.get_live(seq, index).is_none();
-        !calls.appending.iter().flatten().any(is_gone)
-    }
-
     pub(crate) fn handle_store(&mut self, event: StoreEvent, now: Instant) {
         self.advance_clock(now);
         match event {
@@ -322,7 +324,7 @@ impl RouteCore {
             if self.entries.get_live(seq, index).is_none() {
                 continue;
             }
-            self.record_event(index, SpanEvent::Spooled);
+            self.entries[index].record(SpanEvent::Spooled);
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
             self.entries[index].row = Row::Written;
             self.dead_letters.set_spooled(seq);
@@ -344,9 +346,9 @@ impl RouteCore {
             Position::MayPass => self.settings.report.is_some(),
             Position::Behind => true,
         };
-        let is_skipped = self.is_skipped(entry.key);
+        let is_skipped = self.keys.is_skipped(entry.key);
         // The reader removes the row of an at-most-once message before that is sent.
-        let is_expendable = self.is_expendable(&entry.envelope);
+        let is_expendable = self.settings.is_expendable(&entry.envelope);
         let may_skip = !is_expendable || self.settings.spool.takes_late();
         if !is_in_line && is_skipped && may_skip && self.spool.can_skip(entry.key) {
             self.spool.take_arrival();
@@ -381,7 +383,10 @@ impl RouteCore {
             && self.has_capacity(arrival.size)
         {
             self.spool.take_arrival();
-            if self.is_expendable(&self.entries[arrival.index].envelope) {
+            if self
+                .settings
+                .is_expendable(&self.entries[arrival.index].envelope)
+            {
                 self.calls.unwritten.remove(&(arrival.seq, arrival.index));
             }
             self.enqueue_new(arrival.index, now);

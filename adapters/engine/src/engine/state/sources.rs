@@ -103,15 +103,13 @@ impl Sources {
         }
     }
 
-    /// Moves a source to the front if it has priority and a backlog, and returns whether it does.
-    pub(super) fn prioritize(&mut self, id: SourceId) -> bool {
+    /// Moves a source to the front if it has priority and a backlog.
+    pub(super) fn prioritize(&mut self, id: SourceId) {
         let source = &self.slab[id];
-        if !source.has_priority() || source.backlog.is_empty() {
-            return false;
+        if source.has_priority() && !source.backlog.is_empty() {
+            self.blocked.retain(|other| *other != id);
+            self.blocked.push_front(id);
         }
-        self.blocked.retain(|other| *other != id);
-        self.blocked.push_front(id);
-        true
     }
 
     /// Returns the next message to admit, and the options of its source.

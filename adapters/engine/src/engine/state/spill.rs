@@ -1,4 +1,4 @@
-//! Decides when a message moves to disk. [`RouteCore::spool_reason`] is the rule, both for a message
+//! Decides when a message moves to disk. The rule is the same for a message
 //! that arrives and for one that is already in memory:
 //!
 //! | Reason | The message is written if |
@@ -41,31 +41,16 @@ pub(super) struct Behind {
     window: usize,
 }
 
-/// The facts that decide whether a message moves to disk.
-#[derive(Debug, Clone, Copy)]
-struct Situation {
-    /// The plan spools late messages, or waiting would harm the source or lose the message.
-    must_not_wait: bool,
-    /// The message cannot be delivered promptly.
-    is_late: bool,
-    /// The message takes room that other keys need, in the buffer or in its source's window.
-    blocks_others: bool,
+impl SpoolReason {
+    fn of(is_late: bool, blocks_others: bool) -> Option<Self> {
+        if is_late {
+            return Some(Self::Late);
+        }
+        blocks_others.then_some(Self::BlocksOthers)
+    }
 }
 
 impl RouteCore {
-    /// Returns why a message has to be written to the spool now, or `None` if it need not be.
-    fn spool_reason(&self, message: Situation) -> Option<SpoolReason> {
-        if !self.has_store {
-            None
-        } else if message.is_late && message.must_not_wait {
-            Some(SpoolReason::Late)
-        } else if message.blocks_others {
-            Some(SpoolReason::BlocksOthers)
-        } else {
-            None
-        }
-    }
-
     /// Applies the rule to the next message of a source. `can_queue` is whether memory can take it.
     #[inline]
     pub(super) fn reason_on_arrival(
@@ -82,14 +67,13 @@ impl RouteCore {
         let follows_spooled = self.is_behind(now) || spooled_key.is_some();
         let plan = self.settings.spool;
         let is_planned = plan.takes_late() && !self.settings.passes_spool(&message.envelope);
-        self.spool_reason(Situation {
-            must_not_wait: is_planned
-                || (would_wait
-                    && self.must_not_wait(message, options)
-                    && !self.is_expendable(&message.envelope)),
-            is_late: has_no_way_out || follows_spooled || plan.when == Spooling::Always,
-            blocks_others: spooled_key.is_some_and(|key| self.may_spool_key(key)),
-        })
+        let must_not_wait = is_planned
+            || (would_wait
+                && self.must_not_wait(message, options)
+                && !self.settings.is_expendable(&message.envelope));
+        let is_late = has_no_way_out || follows_spooled || plan.when == Spooling::Always;
+        let blocks_others = spooled_key.is_some_and(|key| self.may_spool_key(key));
+        SpoolReason::of(must_not_wait && is_late, blocks_others)
     }
 
     /// Applies the rule to a message in memory.
@@ -107,12 +91,13 @@ impl RouteCore {
         let blocks_others = key.is_some_and(Key::blocks_others)
             || unanswered.contains(&entry.key)
             || entry.is_exempt_from_limits;
-        self.spool_reason(Situation {
-            must_not_wait: settings.spool.takes_late()
-                || (settings.can_spool && (source_asks || is_lost_at_exit)),
-            is_late: !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now,
-            blocks_others: settings.can_spool && blocks_others,
-        })
+        let must_not_wait =
+            settings.spool.takes_late() || (settings.can_spool && (source_asks || is_lost_at_exit));
+        let is_late = !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now;
+        SpoolReason::of(
+            must_not_wait && is_late,
+            settings.can_spool && blocks_others,
+        )
     }
 
     /// Returns whether messages count as late when they arrive.
@@ -126,10 +111,10 @@ impl RouteCore {
         // The route is about to close without admitting a message that only the gateway has.
         let would_be_lost = self.phase == Phase::Draining
             && (self.controls.paused || self.halted || !self.is_connected())
-            && self.is_only_copy(message);
+            && message.is_only_copy(&self.settings);
         let is_asked =
             self.settings.spool.while_stopped || options.spool_when_slow || would_be_lost;
-        is_asked && self.settings.can_spool && self.has_store
+        is_asked && self.settings.can_spool
     }
 
     /// Returns a message's key, if earlier messages of the key went to the spool.
@@ -146,9 +131,6 @@ impl RouteCore {
 
     /// Writes the messages in memory that have a reason to be on disk.
     pub(super) fn spool_waiting(&mut self, now: Instant) {
-        if !self.has_store {
-            return;
-        }
         if self.settings.can_spool {
             self.mark_blocking_keys(now);
         }
@@ -157,7 +139,7 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             self.may_get_row(entry) && self.reason_in_memory(entry, &unanswered, now).is_some()
         };
-        for index in self.select(needs_row) {
+        for index in self.entries.select(needs_row) {
             self.request_row(index);
         }
     }

@@ -285,6 +285,11 @@ impl Spool {
         self.skipped_rows - self.skipped.len() < self.limits.rows
     }
 
+    /// Returns whether the rows of waiting keys have stopped the spool's reader.
+    pub(super) fn is_reader_stopped(&self) -> bool {
+        !self.has_room_for_rows() && !self.is_drained()
+    }
+
     /// Returns whether the rows of more keys may be skipped.
     pub(super) fn has_room_for_keys(&self) -> bool {
         self.skipped.len() < self.limits.keys

@@ -16,12 +16,14 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
-                State::InFlight { .. } => !self.is_at_most_once(&entry.envelope) && !entry.recalled,
+                State::InFlight { .. } => {
+                    !self.settings.is_at_most_once(&entry.envelope) && !entry.recalled
+                }
                 State::DeadLettering => false,
             };
             may_spool && may_be_sent_again && !entry.is_request && entry.row == Row::None
         };
-        for index in self.select(needs_row) {
+        for index in self.entries.select(needs_row) {
             self.request_row(index);
         }
         let is_stored = |entry: &Entry| entry.row == Row::Written;

@@ -207,7 +207,7 @@ impl RouteCore {
             blocked(STORE_FAILING);
         }
         let has_room = self.spool.has_room_for_keys() && self.spool.has_room_for_rows();
-        if self.cannot_skip() || (!has_room && self.is_full()) {
+        if self.spool.is_reader_stopped() || (!has_room && self.is_full()) {
             blocked(TOO_MANY_WAITS);
         }
         problems

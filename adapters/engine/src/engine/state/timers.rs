@@ -130,7 +130,7 @@ impl RouteCore {
         }
         self.end_deferrals(now);
         if self.may_expire {
-            for index in self.select(|entry| self.is_expired(entry, now)) {
+            for index in self.entries.select(|entry| self.is_expired(entry, now)) {
                 self.expire(index, now);
             }
             self.may_expire = self.settings.timeout.is_some()
@@ -195,7 +195,14 @@ impl RouteCore {
         true
     }
 
-    pub(super) fn connection_changed(&mut self, now: Instant) {
+    /// Applies a change after which the destination may count as connected, or no longer.
+    pub(super) fn change_connection(&mut self, change: impl FnOnce(&mut Self), now: Instant) {
+        self.advance_clock(now);
+        let was_connected = self.is_connected();
+        change(self);
+        if self.is_connected() == was_connected {
+            return;
+        }
         if !self.is_connected() {
             self.outage.disconnected_at = Some(now);
             return;
@@ -208,7 +215,7 @@ impl RouteCore {
         for key in self.keys.table.values_mut() {
             key.state.skip_recovery();
         }
-        self.retry_now(now);
+        self.shorten_waits(Duration::ZERO, now);
     }
 
     pub(super) fn note_progress(&mut self) {
@@ -221,7 +228,7 @@ impl RouteCore {
 
     /// Returns whether the route keeps consuming while its destination is disconnected.
     fn consumes_during_outage(&self) -> bool {
-        if self.settings.spool.takes_late() && self.has_store {
+        if self.settings.spool.takes_late() {
             return !self.calls.is_failing();
         }
         matches!(
@@ -231,7 +238,7 @@ impl RouteCore {
     }
 
     fn update_suspension(&mut self, now: Instant) {
-        let can_spool = self.settings.can_spool && self.has_store && !self.calls.is_failing();
+        let can_spool = self.settings.can_spool && !self.calls.is_failing();
         let can_continue = self.entries.is_empty() || (can_spool && self.dead_letters.is_empty());
         let may_resume = match self.outage.suspension {
             Some(Suspension::Spooled) => self.can_admit_more(),

@@ -214,7 +214,7 @@ impl World {
     fn recall(&mut self) {
         self.record(Event::Source(SourceEvent::Cancelled));
         self.core
-            .recall(self.source, &mut VecDeque::new(), self.now);
+            .recall(self.source, &mut VecDeque::new(), false, self.now);
         self.settle();
     }
 
