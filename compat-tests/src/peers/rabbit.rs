@@ -1,10 +1,14 @@
 //! Runs RabbitMQ 3 or 4 as a child process with its own epmd, and provides a client to inspect its
 //! queues.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions,
     ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
@@ -23,7 +27,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
 pub struct Rabbit {
     pub process: Process,
-    _epmd: Process,
+    /// The nodes of a cluster share it.
+    _epmd: Arc<Process>,
     pub port: u16,
     epmd_port: u16,
     dist_port: u16,
@@ -55,11 +60,20 @@ impl Rabbit {
 
     /// Starts RabbitMQ 4, with `extra_config` appended to its configuration.
     pub async fn start_version_4_with(extra_config: &str) -> Self {
-        let port = free_port();
-        let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
-        let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-        let programs = cache.or(home).unwrap().join("weida/rabbitmq-4/bin");
-        Self::start_from(programs, port, extra_config).await
+        Self::start_from(version_4_programs(), free_port(), extra_config).await
+    }
+
+    /// Starts a cluster of RabbitMQ 4.
+    pub async fn start_cluster(count: usize) -> Vec<Self> {
+        let epmd = start_epmd(&version_4_programs()).await;
+        let ports = Vec::from_iter((0..count).map(|_| free_port()));
+        let mut config = "cluster_formation.peer_discovery_backend = classic_config".to_owned();
+        for port in &ports {
+            config +=
+                &format!("\ncluster_formation.classic_config.nodes.{port} = t{port}@localhost");
+        }
+        let start = |port| Self::start_node(version_4_programs(), epmd.clone(), port, &config);
+        join_all(ports.into_iter().map(start)).await
     }
 
     /// Starts the system's broker, with `extra_config` appended to its configuration.
@@ -68,17 +82,22 @@ impl Rabbit {
     }
 
     async fn start_from(programs: PathBuf, port: u16, extra_config: &str) -> Self {
-        let epmd_port = free_port();
+        let epmd = start_epmd(&programs).await;
+        Self::start_node(programs, epmd, port, extra_config).await
+    }
+
+    async fn start_node(
+        programs: PathBuf,
+        (epmd, epmd_port): (Arc<Process>, u16),
+        port: u16,
+        extra_config: &str,
+    ) -> Self {
         let dist_port = free_port();
         let folder = tempfile::tempdir().unwrap();
-        // Run epmd as our own child, or the broker would start a daemon that outlives the test.
-        let epmd = Process::builder("epmd")
-            .env("PATH", format!("{}:/usr/bin", programs.display()))
-            .args(["-port", &epmd_port.to_string()])
-            .ready(Ready::Port(([127, 0, 0, 1], epmd_port).into()))
-            .spawn()
-            .await
-            .unwrap();
+        // The nodes of a cluster need the same secret, and the folder of their epmd has a random name.
+        let cookie = folder.path().join(".erlang.cookie");
+        std::fs::write(&cookie, epmd.dir().file_name().unwrap().as_encoded_bytes()).unwrap();
+        std::fs::set_permissions(cookie, Permissions::from_mode(0o400)).unwrap();
         let directories = (&*programs, folder.path());
         let process = boot(directories, port, epmd_port, dist_port, extra_config).await;
         Self {
@@ -134,6 +153,22 @@ impl Rabbit {
         assert!(output.status.success(), "{args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
+}
+
+fn version_4_programs() -> PathBuf {
+    let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    cache.or(home).unwrap().join("weida/rabbitmq-4/bin")
+}
+
+/// Runs epmd as our own child, or the broker would start a daemon that outlives the test.
+async fn start_epmd(programs: &Path) -> (Arc<Process>, u16) {
+    let port = free_port();
+    let epmd = Process::builder("epmd")
+        .env("PATH", format!("{}:/usr/bin", programs.display()))
+        .args(["-port", &port.to_string()])
+        .ready(Ready::Port(([127, 0, 0, 1], port).into()));
+    (Arc::new(epmd.spawn().await.unwrap()), port)
 }
 
 fn environment(folder: &Path, port: u16, epmd: u16, dist: u16) -> Vec<(&'static str, String)> {

@@ -21,6 +21,7 @@
 
 mod branch;
 mod broker;
+mod clusters;
 mod consumer;
 mod cookbook;
 mod deployment;
