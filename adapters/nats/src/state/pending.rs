@@ -252,6 +252,11 @@ impl PendingAcks {
             !(entry.is_unknown_to_server && matches!(entry.state, State::Acking { .. }))
         });
         self.confirmed.retain(|(seq, ..)| *seq <= last_delivered);
+        self.resend_unconfirmed();
+    }
+
+    /// Queues all unconfirmed acknowledgements again, without waiting for their deadlines.
+    pub(crate) fn resend_unconfirmed(&mut self) {
         self.unconfirmed.clear();
         let entries = self.entries.iter();
         let acking = entries.filter(|(_, entry)| matches!(entry.state, State::Acking { .. }));

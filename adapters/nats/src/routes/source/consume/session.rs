@@ -475,6 +475,9 @@ impl<'a> ConsumerSession<'a> {
         }
         debug!(skipped, "deliveries were lost, requesting them again");
         pulling.pull.on_lost(skipped);
+        // An election also loses acknowledgements, whose messages would count as missing.
+        self.consumer.pending.resend_unconfirmed();
+        self.send_acks(Instant::now()).await?;
         let state = self.state().await?;
         self.request_redelivery(&state).await?;
         // The open pull requests have brought new messages meanwhile. With the earlier state, the
