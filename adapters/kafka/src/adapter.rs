@@ -19,7 +19,7 @@ use weida_net::{
 };
 
 use crate::client::topics::Topics;
-use crate::client::{Broker, Client, group, interrupted};
+use crate::client::{Broker, Client, group};
 use crate::config::{BrokerOptions, SinkConfig, SourceConfig};
 use crate::routes::{SOURCE_TOPIC, Sink, Source};
 use crate::topic::{INTERNAL_TOPICS, KAFKA, is_pattern};
@@ -201,7 +201,7 @@ impl Connector for RouteConnector {
             End::Sink(sink) => Box::pin(sink.serve(&client, link)).await,
             End::Idle => tokio::select! {
                 disconnect = client.watch() => disconnect,
-                disconnect = interrupted(link) => disconnect,
+                disconnect = link.interrupted() => disconnect,
             },
         };
         // The client had the credentials of its start, which may have been renewed since.

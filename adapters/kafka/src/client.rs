@@ -31,7 +31,7 @@ pub(crate) use krafka::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use weida_net::{Disconnect, DisconnectKind, OpenConnection};
+use weida_net::{Disconnect, DisconnectKind};
 
 pub(crate) use self::connect::Broker;
 use self::error::explain_code;
@@ -174,13 +174,5 @@ impl Client {
             .with_remedy("Start that broker. If it runs, correct its `advertised.listeners`."),
             Some(_) | None => problem,
         })
-    }
-}
-
-/// Completes when the client must stop. Cancel safe.
-pub(crate) async fn interrupted(link: OpenConnection<'_>) -> Disconnect {
-    tokio::select! {
-        () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
-        () = link.status.reconnect_requested() => Disconnect::REQUESTED,
     }
 }

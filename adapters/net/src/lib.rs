@@ -8,6 +8,7 @@
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
+//! | Keep rare events off the path of a message | [`WakeFilter`], [`when_woken`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
 //! | Run a listener | [`accept`] |
@@ -39,6 +40,7 @@ mod tcp;
 pub mod tls;
 mod tls_failure;
 mod url;
+mod wake_filter;
 mod websocket;
 
 pub use certificate::ClientCertificate;
@@ -63,4 +65,5 @@ pub use url::{
     BrokerUrl, UrlError, UrlParts, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode,
     split_url,
 };
+pub use wake_filter::{WakeFilter, when_woken};
 pub use websocket::WebSocket;

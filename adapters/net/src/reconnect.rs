@@ -95,6 +95,24 @@ pub fn connection_task(
     })
 }
 
+impl OpenConnection<'_> {
+    /// Waits for the shutdown or a requested reconnect, and returns the matching [`Disconnect`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn interrupted(self) -> Disconnect {
+        crate::when_woken(async {
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => Disconnect::SHUTDOWN,
+                () = self.status.reconnect_requested() => Disconnect::REQUESTED,
+            }
+        })
+        .await
+    }
+}
+
 /// Connects, serves and reconnects until `shutdown` is cancelled.
 ///
 /// The loop handles failover and backoff, updates `status` and the connection metrics, and logs

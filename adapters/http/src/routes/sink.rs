@@ -83,7 +83,7 @@ impl Connector for RouteConnector {
     async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
         match &mut self.sink {
             Some(sink) => sink.serve(client, &self.pool, link).await,
-            None => stop_requested(link).await,
+            None => link.interrupted().await,
         }
     }
 
@@ -99,13 +99,6 @@ impl Connector for RouteConnector {
 
     fn version(&self, _: &Client) -> Option<String> {
         Some("1.1".to_owned())
-    }
-}
-
-async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
-    tokio::select! {
-        () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
-        () = link.status.reconnect_requested() => Disconnect::REQUESTED,
     }
 }
 
@@ -159,7 +152,7 @@ impl RouteSink {
         self.handle.set_state(ConnectionState::Connected);
         let mut requests = FuturesUnordered::new();
         let mut received = Vec::new();
-        let mut stop = pin!(stop_requested(link));
+        let mut stop = pin!(link.interrupted());
         loop {
             if requests.is_empty()
                 && let Some(disconnect) = self.stopping.take()

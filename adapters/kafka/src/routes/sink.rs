@@ -26,7 +26,7 @@ use self::outbox::{BatchResult, Outbox, Partitioning};
 use super::ReportedState;
 use crate::client::inspect::{Inspection, Layout, inspect};
 use crate::client::producer::Producer;
-use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, interrupted, needs_new_client};
+use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, needs_new_client};
 use crate::config::{Compression, SinkConfig};
 use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 
@@ -126,7 +126,7 @@ impl Sink {
     ) -> Result<Producers, Disconnect> {
         let usual = tokio::select! {
             producer = Producer::open(client, &self.broker, self.compression()) => producer?,
-            disconnect = interrupted(link) => return Err(disconnect),
+            disconnect = link.interrupted() => return Err(disconnect),
         };
         Ok(Producers { usual, large: None })
     }
@@ -140,7 +140,7 @@ impl Sink {
     ) -> Disconnect {
         let mut batches = FuturesUnordered::new();
         let mut inspection: Fuse<BoxFuture<'_, Inspection>> = Fuse::terminated();
-        let mut interruption = std::pin::pin!(interrupted(link));
+        let mut interruption = std::pin::pin!(link.interrupted());
         let mut timer = std::pin::pin!(sleep_until(Instant::now()));
         let mut deliveries = Vec::new();
         let mut is_closed = false;
@@ -237,7 +237,7 @@ impl Sink {
             if batch.needs_more_time && producers.large.is_none() {
                 producers.large = tokio::select! {
                     opened = Box::pin(self.open_large(link)) => Some(opened?),
-                    disconnect = interrupted(link) => return Err(disconnect),
+                    disconnect = link.interrupted() => return Err(disconnect),
                 };
             }
             let producer = match &producers.large {

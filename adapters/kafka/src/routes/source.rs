@@ -32,9 +32,7 @@ use super::ReportedState;
 use crate::client::fetcher::FetchClients;
 use crate::client::member::{Member, Rebalance};
 use crate::client::topics::Topics;
-use crate::client::{
-    Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, interrupted, start,
-};
+use crate::client::{Broker, Client, REFRESH_INTERVAL, TopicInfo, explain, group, start};
 use crate::config::{SourceConfig, Start};
 use crate::metrics::ASSIGNMENTS;
 
@@ -139,7 +137,7 @@ impl Source {
         let mut failure = pin!(async {
             tokio::select! {
                 disconnect = client.watch_topics(entries, || on_refresh.send_replace(())) => disconnect,
-                disconnect = interrupted(link) => disconnect,
+                disconnect = link.interrupted() => disconnect,
             }
         });
         let group = &*self.group.clone();

@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use weida_engine::{ConnectionState, Reason};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, Retry, ServerPool,
-    keep_connected,
+    keep_connected, when_woken,
 };
 
 use super::close_reason::CloseReason;
@@ -476,9 +476,11 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let close_reason = tokio::select! {
             biased;
             close_reason = driver.serve() => close_reason,
-            () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
-            () = open.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
-            () = updates.available() => {
+            () = when_woken(drained) => CloseReason::planned(&Disconnect::SHUTDOWN),
+            () = when_woken(open.status.reconnect_requested()) => {
+                CloseReason::planned(&Disconnect::REQUESTED)
+            }
+            () = when_woken(updates.available()) => {
                 driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
                 driver.serve().await
             }

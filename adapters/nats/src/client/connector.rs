@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection,
-    keep_connected,
+    keep_connected, when_woken,
 };
 
 use super::broker::{Broker, Connect};
@@ -88,7 +88,7 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
         self.route.context.is_only_server = !self.route.broker.pool.has_alternative(open.url);
         let disconnect = tokio::select! {
             biased;
-            () = open.status.reconnect_requested() => Disconnect::REQUESTED,
+            () = when_woken(open.status.reconnect_requested()) => Disconnect::REQUESTED,
             disconnect = self.handler.serve(connection, &self.route.context) => disconnect,
         };
         if disconnect.kind != DisconnectKind::Shutdown {

@@ -14,6 +14,8 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 use tracing::debug;
 
+use crate::WakeFilter;
+
 /// The time after which keepalive gives up too. Linux then uses this option for both.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Short enough to notice a closed window long before `TIMEOUT`.
@@ -21,17 +23,24 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(TIMEOUT.as_secs() / 4);
 
 /// The timer that turns the option of one socket on and off.
 #[derive(Debug)]
-pub(super) struct UserTimeout(Pin<Box<Sleep>>);
+pub(super) struct UserTimeout {
+    timer: Pin<Box<Sleep>>,
+    filter: WakeFilter,
+}
 
 impl UserTimeout {
     pub(super) fn new() -> Self {
-        Self(Box::pin(sleep(CHECK_INTERVAL)))
+        Self {
+            timer: Box::pin(sleep(CHECK_INTERVAL)),
+            filter: WakeFilter::default(),
+        }
     }
 
     /// Updates the option if that is due, and wakes the task when it is due again.
-    pub(super) fn poll(&mut self, socket: BorrowedFd<'_>, cx: &mut Context<'_>) {
-        while self.0.as_mut().poll(cx).is_ready() {
-            self.0.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+    pub(super) fn poll(&mut self, socket: BorrowedFd<'_>, cx: &Context<'_>) {
+        let Self { timer, filter } = self;
+        while filter.poll(cx, |cx| timer.as_mut().poll(cx)).is_ready() {
+            timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
             if let Err(error) = update(socket) {
                 debug!(%error, "failed to set TCP_USER_TIMEOUT");
             }

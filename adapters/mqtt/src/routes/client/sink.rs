@@ -1,16 +1,14 @@
 //! Receives messages from the routes that write to an external broker, and reports their outcomes.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal,
     Reply, Resent, RouteId, SinkHandle, Via,
 };
+use weida_net::WakeFilter;
 
 use super::held::HeldValues;
 use super::permissions::AcceptedTopics;
@@ -30,63 +28,13 @@ const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
 /// How long a request waits for its reply if it has no deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Remembers that a route woke the connection's task, so that idle routes are not polled.
-#[derive(Default)]
-pub(crate) struct RouteWaker {
-    /// Whether there has been no wakeup since the last poll.
-    is_idle: AtomicBool,
-    /// A wakeup leaves this in place. It may arrive after the task has already seen its flag, and
-    /// the task then does not register again.
-    task: Mutex<Option<Waker>>,
-}
-
-impl RouteWaker {
-    /// Returns whether to poll, because this is the first call or there was a wakeup since the last
-    /// one. If so, the next wakeup is passed on to `cx`.
-    pub(crate) fn take_wakeup(&self, cx: &Context<'_>) -> bool {
-        if self.is_idle.load(Ordering::SeqCst) {
-            return false;
-        }
-        let mut task = self.task.lock();
-        if task.as_ref().is_none_or(|task| !task.will_wake(cx.waker())) {
-            *task = Some(cx.waker().clone());
-        }
-        // Set before the caller polls, so that a wakeup during the poll is not overwritten.
-        self.is_idle.store(true, Ordering::SeqCst);
-        true
-    }
-
-    /// Makes the next [`take_wakeup`](Self::take_wakeup) return `true`, without waking the task.
-    fn mark_ready(&self) {
-        self.is_idle.store(false, Ordering::SeqCst);
-    }
-
-    fn wake_task(&self) {
-        if let Some(task) = &*self.task.lock() {
-            task.wake_by_ref();
-        }
-    }
-}
-
-impl Wake for RouteWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        self.mark_ready();
-        self.wake_task();
-    }
-}
-
 /// One route that writes to the broker.
 pub(crate) struct BrokerRouteSink {
     config: BrokerSink,
     handle: SinkHandle,
     converter: PublishConverter,
-    wakeup: Arc<RouteWaker>,
-    /// `wakeup` as a [`Waker`].
-    waker: Waker,
+    /// Keeps an idle route from being polled.
+    wakeup: WakeFilter,
     /// The QoS on this connection. `None` while the route cannot send.
     qos: Option<QoS>,
     /// Outcomes that have not been reported to the route.
@@ -97,13 +45,11 @@ pub(crate) struct BrokerRouteSink {
 
 impl BrokerRouteSink {
     pub(crate) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
-        let wakeup = Arc::<RouteWaker>::default();
         Self {
             converter: PublishConverter::new(config.route.clone(), config.to.retain),
             config,
             handle,
-            waker: Arc::clone(&wakeup).into(),
-            wakeup,
+            wakeup: WakeFilter::default(),
             qos: None,
             results: Vec::new(),
             is_closed: false,
@@ -135,15 +81,11 @@ impl BrokerRouteSink {
     }
 
     fn receive(&mut self, cx: &Context<'_>, batch: &mut Vec<Delivery>, max: usize) {
-        if self.is_closed || !self.wakeup.take_wakeup(cx) {
+        if self.is_closed {
             return;
         }
-        let mut cx = Context::from_waker(&self.waker);
-        if let Poll::Ready(count) = self.handle.poll_recv_many(&mut cx, batch, max) {
-            self.is_closed = count.is_none();
-            // Only `Pending` guarantees a wakeup, and the route may have more messages.
-            self.wakeup.mark_ready();
-        }
+        let receive = |cx: &mut Context<'_>| self.handle.poll_recv_many(cx, batch, max);
+        self.is_closed = self.wakeup.poll(cx, receive) == Poll::Ready(None);
     }
 }
 
@@ -632,36 +574,6 @@ fn confirmation(level: Level) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[derive(Default)]
-    struct Task {
-        is_woken: AtomicBool,
-    }
-
-    impl Wake for Task {
-        fn wake(self: Arc<Self>) {
-            self.is_woken.store(true, Ordering::SeqCst);
-        }
-    }
-
-    #[test]
-    fn wakeup_that_overlaps_a_poll_does_not_cost_the_next_one() {
-        let task = Arc::<Task>::default();
-        let waker = Waker::from(Arc::clone(&task));
-        let cx = Context::from_waker(&waker);
-        let route = Arc::<RouteWaker>::default();
-
-        // The task polls between the two steps of a wakeup from another thread.
-        route.mark_ready();
-        assert!(route.take_wakeup(&cx));
-        route.wake_task();
-        assert!(task.is_woken.swap(false, Ordering::SeqCst));
-        assert!(!route.take_wakeup(&cx));
-
-        route.wake_by_ref();
-        assert!(task.is_woken.load(Ordering::SeqCst));
-        assert!(route.take_wakeup(&cx));
-    }
 
     #[test]
     fn reason_codes_map_to_outcomes() {

@@ -24,11 +24,11 @@ use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
     REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
 };
+use weida_net::WakeFilter;
 
 use self::filters::SourceFilters;
 use self::resync::{Forwarding, SourceResync};
 use super::requests::{BrokerRequests, NEEDS_MQTT_5};
-use super::sink::RouteWaker;
 use super::{OtherSource, SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
 use crate::config::client::{Broker, BrokerSource};
@@ -466,7 +466,7 @@ pub(crate) struct BrokerSources {
     has_several_subscribers: bool,
     blocked_until: Option<Instant>,
     is_full: bool,
-    resync_wakeup: Arc<RouteWaker>,
+    resync_wakeup: WakeFilter,
     is_resync_requested: bool,
     acks: Vec<Ack>,
     matches: Vec<usize>,
@@ -525,7 +525,7 @@ impl BrokerSources {
             has_several_subscribers,
             blocked_until: None,
             is_full: false,
-            resync_wakeup: Arc::default(),
+            resync_wakeup: WakeFilter::default(),
             is_resync_requested: false,
             acks: Vec::new(),
             matches: Vec::new(),

@@ -51,8 +51,7 @@ const CHUNK: usize = 128;
 
 pub(super) async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
     tokio::select! {
-        () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
-        () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+        disconnect = link.interrupted() => disconnect,
     }
 }
 

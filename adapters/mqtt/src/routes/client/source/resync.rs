@@ -1,8 +1,7 @@
 //! Decides what a route does with the retained messages that a broker sends for a subscription (its
 //! *retained set*). See [`weida_engine::message::resync`].
 
-use std::sync::Arc;
-use std::task::{Context, Wake as _, Waker};
+use std::task::Context;
 
 use weida_engine::{Resent, ResyncRequests, RetainPolicy, SourceHandle};
 
@@ -75,9 +74,8 @@ impl SourceResync {
 impl BrokerSources {
     /// Receives the requests of the routes' sinks. Returns whether one waits for a retained set.
     pub(crate) fn poll_resync(&mut self, cx: &Context<'_>) -> bool {
-        if self.resync_wakeup.take_wakeup(cx) {
-            let waker = Waker::from(Arc::clone(&self.resync_wakeup));
-            let mut cx = Context::from_waker(&waker);
+        if let Some(waker) = self.resync_wakeup.take_wakeup(cx) {
+            let mut cx = Context::from_waker(waker);
             for source in self.sources.iter_mut().filter(|source| source.subscribes) {
                 let resync = &mut source.resync;
                 while let Some(requests) = &mut resync.requests
@@ -95,10 +93,6 @@ impl BrokerSources {
     /// new connection those of all mirrors, which may have missed changes.
     pub(crate) fn start_resync(&mut self, is_new_connection: bool) -> Vec<TopicFilter> {
         self.is_resync_requested = false;
-        if is_new_connection {
-            // Make the next poll register the connection's waker.
-            self.resync_wakeup.wake_by_ref();
-        }
         let mut filters = Vec::new();
         for source in self.sources.iter_mut().filter(|source| source.subscribes) {
             let resync = &mut source.resync;
