@@ -143,7 +143,7 @@ impl SourceHandle {
     /// Hands the backlog to the route and appends finished messages to `out`.
     ///
     /// Returns `Ready` if it appended any, if the backlog shrank, or if
-    /// [`is_suspended`](Self::is_suspended) changed. Call it again until it returns `Pending`.
+    /// [`is_suspended`](Self::is_suspended) changed. The next change wakes `cx` in either case.
     pub fn poll_acks(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) -> Poll<()> {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         let acks_before = out.len();

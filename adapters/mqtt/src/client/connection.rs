@@ -1,5 +1,9 @@
 //! Event loop of one connection to a broker. A single task reads, routes, acknowledges and writes.
 //!
+//! Most wakeups are for a message, and take one *message round*. A *control round* also handles the
+//! timers, the subscriptions, a retirement and the shutdown. It runs when one of those has woken the
+//! task, or while one of them waits for messages to move.
+//!
 //! State that outlives the connection is borrowed from [`ClientSession`].
 
 mod backlog;
@@ -38,7 +42,7 @@ use crate::routes::client::{PublishDefect, SubscriptionStatus};
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_engine::BoxFuture;
 use weida_engine::adapter::status::ConnectionStatus;
-use weida_net::{DisconnectKind, OpenConnection, Progress};
+use weida_net::{DisconnectKind, OpenConnection, Progress, WakeFilter};
 
 /// Maximum number of bytes to encode before writing to the socket.
 const BATCH_BYTES: usize = 64 << 10;
@@ -81,6 +85,8 @@ pub(super) struct BrokerDriver<'a, S> {
     waiter: CommitWaiter,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
+    /// Whether the next round is a control round.
+    control: WakeFilter,
     timer: Pin<Box<Sleep>>,
     now: Instant,
     /// Whether the read buffer may hold a complete packet.
@@ -185,6 +191,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             waiter,
             stop: Box::pin(open.shutdown.clone().cancelled_owned()),
             stopping: false,
+            control: WakeFilter::default(),
             timer: Box::pin(sleep_until(now)),
             now,
             is_input_drained: false,
@@ -247,46 +254,104 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         (self.stream, self.write)
     }
 
-    /// Runs the loop until it makes no progress. On `Ok`, a waker is registered for the next event.
+    /// Runs rounds until no work is left. On `Ok`, a waker is registered for the next event.
     fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
-            self.stopping = true;
-            self.leave_shared_subscriptions();
-        }
         for _ in 0..ROUNDS_PER_POLL {
             self.now = Instant::now();
-            let paused = self.is_paused();
-            let read = self.poll_input(cx)?;
-            let routed = self.poll_routes(cx);
-            self.acknowledge()?;
-            self.send_deferred_acks(cx)?;
-            // Check timers before writing, because nothing else may wake the task to send their
-            // packets.
-            self.check_timers()?;
-            self.poll_retirement(cx)?;
-            self.poll_resync(cx);
-            self.subscribe(cx)?;
-            self.encode_outgoing(cx)?;
-            let written = self.poll_output(cx)?;
-            self.report_upload();
-            if self.stopping && self.is_done() && self.updates.filters_to_leave.lock().is_empty() {
-                return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
-            }
-            let is_flushed = self.session.outbox.on_wire() == 0;
-            if let Some((_, close_reason)) = self
-                .closing
-                .take_if(|(at, _)| is_flushed || *at <= self.now)
-            {
-                return Err(close_reason);
-            }
-            let resumed = paused && !self.is_paused();
-            if !(read || routed || written || resumed) {
-                self.arm_timer(cx);
+            let has_more = match self.control.take_wakeup(cx).cloned() {
+                None => self.message_round(cx)?,
+                Some(waker) => self.control_round(cx, &mut Context::from_waker(&waker))?,
+            };
+            if !has_more {
                 return Ok(());
             }
         }
         cx.waker().wake_by_ref();
         Ok(())
+    }
+
+    /// Moves messages and acknowledgements. Returns whether another round is needed.
+    fn message_round(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        self.receive(cx)?;
+        self.encode_outgoing(cx)?;
+        let is_batch_full = self.write.pending_bytes() >= BATCH_BYTES;
+        let has_written = self.poll_output(cx)?;
+        if !self.is_steady() {
+            self.control.mark_ready();
+            return Ok(true);
+        }
+        Ok((has_written && is_batch_full) || (!self.is_input_drained && self.fill(cx)?))
+    }
+
+    /// Like [`message_round`](Self::message_round), and takes all other steps, which wake `control`.
+    fn control_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        control: &mut Context<'_>,
+    ) -> Result<bool, CloseReason> {
+        if !self.stopping && self.stop.as_mut().poll(control).is_ready() {
+            self.stopping = true;
+            self.leave_shared_subscriptions();
+        }
+        let was_paused = self.is_paused();
+        let has_received = self.receive(cx)?;
+        // These come before the write, because nothing else may wake the task to send their packets.
+        self.check_timers()?;
+        self.poll_retirement(control)?;
+        self.poll_resync(control);
+        self.subscribe(control)?;
+        self.encode_outgoing(cx)?;
+        let has_written = self.poll_output(cx)?;
+        self.check_closing()?;
+        let has_more = has_received || has_written || (was_paused && !self.is_paused());
+        if has_more || !self.is_steady() {
+            self.control.mark_ready();
+        }
+        if !has_more {
+            self.arm_timer(control);
+        }
+        Ok(has_more)
+    }
+
+    /// Returns whether no control step waits for messages to move, and no deadline follows from them
+    /// except the one that [`arm_timer`](Self::arm_timer) allows for.
+    fn is_steady(&self) -> bool {
+        let is_ending = self.stopping || self.closing.is_some() || self.retirement.has_begun();
+        let is_subscribing = !self.subscribed
+            || !self.subscriber.is_idle()
+            || !self.backlog.is_idle()
+            || self.session.retained.is_receiving_set();
+        let has_deadline = self.requeued_at.is_some()
+            || self.retry_at.is_some()
+            || self.backpressure_at().is_some()
+            || self.retained_set_deadline().is_some()
+            || !self.session.endpoints.requests.is_idle();
+        !(is_ending || is_subscribing || has_deadline || self.is_paused())
+    }
+
+    /// Ends the connection once a shutdown or a planned disconnect has nothing left to wait for.
+    fn check_closing(&mut self) -> Result<(), CloseReason> {
+        if self.stopping && self.is_done() && self.updates.filters_to_leave.lock().is_empty() {
+            return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
+        }
+        let is_flushed = self.session.outbox.on_wire() == 0;
+        match self
+            .closing
+            .take_if(|(at, _)| is_flushed || *at <= self.now)
+        {
+            Some((_, close_reason)) => Err(close_reason),
+            None => Ok(()),
+        }
+    }
+
+    /// Passes the broker's packets on, and queues the acknowledgements that are due. Returns whether
+    /// it made progress.
+    fn receive(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        let has_read = self.poll_input(cx)?;
+        let has_routed = self.poll_routes(cx);
+        self.acknowledge()?;
+        self.send_deferred_acks(cx)?;
+        Ok(has_read || has_routed)
     }
 
     /// Ends the shared subscriptions of the routes that a reload has removed with their broker.
@@ -336,9 +401,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             || self.session.inbox.len() + self.deferred_acks.len() >= max_unacked
     }
 
-    /// Decodes buffered packets, reading once first if there are none. Returns whether it made
-    /// progress.
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+    /// Reads once, unless input is buffered already. Returns whether there is input to decode.
+    fn fill(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
@@ -355,6 +419,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             }
         }
         self.has_buffered_input = true;
+        Ok(true)
+    }
+
+    /// Handles the packets of one read. Returns whether it made progress.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        if !self.fill(cx)? {
+            return Ok(false);
+        }
         while !self.is_paused() {
             let now = self.now.into_std();
             let received = self.connection.receive(&mut self.read.bytes, now);
@@ -381,8 +453,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
 
     /// Keeps the routes from showing as blocked while their messages leave over a slow line.
     fn report_upload(&mut self) {
-        let due_at = self.upload_reported_at + SLOW_PACKET;
-        if due_at <= self.now && self.progress.last_sent() >= Some(due_at) {
+        let sent_at = self.progress.last_sent();
+        if sent_at.is_some_and(|at| at >= self.upload_reported_at + SLOW_PACKET) {
             self.upload_reported_at = self.now;
             self.session.endpoints.sinks.report_progress();
         }
@@ -596,16 +668,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         Ok(())
     }
 
+    /// Writes as much as the socket takes. Returns whether it made progress.
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
-        match self.write.poll_write(&mut self.stream, cx) {
-            Poll::Ready(Ok(0)) => match Pin::new(&mut self.stream).poll_flush(cx) {
-                Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
-                Poll::Ready(Ok(())) | Poll::Pending => Ok(false),
-            },
-            Poll::Ready(Ok(_)) => Ok(true),
-            Poll::Ready(Err(error)) => Err(CloseReason::LOST.with_detail(&error)),
-            Poll::Pending => Ok(false),
+        let pending_bytes = self.write.pending_bytes();
+        if let Poll::Ready(Err(error)) = self.write.poll_flush(&mut self.stream, cx) {
+            return Err(CloseReason::LOST.with_detail(&error));
         }
+        self.report_upload();
+        Ok(self.write.pending_bytes() < pending_bytes)
     }
 }
 

@@ -64,6 +64,18 @@ impl WriteBuffer {
         self.control.len()
     }
 
+    /// Writes everything, including the bytes that TLS or WebSocket have buffered.
+    pub(crate) fn poll_flush<W: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut W,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.pending_bytes() > 0 {
+            std::task::ready!(self.poll_write(stream, cx))?;
+        }
+        Pin::new(stream).poll_flush(cx)
+    }
+
     /// Writes once. Returns `Ready(Ok(0))` if the buffer is empty.
     pub(crate) fn poll_write<W: AsyncWrite + Unpin>(
         &mut self,

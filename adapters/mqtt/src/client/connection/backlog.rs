@@ -87,6 +87,10 @@ impl BacklogWatch {
         self.phase == Phase::Subscribing
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
     pub(super) const fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Counting { until } => Some(until),

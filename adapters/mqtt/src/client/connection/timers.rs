@@ -79,6 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let close_reason = close_reason.with_send_code(ReasonCode::Success);
         self.closing
             .get_or_insert_with(|| (Instant::now() + CLOSE_TIMEOUT, close_reason));
+        self.control.mark_ready();
     }
 
     /// Returns when a publish or subscription that the broker has not acknowledged is overdue.
@@ -136,7 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
 
     /// Returns when to report backpressure, if the unacknowledged messages may have stopped the
     /// broker from sending.
-    fn backpressure_at(&self) -> Option<Instant> {
+    pub(super) fn backpressure_at(&self) -> Option<Instant> {
         let ClientSession {
             broker,
             inbox,
@@ -203,6 +204,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let candidates = [
             keep_alive,
             self.stall_deadline(),
+            // No later message can be overdue before this, so sending one leaves the timer alone.
+            Some(self.now + self.session.broker.options.stall_timeout.get()),
             self.subscriber.retry_at(),
             self.retained_set_deadline(),
             self.backlog.deadline(),
