@@ -28,13 +28,13 @@ mod unacked;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::AsyncWrite;
+use tokio::task::unconstrained;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
 
@@ -135,7 +135,7 @@ pub(crate) struct ConnectionDriver {
     /// When writes to the socket started to block.
     stalled_since: Option<Instant>,
     progress: SubscriberProgress,
-    /// Whether to yield, because a queue that this client fills is nearly full.
+    /// Whether to continue after other tasks, such as the consumer of a nearly full queue.
     should_yield: bool,
     /// One bit for each cause of a rejected publish that has been logged.
     logged_causes: u32,
@@ -196,15 +196,13 @@ impl ConnectionDriver {
         self.login_watch.poll(&self.client_handle, cx);
         self.session.waker().register(cx.waker());
         let polled = self.poll_passes(cx);
-        self.wakes.wake();
-        self.counters.flush(&self.server.metrics);
-        self.acks.report();
         let in_flight = self.outgoing.in_flight.len();
         self.client_handle
             .in_flight
             .store(in_flight, Ordering::Relaxed);
         match polled {
             Err(close_reason) => {
+                self.publish_results();
                 let ended_itself = close_reason.cause != CloseCause::TakenOver;
                 self.client_handle
                     .ended_itself
@@ -215,7 +213,23 @@ impl ConnectionDriver {
         }
     }
 
-    /// Runs passes until one makes no progress. On `Ok`, a waker is registered for the next event.
+    /// Wakes the subscribers and updates the metrics, for the packets that a pass has handled.
+    fn publish_results(&mut self) {
+        self.wakes.wake();
+        self.counters.flush(&self.server.metrics);
+        self.acks.report();
+    }
+
+    /// Returns whether a step waits for something other than the client's next packet or a route.
+    fn has_deferred_work(&self) -> bool {
+        self.has_backlog
+            || self.final_input.is_some()
+            || !self.deferred_acks.is_empty()
+            || !self.blocked_acks.is_empty()
+            || !self.pending_duplicates.is_empty()
+    }
+
+    /// Runs passes until no work is left. On `Ok`, a waker is registered for the next event.
     fn poll_passes(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         let journal = Arc::clone(self.session.persister().journal());
         for _ in 0..PASSES_PER_POLL {
@@ -230,7 +244,6 @@ impl ConnectionDriver {
                 return Ok(());
             }
             self.apply_reload()?;
-            let paused = self.is_paused();
             let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
             let acks = &mut self.acks.queue;
@@ -248,14 +261,13 @@ impl ConnectionDriver {
                 self.encode_outgoing(cx)?;
             }
             drop(transaction);
-            self.wakes.wake();
-            self.counters.flush(&self.server.metrics);
-            self.acks.report();
+            self.publish_results();
             if journal.is_fenced() {
                 // The process was paused during this pass.
                 self.write = WriteBuffer::default();
                 return Ok(());
             }
+            let is_batch_full = self.write.pending_bytes() >= BATCH_BYTES;
             let written = self.poll_output(cx);
             if read || written {
                 self.record_traffic();
@@ -263,24 +275,24 @@ impl ConnectionDriver {
             self.charge_budget()?;
             self.check_timers()?;
             if self.should_yield {
-                // Let the queue's consumer run before more is read.
                 self.should_yield = false;
                 cx.waker().wake_by_ref();
                 return Ok(());
             }
-            // If a pause ended in this pass, the socket is not polled yet.
-            let resumed = paused && !self.is_paused();
-            if !(read || written || resumed) {
-                return self.arm_timer(cx);
+            // The socket wakes the task only after a read has found it empty.
+            let has_more = ((read || written) && (is_batch_full || self.has_deferred_work()))
+                || (!self.is_input_drained && self.fill(cx)?);
+            if !has_more {
+                self.arm_timer(cx);
+                return Ok(());
             }
         }
         cx.waker().wake_by_ref();
         Ok(())
     }
 
-    /// Decodes buffered packets, reading once first if there are none. Returns whether it made
-    /// progress.
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+    /// Reads once, unless input is buffered already. Returns whether there is input to decode.
+    fn fill(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
         self.is_input_drained = false;
         if self.is_paused() {
             return Ok(false);
@@ -308,6 +320,14 @@ impl ConnectionDriver {
             }
         }
         self.has_buffered_input = true;
+        Ok(true)
+    }
+
+    /// Handles the packets of one read. Returns whether it made progress.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        if !self.fill(cx)? {
+            return Ok(false);
+        }
         for _ in 0..BATCH_PACKETS {
             if self.is_paused() {
                 break;
@@ -458,34 +478,27 @@ impl ConnectionDriver {
             .max(1024)
     }
 
-    /// Writes once. Returns whether it made progress.
+    /// Writes as much as the socket takes. Returns whether it made progress.
     fn poll_output(&mut self, cx: &mut Context<'_>) -> bool {
         if self.write_failed {
             self.write = WriteBuffer::default();
             return false;
         }
-        let written = match self.write.poll_write(&mut self.stream, cx) {
-            // Flush the bytes that TLS or WebSocket have buffered.
-            Poll::Ready(Ok(0)) => Pin::new(&mut self.stream).poll_flush(cx).map_ok(|()| 0),
-            written => written,
-        };
-        match written {
-            Poll::Ready(Ok(bytes)) => {
-                if self.stalled_since.take().is_some() {
-                    self.report_upload();
-                }
-                bytes > 0
-            }
-            Poll::Ready(Err(_)) => {
-                self.write_failed = true;
-                self.start_final_input();
-                true
-            }
-            Poll::Pending => {
-                self.stalled_since.get_or_insert(self.now);
-                false
-            }
+        let pending_bytes = self.write.pending_bytes();
+        let flushed = self.write.poll_flush(&mut self.stream, cx);
+        if matches!(flushed, Poll::Ready(Err(_))) {
+            self.write_failed = true;
+            self.start_final_input();
+            return true;
         }
+        let has_written = self.write.pending_bytes() < pending_bytes;
+        if (has_written || flushed.is_ready()) && self.stalled_since.take().is_some() {
+            self.report_upload();
+        }
+        if flushed.is_pending() {
+            self.stalled_since.get_or_insert(self.now);
+        }
+        has_written
     }
 
     /// Reports to the route of the oldest copy in flight that the client has read further bytes.
@@ -536,11 +549,11 @@ impl ConnectionDriver {
 
     /// Arms the timer for the next deadline. The timer only moves earlier: a postponed deadline is
     /// picked up when the old one fires.
-    fn arm_timer(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+    fn arm_timer(&mut self, cx: &mut Context<'_>) {
         let paused = self.is_paused();
         if self.has_buffered_input && !paused {
             cx.waker().wake_by_ref();
-            return Ok(());
+            return;
         }
         let keep_alive = match self.connection.next_deadline() {
             Some(at) if !paused => Some(Instant::from_std(at)),
@@ -551,6 +564,7 @@ impl ConnectionDriver {
             .stalled_since
             .map(|since| since + self.server.mqtt().write_stall.get());
         let deadlines = [
+            keep_alive,
             stall,
             self.busy_until(),
             self.final_input.as_deref().map(FinalInput::deadline),
@@ -565,18 +579,20 @@ impl ConnectionDriver {
             self.rate_limiter.paused_until(),
             (self.is_over_budget || self.has_backlog).then(|| self.now + BUDGET_POLL_INTERVAL),
         ];
-        let Some(next) = deadlines.into_iter().chain([keep_alive]).flatten().min() else {
-            return Ok(());
+        let Some(&next) = deadlines.iter().flatten().min() else {
+            return;
         };
-        let timer = self
-            .timer
-            .get_or_insert_with(|| Box::pin(sleep_until(next)));
-        if timer.is_elapsed() || next < timer.deadline() {
-            timer.as_mut().reset(next);
-        }
-        if timer.as_mut().poll(cx).is_ready() {
+        let timer = match &mut self.timer {
+            Some(timer) if !timer.is_elapsed() && timer.deadline() <= next => return,
+            Some(timer) => {
+                timer.as_mut().reset(next);
+                timer
+            }
+            None => self.timer.insert(Box::pin(sleep_until(next))),
+        };
+        // This is the timer's only poll, so it has to register even if the task's budget is used up.
+        if pin!(unconstrained(timer)).poll(cx).is_ready() {
             cx.waker().wake_by_ref();
         }
-        Ok(())
     }
 }

@@ -201,20 +201,16 @@ impl ConnectionDriver {
             return false;
         }
         self.busy_until().is_none()
+            && !self.has_deferred_work()
             && self.is_input_drained
             && self.read.bytes.is_empty()
             && self.write.pending_bytes() == 0
             && self.outgoing.is_empty()
             && self.acks.queue.len() == 0
             && self.handler.is_idle()
-            && self.pending_duplicates.is_empty()
-            && self.blocked_acks.is_empty()
-            && self.deferred_acks.is_empty()
-            && self.final_input.is_none()
             && self.withheld_since.is_none()
             && self.stalled_since.is_none()
-            && !(self.has_buffered_input || self.write_failed)
-            && !(self.is_over_budget || self.has_backlog)
+            && !(self.has_buffered_input || self.write_failed || self.is_over_budget)
     }
 
     /// Drops the buffers. The socket, the timer and the session keep the task's waker.

@@ -91,6 +91,8 @@ impl ConnectionDriver {
             (true, false) => {
                 self.progress.has_recovered = true;
                 self.session.outbound().resume();
+                // The next poll takes the messages that have waited for this.
+                self.should_yield = true;
             }
             (true, true) => {
                 if self.progress_deadline().is_some_and(|at| at <= now) {

@@ -6,7 +6,7 @@
 //! route has capacity.
 
 use std::sync::Arc;
-use std::task::Context;
+use std::task::{Context, Poll};
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
@@ -269,7 +269,9 @@ impl RouteInput {
     }
 
     fn poll_route(&mut self, cx: &mut Context<'_>) {
-        while self.unfinished() > 0 && self.handle.poll_acks(cx, &mut self.acks).is_ready() {}
+        if self.unfinished() > 0 {
+            let _: Poll<()> = self.handle.poll_acks(cx, &mut self.acks);
+        }
     }
 
     /// Returns the number of messages that wait for capacity or for their outcome.
