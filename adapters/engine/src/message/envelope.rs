@@ -328,7 +328,7 @@ impl From<[u8; 8]> for GatewayId {
 
 impl fmt::Display for GatewayId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", u64::from_be_bytes(self.0))
+        f.write_str(data_encoding::HEXLOWER.encode_mut_str(&self.0, &mut [0; 16]))
     }
 }
 
@@ -433,7 +433,7 @@ impl fmt::Display for Via {
             if index > 0 {
                 f.write_str(",")?;
             }
-            write!(f, "{id}")?;
+            fmt::Display::fmt(id, f)?;
         }
         Ok(())
     }
