@@ -273,7 +273,7 @@ macro_rules! values {
         }
 
         impl $type {
-            /// Every value, so that each series exists from the start.
+            /// Every value.
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
 
             /// The label value.

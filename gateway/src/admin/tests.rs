@@ -323,20 +323,16 @@ fn status_describes_the_gateway_and_its_routes() {
 }
 
 #[test]
-fn all_series_exist_at_startup() {
+fn new_route_has_all_series_except_those_of_causes() {
     let state = state();
     let text = state.render_metrics().unwrap();
     for line in [
         r#"weida_gateway_route_received_total{route="up"} 0"#,
-        r#"weida_gateway_route_dropped_total{route="up",cause="queue_full"} 0"#,
-        r#"weida_gateway_route_copies_dropped_total{route="up",cause="declined"} 0"#,
-        r#"weida_gateway_route_retries_total{route="up",cause="disconnected"} 0"#,
         r#"weida_gateway_route_duplicates_possible_total{route="up"} 0"#,
         r#"weida_gateway_route_conservation_difference{route="up"} 0.0"#,
         r#"weida_gateway_route_state{route="up",state="idle"} 1.0"#,
         r#"weida_gateway_route_state{route="up",state="broken"} 0.0"#,
         r#"weida_gateway_route_latency_seconds_count{route="up"} 0"#,
-        r#"weida_gateway_loop_suppressed_total{route="up",how="via"} 0"#,
         "weida_gateway_ready 0.0",
     ] {
         assert!(
@@ -344,13 +340,8 @@ fn all_series_exist_at_startup() {
             "missing: {line}\n{text}"
         );
     }
-    for cause in weida_engine::DropCause::ALL {
-        let series = format!(
-            r#"route_dropped_total{{route="up",cause="{}"}} 0"#,
-            cause.as_str()
-        );
-        assert!(text.contains(&series), "{series}");
-    }
+    assert!(!text.contains(r#"{route="up",cause="#), "{text}");
+    assert!(text.matches(r#"route="up""#).count() <= 75, "{text}");
     assert!(text.ends_with("# EOF\n"));
 }
 

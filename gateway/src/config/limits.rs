@@ -22,7 +22,7 @@ const RESERVED_FILE_DESCRIPTORS: u64 = 64;
 const SERIES_WARNING_THRESHOLD: usize = 10_000;
 // The approximate number of metric series of the process, a route, and a broker or listener.
 const PROCESS_SERIES: usize = 320;
-const ROUTE_SERIES: usize = 135;
+const ROUTE_SERIES: usize = 75;
 const INSTANCE_SERIES: usize = 55;
 /// With this `max_held_bytes`, a queue still takes the largest message of a default listener.
 const MIN_HELD_BYTES: u64 = 24 * MIB;

@@ -92,44 +92,56 @@ impl RouteEncoder<'_> {
     }
 
     fn write_causes(&mut self) -> fmt::Result {
-        let count = |label: &'static str, value: u64| (label, ConstCounter::new(value));
-        self.write_labelled(&metrics::ROUTE_DROPPED, |_, counters| {
+        self.write_by_cause(&metrics::ROUTE_DROPPED, |_, counters| {
             let causes = counters.dropped.iter();
             causes
-                .map(|(cause, value)| count(cause.as_str(), value))
+                .map(|(cause, count)| (cause.as_str(), count))
                 .collect()
         })?;
-        self.write_labelled(&metrics::ROUTE_DEAD_LETTERED, |_, counters| {
+        self.write_by_cause(&metrics::ROUTE_DEAD_LETTERED, |_, counters| {
             let causes = counters.dead_lettered.iter();
             causes
-                .map(|(cause, value)| count(cause.as_str(), value))
+                .map(|(cause, count)| (cause.as_str(), count))
                 .collect()
         })?;
-        self.write_labelled(&metrics::ROUTE_RETRIES, |_, counters| {
-            let read = |cause: &RetryCause| count(cause.as_str(), counters.retries(*cause));
+        self.write_by_cause(&metrics::ROUTE_RETRIES, |_, counters| {
+            let read = |cause: &RetryCause| (cause.as_str(), counters.retries(*cause));
             RetryCause::ALL.iter().map(read).collect()
         })?;
-        self.write_labelled(&metrics::ROUTE_REFUSED, |route, _| {
-            let read =
-                |cause: &RefusedCause| count(cause.as_str(), route.stats().rejections(*cause));
+        self.write_by_cause(&metrics::ROUTE_REFUSED, |route, _| {
+            let read = |cause: &RefusedCause| (cause.as_str(), route.stats().rejections(*cause));
             RefusedCause::ALL.iter().map(read).collect()
         })?;
-        self.write_labelled(&metrics::LOOP_SUPPRESSED, |route, _| {
-            let read = |kind: LoopKind| count(kind.as_str(), route.stats().loops(kind));
+        self.write_by_cause(&metrics::LOOP_SUPPRESSED, |route, _| {
+            let read = |kind: LoopKind| (kind.as_str(), route.stats().loops(kind));
             LoopKind::ALL.map(read).into()
         })?;
-        self.write_labelled(&metrics::ROUTE_REPORTS_LOST, |route, _| {
-            let read =
-                |cause: &ReportLossCause| count(cause.as_str(), route.reports().lost(*cause));
+        self.write_by_cause(&metrics::ROUTE_REPORTS_LOST, |route, _| {
+            let read = |cause: &ReportLossCause| (cause.as_str(), route.reports().lost(*cause));
             ReportLossCause::ALL.iter().map(read).collect()
         })?;
-        self.write_labelled(&metrics::ROUTE_COPIES_DROPPED, |route, _| {
+        self.write_by_cause(&metrics::ROUTE_COPIES_DROPPED, |route, _| {
             let topics = route.topic_drops();
             let read = |cause: &CopyDropCause| {
                 let counts = topics.iter().map(|topic| topic.count(*cause));
-                count(cause.as_str(), counts.sum())
+                (cause.as_str(), counts.sum())
             };
             CopyDropCause::ALL.iter().map(read).collect()
+        })
+    }
+
+    /// Writes a counter for each cause that has occurred. Most never do.
+    fn write_by_cause(
+        &mut self,
+        metric: &Metric,
+        read: fn(&RouteHandle, &Counters) -> Vec<(&'static str, u64)>,
+    ) -> fmt::Result {
+        self.write_labelled(metric, |route, counters| {
+            let causes = read(route, counters).into_iter();
+            causes
+                .filter(|(_, count)| *count > 0)
+                .map(|(cause, count)| (cause, ConstCounter::new(count)))
+                .collect()
         })
     }
 

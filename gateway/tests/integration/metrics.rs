@@ -264,7 +264,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
                 state,
                 r#"route_refused_total{route="granted",cause="not_authorized"}"#
             ),
-            Some(0.0),
+            None,
             "rejections are counted only for their own route"
         );
         let _accepted = send("/granted", "a.*.b").await;

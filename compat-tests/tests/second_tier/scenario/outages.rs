@@ -276,7 +276,7 @@ to = { listener = "mqtt", topic = "back/{topic}" }
     let done = eventually(|| distinct_messages(&reader) == MESSAGES, TIMEOUT).await;
     assert!(done, "{} of {MESSAGES}", distinct_messages(&reader));
     let looped = r#"weida_gateway_route_dropped_total{route="out",cause="loop"}"#;
-    assert_eq!(gateway.metric(looped).await, Some(0.0));
+    assert_eq!(gateway.metric(looped).await, None);
     let connects = r#"weida_gateway_broker_connects_total{broker="b"}"#;
     let connects = gateway.metric(connects).await.unwrap();
     println!("{flaps} cuts, {connects} connections, {MESSAGES} messages arrived");
