@@ -22,7 +22,7 @@ use krafka::KrafkaError;
 use krafka::error::ErrorCode;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::Client;
@@ -38,6 +38,9 @@ const SESSION_TIMEOUT_MS: i32 = 10_000;
 const REBALANCE_TIMEOUT_MS: i32 = 60_000;
 /// How long a request may take that waits for the other members.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(REBALANCE_TIMEOUT_MS as u64 + 5000);
+/// A member that has reached no coordinator for this long takes its partitions to be reassigned. It
+/// outlasts the election after a coordinator's crash, in which no session ends.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Enough attempts to outlast an orderly move of the coordinator.
@@ -230,7 +233,8 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Sends heartbeats, wherever the coordinator moves, until it refuses one. Cancel safe.
+    /// Sends heartbeats, wherever the coordinator moves, until it refuses one or stays out of reach.
+    /// Cancel safe.
     async fn send_heartbeats(&self) -> KrafkaError {
         let identity = self.identity();
         let request = HeartbeatRequest {
@@ -239,13 +243,14 @@ impl<'a> Member<'a> {
             member_id: identity.member_id,
             group_instance_id: None,
         };
+        let mut answered_at = Instant::now();
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
             let response = self.call(&request, Duration::ZERO).await;
-            if let Err(error) = response.and_then(|response| self.check(response.error_code))
-                && !is_transient(&error)
-            {
-                return error;
+            match response.and_then(|response| self.check(response.error_code)) {
+                Ok(()) => answered_at = Instant::now(),
+                Err(error) if is_transient(&error) && answered_at.elapsed() < CUT_OFF_AFTER => {}
+                Err(error) => return error,
             }
         }
     }
