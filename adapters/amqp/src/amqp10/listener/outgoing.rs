@@ -454,7 +454,7 @@ impl OutgoingLinks {
             OutgoingAddress::encode(&delivery, now)
         };
         let Some(message) = encoded else {
-            return source.finish(delivery, Outcome::Expired);
+            return source.expire(delivery);
         };
         if !connection.fits(link, message.len()) {
             return source.reject_too_large(delivery, message.len());

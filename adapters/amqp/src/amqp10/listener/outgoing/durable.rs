@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida_engine::Outcome;
 
 use super::{LinkFeed, OutgoingLinks};
 use crate::amqp10::codec::ErrorBody;
@@ -40,7 +39,7 @@ impl OutgoingLinks {
         let address = Arc::clone(&durable.address);
         let Some(message) = OutgoingAddress::encode(&delivery, Instant::now()) else {
             self.stored_bytes -= delivery.bytes();
-            return address.finish(delivery, Outcome::Expired);
+            return address.expire(delivery);
         };
         if !connection.fits(link, message.len()) {
             self.stored_bytes -= delivery.bytes();

@@ -519,6 +519,15 @@ impl OutgoingAddress {
         self.fail_locked(&mut self.queue.lock(), message, outcome, detail);
     }
 
+    /// Ends a message whose deadline has passed. The route's `timeout` makes it a dead letter.
+    pub(crate) fn expire(&self, message: UnsettledDelivery) {
+        if message.envelope.is_expired(Instant::now()) {
+            return self.finish(message, Outcome::Expired);
+        }
+        let outcome = Outcome::Dropped(DropCause::Expired);
+        self.fail(message, outcome, "the route's timeout has ended");
+    }
+
     fn fail_locked(
         &self,
         queue: &mut AddressQueue,
