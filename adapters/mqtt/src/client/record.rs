@@ -50,10 +50,17 @@ impl OutboxItem {
     /// Returns when the message expires. For one that was stored before this boot, the first step
     /// of the system clock can make that earlier.
     pub(super) fn expiry(&self) -> Option<Instant> {
-        let stored = self.stored.as_ref().and_then(StoredOutgoing::message);
-        stored
+        self.restored()
             .and_then(|message| message.expires_at())
             .or(self.expires_at)
+    }
+
+    /// Returns the message, if it was restored from the store and so has no route.
+    pub(super) fn restored(&self) -> Option<&Arc<Message>> {
+        if self.pending.is_some() {
+            return None;
+        }
+        self.stored.as_ref()?.message()
     }
 
     /// Returns whether this message was restored from a row that holds only its identifier.
@@ -102,24 +109,26 @@ impl OutboxStore {
     }
 
     /// Stores as much of a QoS 1 or 2 message as the module's table requires, under sequence number
-    /// `seq`. `is_only_copy` means that its source does not redeliver it.
+    /// `seq`. `only_copy` is its delivery, if its source does not redeliver it.
     pub(super) fn store(
         &self,
         publish: &Publish,
         seq: u64,
-        is_only_copy: bool,
+        only_copy: Option<&PendingDelivery>,
         expires_at: Option<Instant>,
         now: Instant,
     ) -> Option<StoredOutgoing> {
-        if !self.persister.is_durable() || (publish.qos == QoS::AtLeastOnce && !is_only_copy) {
+        if !self.persister.is_durable() || (publish.qos == QoS::AtLeastOnce && only_copy.is_none())
+        {
             return None;
         }
-        let message = if is_only_copy {
-            Arc::new(Message::with_expiry(publish.clone(), now, expires_at))
+        let message = if let Some(pending) = only_copy {
+            let message = Message::with_expiry(publish.clone(), now, expires_at);
+            Arc::new(message.expiring_by(pending.timeout_at()))
         } else {
             Arc::clone(&self.placeholder)
         };
-        Some(self.write(message, publish.qos, seq, is_only_copy))
+        Some(self.write(message, publish.qos, seq, only_copy.is_some()))
     }
 
     /// Stores a message from the rows of another session under sequence number `seq`.

@@ -210,11 +210,11 @@ impl ClientSession {
             sent.pending = pending;
             return;
         }
-        let is_only_copy = pending.as_ref().is_some_and(PendingDelivery::is_only_copy);
+        let only_copy = pending.as_ref().filter(|pending| pending.is_only_copy());
         let seq = self.outbox.next_seq();
         let stored_copy = self
             .outbox_store
-            .store(&publish, seq, is_only_copy, expires_at, now);
+            .store(&publish, seq, only_copy, expires_at, now);
         let sent = OutboxItem {
             pending,
             suspected_disconnects: 0,

@@ -89,6 +89,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.fail_next(qos, Outcome::Expired, "the message expired".into());
             return Ok(());
         }
+        let restored = next.and_then(|sent| sent.restored());
+        if restored.is_some_and(|message| message.is_overdue(now)) {
+            self.fail_next(
+                qos,
+                Outcome::Expired,
+                "the route's timeout has ended".into(),
+            );
+            return match publish.packet_id {
+                Some(id) if qos == QoS::ExactlyOnce => self.send_pubrel(id, ReasonCode::Success),
+                Some(_) | None => Ok(()),
+            };
+        }
         // The broker may hold the identifier of a QoS 2 message, so that exchange has to finish.
         let pending = next.and_then(|sent| sent.pending.as_ref());
         if pending.is_some_and(|pending| pending.is_overdue(now))

@@ -330,21 +330,24 @@ async fn in_flight_messages_of_a_removed_broker_are_deleted_from_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_does_not_resend_a_message_after_its_timeout() {
+async fn restart_resends_a_message_only_within_its_timeout() {
     let store = store();
-    for is_restart in [false, true] {
+    for start in 0..3_u32 {
         let routes = MemoryRouteTable::new();
         let out = routes.add_egress("out", 8);
         let sinks = vec![sink("out", 1)];
-        let mut fixture =
-            Fixture::start_with_store(&store, broker(), routes.clone(), Vec::new(), sinks).await;
-        let mut peer = fixture.accept_connection(is_restart).await;
+        let stored = Some(load_stored_broker(&store).await);
+        // The store's clock starts from the real time, so virtual time counts only after the load.
+        tokio::time::sleep(Duration::from_secs(400) * start).await;
+        let mut fixture = Fixture::start_with(broker(), routes.clone(), Vec::new(), sinks, stored);
+        let mut peer = fixture.accept_connection(start > 0).await;
         let mut command = envelope("a", "open");
-        command.deliver_by = Some(command.received_at + Duration::from_secs(60));
-        let _outcome = out.push(command);
-        assert!(!peer.expect_publish().await.dup);
+        command.deliver_by = Some(command.received_at + Duration::from_secs(600));
+        let _outcome = (start == 0).then(|| out.push(command));
+        if start < 2 {
+            assert_eq!(peer.expect_publish().await.dup, start == 1);
+        }
         peer.expect_idle().await;
         fixture.kill().await;
-        tokio::time::sleep(Duration::from_secs(60)).await;
     }
 }

@@ -107,12 +107,14 @@ pub(crate) struct PendingDelivery {
 }
 
 impl PendingDelivery {
-    /// Returns whether the session has to store the message, which a crash would lose. One with a
-    /// timeout is left to its route, because the session would resend it at any age.
+    /// Returns whether the message would be lost if the process ended now.
     pub(crate) fn is_only_copy(&self) -> bool {
-        self.is_reliable
-            && !self.delivery.envelope.redeliverable
-            && self.delivery.timeout_at().is_none()
+        self.is_reliable && !self.delivery.envelope.redeliverable
+    }
+
+    /// Returns when the route's `timeout` ends.
+    pub(crate) fn timeout_at(&self) -> Option<Instant> {
+        self.delivery.timeout_at()
     }
 
     /// Returns whether the route's `timeout` has ended.
