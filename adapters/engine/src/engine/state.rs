@@ -306,6 +306,8 @@ struct Entry {
     clock: Duration,
     /// The end of the request's timeout, or of the route's lifetime for the message.
     timeout_at: Option<Instant>,
+    /// Whether the timeout has halted the route, after which it no longer applies.
+    has_timed_out: bool,
     span: Option<Box<dyn Span>>,
 }
 
@@ -505,7 +507,7 @@ impl RouteCore {
         self.may_expire |= !self.entries.is_empty();
         for (_, entry) in self.entries.iter_mut() {
             correct(Arc::make_mut(&mut entry.envelope));
-            if !entry.is_request {
+            if !entry.is_request && !entry.has_timed_out {
                 entry.timeout_at = self.settings.timeout_at(&entry.envelope);
             }
         }
@@ -677,6 +679,7 @@ impl RouteCore {
             sent_at: None,
             clock: self.clock.elapsed,
             timeout_at,
+            has_timed_out: false,
             span: message.span,
         })
     }

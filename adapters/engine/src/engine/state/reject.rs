@@ -79,6 +79,7 @@ impl RouteCore {
         if cause == DropCause::Expired {
             Arc::make_mut(&mut entry.envelope).deliver_by = None;
             entry.timeout_at = None;
+            entry.has_timed_out = true;
         }
         let key = entry.key;
         self.retry(index, None, now);
