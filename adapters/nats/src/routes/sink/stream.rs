@@ -320,16 +320,11 @@ impl StreamSession {
                     Some("Add the subject to the stream, or correct the route's `subject`."),
                 )
             }
-            ApiError::Request(_) => (
-                Outcome::Unavailable,
-                format!(
-                    "no responders for subject {subject}: {stream} does not exist or has no leader"
-                ),
-                Some(
-                    "Create the missing stream or bucket, or correct its name in the route. In a \
-                     cluster, start the missing servers.",
-                ),
-            ),
+            ApiError::Request(_) => {
+                let (causes, remedy) = no_responders(self.is_bucket());
+                let reason = format!("no responders for subject {subject}: {stream} {causes}");
+                (Outcome::Unavailable, reason, Some(remedy))
+            }
             ApiError::Server { .. } | ApiError::Malformed => (
                 classify(error),
                 format!("{stream} refused the message for subject {subject}: {error}"),
@@ -432,6 +427,23 @@ impl StreamSession {
     }
 }
 
+/// Returns the possible causes of "no responders", and their remedies. A stream's subjects may have
+/// changed since they were read.
+const fn no_responders(is_bucket: bool) -> (&'static str, &'static str) {
+    if is_bucket {
+        (
+            "does not exist or has no leader",
+            "Create the bucket if it is missing. In a cluster, start the missing servers.",
+        )
+    } else {
+        (
+            "does not exist, does not cover the subject, or has no leader",
+            "Check with `nats stream info` that the stream exists and that its subjects cover this \
+             one. In a cluster, start the missing servers.",
+        )
+    }
+}
+
 /// Maps a publish error to an outcome: `Refused` if the message is at fault, `Unavailable` if the
 /// stream is, and `Uncertain` if the error code is not known.
 fn classify(error: &ApiError) -> Outcome {
@@ -480,6 +492,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn no_responders_suspects_the_subjects_of_a_stream_only() {
+        for is_bucket in [false, true] {
+            let (causes, remedy) = no_responders(is_bucket);
+            assert_eq!(causes.contains("subject"), !is_bucket);
+            assert_eq!(remedy.contains("subject"), !is_bucket);
+        }
+    }
 
     #[test]
     fn only_errors_about_the_message_reject_it() {
