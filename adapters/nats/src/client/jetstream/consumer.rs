@@ -17,7 +17,7 @@ use weida_engine::adapter::RouteEndSpec;
 use weida_engine::adapter::source_state::{SourceState, default_name};
 use weida_engine::engine::Ordering;
 use weida_engine::store::key_hash;
-use weida_engine::{GatewayId, SourceHandle};
+use weida_engine::{ConnectionState, GatewayId, Reason, SourceHandle};
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
@@ -191,8 +191,19 @@ fn parse_state(info: &Value) -> ConsumerState {
     }
 }
 
-/// Reports the consumer's lag to `route`. Returns when another client has changed the filter of a
-/// named consumer. Cancel safe.
+/// Describes the pause of a consumer, or returns `None` if it is not paused.
+fn pause_reason(spec: &ConsumerSpec, info: &Value) -> Option<Reason> {
+    let until = info["config"]["pause_until"].as_str()?;
+    let ConsumerSpec { stream, name, .. } = spec;
+    (info["paused"] == true).then(|| {
+        let text = format!("consumer {name} of stream {stream} is paused until {until}");
+        let remedy = format!("Wait, or run `nats consumer resume {stream} {name}`.");
+        Reason::from(text).with_remedy(remedy)
+    })
+}
+
+/// Reports the consumer's lag and pauses to `route`. Returns when another client has changed the
+/// filter of a named consumer. Cancel safe.
 ///
 /// If messages wait for a consumer with a filter, calls `on_backlog` with its state and then the
 /// stream's last sequence. The next call follows when it has delivered as many messages.
@@ -211,6 +222,7 @@ pub(crate) async fn watch_consumer(
     let endpoint = format!("CONSUMER.INFO.{}.{}", spec.stream, spec.name);
     let stream_endpoint = format!("STREAM.INFO.{}", spec.stream);
     let mut next_backlog_at = 0;
+    let mut was_paused = false;
     loop {
         sleep(interval).await;
         // The pull requests detect a consumer that is missing or does not respond.
@@ -219,6 +231,12 @@ pub(crate) async fn watch_consumer(
         };
         let state = parse_state(&info);
         route.set_lag(state.undelivered.saturating_add(state.ack_pending));
+        if let Some(pause) = pause_reason(&spec, &info) {
+            was_paused = true;
+            route.set_state(ConnectionState::Reconnecting(pause));
+        } else if std::mem::take(&mut was_paused) {
+            route.set_state(ConnectionState::Connected);
+        }
         if is_named && let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
             return disconnect;
         }
@@ -709,6 +727,17 @@ mod tests {
 
     fn mismatch(spec: &ConsumerSpec, actual: Value) -> Option<String> {
         difference(&required_config(spec), &actual, spec)
+    }
+
+    #[test]
+    fn pause_is_named_until_it_ends() {
+        let spec = spec_with(|_| {});
+        let mut info = json!({ "config": { "pause_until": "2028-01-01T00:00:00Z" } });
+        assert_eq!(pause_reason(&spec, &info), None);
+        info["paused"] = json!(true);
+        let pause = pause_reason(&spec, &info).unwrap();
+        assert!(pause.contains("is paused until 2028-01-01"));
+        assert!(pause.remedy().unwrap().contains("resume ORDERS"));
     }
 
     #[test]
