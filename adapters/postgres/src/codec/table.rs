@@ -129,6 +129,20 @@ impl Index {
 }
 
 impl Table {
+    /// Returns the names of the fields that fill a column of this table, but none of `newer`.
+    pub(crate) fn fields_lost_in(&self, newer: &Self) -> Vec<&str> {
+        let is_kept = |name: &str| {
+            newer
+                .position(name)
+                .is_some_and(|at| newer.columns[at].takes_field())
+        };
+        self.columns
+            .iter()
+            .filter(|column| column.takes_field() && !is_kept(&column.name))
+            .map(|column| column.name.as_str())
+            .collect()
+    }
+
     /// Returns the quoted name with its schema.
     pub(crate) fn sql_name(&self) -> String {
         quote_all([&self.schema, &self.name], ".")

@@ -44,6 +44,16 @@ fn row(payload: &'static str, key: &[String]) -> Result<Row, RowError> {
 }
 
 #[test]
+fn field_is_lost_when_its_column_is_renamed_or_dropped() {
+    let old = table(&[]);
+    let mut new = table(&[]);
+    assert!(old.fields_lost_in(&new).is_empty());
+    new.columns[1].name = "renamed".into();
+    new.columns.truncate(3);
+    assert_eq!(old.fields_lost_in(&new), ["a", "unit"]);
+}
+
+#[test]
 fn whole_numbers_fit_an_integer_exactly() {
     for (json, expected) in [
         ("21.0", "21"),

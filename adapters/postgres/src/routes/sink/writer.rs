@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
+use tracing::warn;
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::metrics::Gauge;
 use weida_engine::remedy::CORRECT_EXPRESSION;
@@ -63,6 +64,8 @@ pub(crate) struct Writer {
     config: SinkConfig,
     /// `None` while the table is missing or does not suit the route.
     table: Option<Arc<Table>>,
+    /// The last table that suited the route, on any connection.
+    last_table: Arc<Table>,
     refresh_at: Instant,
     /// The time from which a field without a column causes a refresh.
     recheck_at: Instant,
@@ -89,6 +92,7 @@ impl Writer {
             route: end.spec.sink_route(),
             config: end.config.clone(),
             table: None,
+            last_table: Arc::default(),
             refresh_at: now,
             recheck_at: now,
             last_received: None,
@@ -201,7 +205,18 @@ impl Writer {
         if self.table.as_deref() == Some(&table) {
             return false;
         }
-        self.table = Some(Arc::new(table));
+        let lost = self.last_table.fields_lost_in(&table);
+        if self.route.column_evaluator.is_none() && !lost.is_empty() {
+            warn!(
+                route = %self.route.name,
+                table = %table.sql_name(),
+                columns = %quote_all(lost, ", "),
+                "the table has lost columns, so fields with their names are no longer stored; \
+                 if a column was renamed, set `to.columns`"
+            );
+        }
+        self.last_table = Arc::new(table);
+        self.table = Some(Arc::clone(&self.last_table));
         self.outbox.discard_rows();
         self.batch_size = BatchSize::FULL;
         self.handle.set_state(ConnectionState::Connected);
