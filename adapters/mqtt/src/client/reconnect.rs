@@ -46,6 +46,8 @@ const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 const DEFAULT_SESSION_EXPIRY: Duration = Duration::from_hours(7 * 24);
 /// A broker may keep assigning messages to an absent member of a shared subscription.
 const SHARED_SESSION_EXPIRY: Duration = Duration::from_hours(1);
+/// A broker also queues requests, and does not tell their age.
+const REQUEST_SESSION_EXPIRY: Duration = Duration::from_secs(300);
 
 const RELOAD_REASON: &str = "the configuration has changed";
 
@@ -57,6 +59,8 @@ pub(super) struct BrokerConnection<D> {
     pub(super) client_id: ClientId,
     /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
     pub(super) has_persistent_routes: bool,
+    /// Whether the session persists only for the one-way messages of request routes.
+    is_short_lived: bool,
     /// The rows of the session, if there is a store.
     rows: Option<BrokerRows>,
     /// The content of these rows, until the session becomes persistent.
@@ -125,6 +129,7 @@ impl<D: Dial> BrokerConnection<D> {
             session,
             client_id: setup.client_id,
             has_persistent_routes: false,
+            is_short_lived: update.is_short_lived,
             rows: setup.rows,
             is_new: stored.is_none(),
             stored,
@@ -204,6 +209,7 @@ impl<D: Dial> BrokerConnection<D> {
         let mut filters = self.session.subscriptions.filters();
         let expiry = match self.session.broker.mqtt().session_expiry {
             Some(time) => time.get(),
+            None if self.is_short_lived => REQUEST_SESSION_EXPIRY,
             None if filters.any(TopicFilter::is_shared) => SHARED_SESSION_EXPIRY,
             None => DEFAULT_SESSION_EXPIRY,
         };
@@ -544,6 +550,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             if update.has_persistent_routes {
                 self.persist();
             }
+            self.is_short_lived = update.is_short_lived;
             self.session.handover = update.handover;
             let broker = update.broker;
             let previous = &self.session.broker;

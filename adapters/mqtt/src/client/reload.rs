@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::ComponentError;
 use weida_engine::adapter::source_state::{SourceState, SourceStates, StateRecorder};
-use weida_engine::{BoxFuture, ComponentContext, DeliveryClass, RouteId};
+use weida_engine::{BoxFuture, ComponentContext, RouteId};
 
 use super::assignment::{MAIN_SESSION, SessionAssignment};
 use super::subscriptions::Subscriptions;
@@ -29,6 +29,8 @@ pub(super) struct Update {
     pub(super) endpoints: BrokerEndpoints,
     /// Whether a route needs a persistent session.
     pub(super) has_persistent_routes: bool,
+    /// Whether the session persists only for the one-way messages of request routes.
+    pub(super) is_short_lived: bool,
     /// Whether a session that is in the store may hold a backlog, for a route that was removed or
     /// is assigned to another session.
     pub(super) may_have_backlog: bool,
@@ -75,6 +77,12 @@ impl Update {
                 || routes.sinks.iter().any(|sink| sink.to.qos.get() > 0);
             let may_have_backlog = routes.sources.is_empty()
                 || (routes.other_sources.iter()).any(|other| is_reliable(&other.config));
+            let keeps_all = |source: &BrokerSource| source.route.is_at_least_once(false);
+            let is_short_lived = routes.sources.iter().any(is_reliable)
+                && !routes.sources.iter().any(keeps_all)
+                && !(routes.other_sources.iter()).any(|other| keeps_all(&other.config))
+                && (routes.sinks.iter())
+                    .all(|sink| sink.route.is_request || sink.to.qos.get() == 0);
             routes.unchanged = unchanged.to_vec();
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, metrics, number, routes)?;
@@ -83,6 +91,7 @@ impl Update {
                 subscriptions: Subscriptions::new(subscriptions),
                 endpoints,
                 has_persistent_routes,
+                is_short_lived,
                 may_have_backlog,
                 handover,
             });
@@ -92,7 +101,7 @@ impl Update {
 }
 
 fn is_reliable(source: &BrokerSource) -> bool {
-    source.route.delivery == DeliveryClass::AtLeastOnce
+    source.route.is_at_least_once(true)
 }
 
 /// The state with which a session gives up its subscriptions. It unsubscribes only after the other

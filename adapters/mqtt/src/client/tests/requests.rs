@@ -304,3 +304,47 @@ async fn one_way_message_is_not_acknowledged_while_its_route_has_it() {
     peer.expect_idle().await;
     fixture.kill().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn request_route_has_a_short_session_for_its_one_way_messages() {
+    for (one_way_delivery, expiry) in [
+        (DeliveryClass::AtLeastOnce, Some(300)),
+        (DeliveryClass::AtMostOnce, None),
+    ] {
+        let mut source = request_source("ask");
+        source.route.delivery = DeliveryClass::AtMostOnce;
+        source.route.one_way_delivery = one_way_delivery;
+        let (mut fixture, _probe) = Fixture::with_source(broker(), source);
+        let connect = fixture.accept_connection(false).await.connect.unwrap();
+        assert_eq!(connect.clean_start, expiry.is_none());
+        assert_eq!(connect.properties.session_expiry_secs, expiry);
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn redelivered_request_runs_only_if_it_is_idempotent() {
+    for (delivery, runs) in [
+        (DeliveryClass::AtLeastOnce, true),
+        (DeliveryClass::AtMostOnce, false),
+    ] {
+        let mut source = request_source("ask");
+        source.route.delivery = delivery;
+        let (mut fixture, probe) = Fixture::with_source(broker(), source);
+        let mut peer = fixture.accept_connection(false).await;
+        for mut packet in [request(Some("back/7"), 1), request(None, 2)] {
+            if let Packet::Publish(publish) = &mut packet {
+                publish.dup = true;
+            }
+            peer.write(&packet).await;
+        }
+        let first = probe.next().await;
+        if runs {
+            assert_ne!(first.is_one_way, probe.next().await.is_one_way);
+        } else {
+            assert!(first.is_one_way);
+            assert_eq!(probe.seen(), 1);
+        }
+        fixture.kill().await;
+    }
+}

@@ -21,8 +21,8 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
+    Ack, AckAction, AckTag, ConnectionState, DropCause, Envelope, Outcome, REMOVED_FILTER, Reason,
+    RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
 };
 use weida_net::WakeFilter;
 
@@ -290,6 +290,13 @@ impl BrokerRouteSource {
             return self.discard(publish, &Outcome::Filtered);
         }
         if route.is_request && publish.properties.message.response_topic.is_some() {
+            if is_orphan {
+                return self.discard(publish, &Outcome::Dropped(DropCause::BadName));
+            }
+            // The first copy may have run. An error reply could overtake its reply.
+            if publish.dup && !route.is_at_least_once(false) {
+                return self.discard(publish, &Outcome::Indeterminate);
+            }
             let disposition = self.request(incoming, shared, request_routes);
             routed.disposition = routed.disposition.max(disposition);
             return;
@@ -598,7 +605,7 @@ impl BrokerSources {
         let reason = "the broker has lost the session and its queued messages; enable the broker's \
                       persistence, or raise the session's expiry";
         for source in &self.sources {
-            if source.subscribes && source.config.route.delivery == DeliveryClass::AtLeastOnce {
+            if source.subscribes && source.config.route.is_at_least_once(true) {
                 source.handle.report_gap(None, reason);
             }
         }
@@ -735,10 +742,15 @@ impl BrokerSources {
         let sources = self.sources.iter().enumerate();
         let candidates = sources.filter(|(_, source)| {
             let route = &source.config.route;
-            source.defers_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
+            source.defers_acks && route.is_at_least_once(true)
         });
-        let newest = candidates
-            .min_by_key(|(_, source)| (!source.subscribes, source.filters.fewest_outlived()));
+        let newest = candidates.min_by_key(|(_, source)| {
+            (
+                source.config.route.is_request,
+                !source.subscribes,
+                source.filters.fewest_outlived(),
+            )
+        });
         newest.map(|(index, _)| index)
     }
 
