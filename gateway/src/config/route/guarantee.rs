@@ -354,7 +354,7 @@ impl RouteDraft {
         let drops = matches!(overflow, Overflow::DropNewest | Overflow::DropOldest);
         let remove = "remove `overflow`";
         let remove_or_accept = "remove `overflow`, or set `delivery = \"at-most-once\"`";
-        let (message, help) = match (overflow, self.source.rejections, self.spool_obstacle()) {
+        let (message, help) = match (overflow, self.source.rejections, self.sink.spool.reason()) {
             (Overflow::Spill, _, Some(reason)) => {
                 (format!("this route cannot spill: {reason}"), remove)
             }

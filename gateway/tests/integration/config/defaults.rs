@@ -202,6 +202,14 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
 }
 
 #[test]
+fn request_route_can_spill_its_one_way_messages() {
+    let to = "weida = 'weida://hub:7443/in', pattern = 'request'";
+    let config = route(SUBJECT, to, "overflow = 'spill'");
+    assert_eq!(config.route.delivery, DeliveryClass::AtMostOnce);
+    assert!(config.settings.keeps_received && config.settings.spool.takes_late());
+}
+
+#[test]
 fn buffer_and_window_follow_the_memory_limit() {
     for (memory, keys, mebibytes) in [
         ("1GiB", "", [16, 128, 128]),
