@@ -124,7 +124,7 @@ fn guarantee(config: &RouteConfig) -> String {
         ),
         DeliveryClass::AtLeastOnce => match spec.source.acks.reason() {
             Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
-            None if is_spooled_when_late(spec) => format!(
+            None if is_spooled_when_late(spec) && !spec.route.is_request => format!(
                 "at-least-once (the source is acknowledged after {}, or after it is spooled)",
                 ack_event(spec)
             ),
