@@ -97,11 +97,10 @@ fn guide_example_filters_transforms_and_rejects() {
     assert!(hot.headers.is_empty());
     assert_eq!(run(r#"{"temp": 29.5}"#).0.unwrap_err().0, Outcome::Filtered);
     let (error, unchanged) = run("{}");
-    let reason = between(&page, "```text\n", "\n```").to_owned();
-    assert_eq!(
-        error,
-        Err((Outcome::Dropped(DropCause::BadPayload), reason.into()))
-    );
+    let (outcome, reason) = error.unwrap_err();
+    assert_eq!(outcome, Outcome::Dropped(DropCause::BadPayload));
+    assert_eq!(&*reason, between(&page, "```text\n", "\n```"));
+    assert!(reason.remedy().is_some());
     assert_eq!(
         (&unchanged.payload[..], unchanged.headers.len()),
         (&b"{}"[..], 1)
