@@ -26,7 +26,7 @@ pub(super) struct AdminArgs {
     /// in the configuration.
     #[arg(long, global = true, value_name = "URL")]
     #[arg(help_heading = CONNECTION_OPTIONS)]
-    url: Option<String>,
+    pub(super) url: Option<String>,
     /// File that contains the admin token. Default: the token in the configuration.
     #[arg(
         long,

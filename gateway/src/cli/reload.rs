@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, report_problem, sanitize};
 use super::http::Method;
-use super::{Exit, GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
+use crate::config::{check_series, load};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -16,7 +17,16 @@ pub(super) struct Arguments {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     match client.try_json(Method::Post(""), "/api/v1/reload")? {
-        Ok(result) => Ok(terminal::out(describe(&result))),
+        Ok(result) => {
+            // The gateway at a URL may run with another file.
+            if arguments.admin.url.is_none()
+                && let Ok((config, mut report)) = load(&config_input(global.running_config_file()))
+            {
+                check_series(&config, &mut report);
+                terminal::report(&report);
+            }
+            Ok(terminal::out(describe(&result)))
+        }
         Err(problem) => {
             let code = report_problem(&problem);
             Err(if problem["code"] == "rejected" {

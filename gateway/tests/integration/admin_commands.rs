@@ -142,6 +142,13 @@ async fn reload_prints_the_changes_or_the_errors() {
 }
 
 #[tokio::test]
+async fn reload_prints_the_warnings_of_the_new_configuration() {
+    let gateway = Operator::start("").await;
+    gateway.configure(&format!("{ROUTE}idempotent = true"));
+    gateway.assert_output("reload", 0, "the route carries no requests");
+}
+
+#[tokio::test]
 async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
     let gateway = Operator::start(ROUTE).await;
     let definition = &gateway.json("routes show up")["definition"];
