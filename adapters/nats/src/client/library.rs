@@ -246,6 +246,8 @@ fn connect_error(error: async_nats::ConnectError) -> Disconnect {
     let disconnect = match error.kind() {
         ConnectErrorKind::AuthorizationViolation => reason::BAD_LOGIN,
         ConnectErrorKind::Authentication => reason::BAD_SEED,
+        // The greeting has no TLS, which the library reports only as text.
+        ConnectErrorKind::Tls if mentions("does not offer") => return Disconnect::NO_TLS,
         ConnectErrorKind::Tls => reason::TLS,
         ConnectErrorKind::Dns => Disconnect::new(
             DisconnectKind::Unreachable,

@@ -27,6 +27,8 @@ const PROTOCOLS: [(&str, [&str; 2], &str); 7] = [
 ];
 
 const NATS_INFO: &[u8] = b"INFO {\"headers\":true,\"max_payload\":1024}\r\n";
+const NATS_TLS_INFO: &[u8] =
+    b"INFO {\"headers\":true,\"max_payload\":1024,\"tls_required\":true}\r\n";
 
 /// A server that answers the first bytes of its protocol, and closes the connection on others.
 #[derive(Clone)]
@@ -54,7 +56,7 @@ impl Server {
     async fn serve(self, mut socket: tokio::net::TcpStream) -> Option<()> {
         match (&self.tls, self.protocol) {
             (None, _) => self.answer(&mut socket).await?,
-            (Some(_), "nats") if self.upgrades => socket.write_all(NATS_INFO).await.ok()?,
+            (Some(_), "nats") if self.upgrades => socket.write_all(NATS_TLS_INFO).await.ok()?,
             (Some(_), "postgres") if self.upgrades => {
                 socket.read_u64().await.ok()?;
                 socket.write_all(b"S").await.ok()?;
