@@ -51,7 +51,8 @@ fn only_the_exec_module_spawns_and_sleeps() {
                 }
                 continue;
             }
-            if path == root.join("exec.rs") || path.ends_with("tests.rs") {
+            let is_example = path.extension().is_some_and(|ending| ending == "md");
+            if is_example || path == root.join("exec.rs") || path.ends_with("tests.rs") {
                 continue;
             }
             files_scanned += 1;
