@@ -107,7 +107,7 @@ def settle_amqp():
 
 
 def echo_amqp():
-    """The library does not reconnect, so each direction goes on to the next address after an error."""
+    """The library does not reconnect, so each direction dials the next address after an error."""
     unconfirmed = []
 
     def write(channel):
