@@ -345,7 +345,7 @@ impl fmt::Debug for GatewayId {
 /// The list holds at most [`limits::MAX_VIA`] IDs. A longer received list is truncated to one more
 /// than that, so that [`Via::push`] rejects it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Via(SmallVec<[GatewayId; 2]>);
+pub struct Via(SmallVec<[GatewayId; 3]>);
 
 impl Via {
     /// Creates an empty list without allocating.

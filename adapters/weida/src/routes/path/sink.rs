@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::engine::Unroutable;
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, MessageId, Outcome, Resent,
-    SinkHandle, Topic, WEIDA,
+    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
+    Resent, SinkHandle, Topic, WEIDA,
 };
 
 use super::Readers;
@@ -105,6 +105,8 @@ pub(in crate::routes) struct PathSink {
     batch: VecDeque<Delivery>,
     /// The keys of which a message in `batch` is retried. Later ones must not overtake it.
     blocked_keys: Vec<(u64, Outcome)>,
+    /// The topic of the previous message at its source and at the path.
+    last_topic: Option<(Topic, Topic)>,
     pending: Slab<Pending>,
     resends: Resends,
     acks: Vec<Ack>,
@@ -128,6 +130,7 @@ impl PathSink {
             feeds: Vec::new(),
             batch: VecDeque::new(),
             blocked_keys: Vec::new(),
+            last_topic: None,
             pending: Slab::new(),
             resends: Resends::default(),
             acks: Vec::new(),
@@ -341,22 +344,15 @@ impl PathSink {
         if let Some((_, outcome)) = blocked_keys.find(|(key, _)| *key == delivery.key) {
             return Ok(Some(outcome.clone()));
         }
-        let spec = self.route.spec();
         let message = &*delivery.envelope;
-        let name = match message.headers.get(QUEUE_HEADER) {
-            // A message of a former queue at this path already has its topic.
-            Some(queue) if spec.sink.address.as_deref() == Some(queue) => {
-                message.topic.as_str().to_owned()
-            }
-            Some(_) | None => destination_topic(spec, message)?,
-        };
-        let topic = Topic::new(&WEIDA, name.as_str());
+        let topic = self.topic_at_path(message)?;
+        let spec = self.route.spec();
         let resent = Resent::of(message);
         let earlier_offer = self.resends.remove(delivery.key, message.id);
         let published = match peers {
-            Some(encoder) if earlier_offer.is_none() && resent != Some(Resent::ToOrigin) => {
-                self.publishers.publish(encoder, delivery, name)
-            }
+            Some(encoder) if earlier_offer.is_none() && resent != Some(Resent::ToOrigin) => self
+                .publishers
+                .publish(encoder, delivery, topic.as_str().to_owned()),
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
         let settings = &spec.settings;
@@ -398,6 +394,26 @@ impl PathSink {
             pushed_at_tick: self.ticks,
         });
         Ok(None)
+    }
+
+    fn topic_at_path(&mut self, message: &Envelope) -> Result<Topic, SendFailure> {
+        let spec = self.route.spec();
+        // A message of a former queue at this path already has its topic.
+        if let Some(queue) = message.headers.get(QUEUE_HEADER)
+            && spec.sink.address.as_deref() == Some(queue)
+        {
+            return Ok(Topic::new(&WEIDA, message.topic.as_str()));
+        }
+        if let Some((at_source, at_path)) = &self.last_topic
+            && *at_source == message.topic
+        {
+            return Ok(at_path.clone());
+        }
+        let topic = Topic::new(&WEIDA, destination_topic(spec, message)?);
+        if spec.route.name_depends_only_on_topic() {
+            self.last_topic = Some((message.topic.clone(), topic.clone()));
+        }
+        Ok(topic)
     }
 
     /// Returns the outcome of a message that no reader wants.
