@@ -197,6 +197,12 @@ impl Shared {
         }
     }
 
+    fn register_sink(&mut self, waker: &Waker, can_accept: bool) {
+        let sink = self.sink.get_or_insert_with(|| (waker.clone(), can_accept));
+        sink.0.clone_from(waker);
+        sink.1 = can_accept;
+    }
+
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         self.core.remove_source(id, now);
         if let Some(waker) = self.sources.get_mut(id) {
@@ -601,7 +607,14 @@ impl Engine {
     /// If `change` panics, the messages in memory return to their sources or to the spool, the
     /// route starts again, and the result is `None`.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Shared, Instant) -> T) -> Option<T> {
-        let mut shared = self.lock();
+        self.update_locked(self.lock(), change)
+    }
+
+    fn update_locked<T>(
+        &self,
+        mut shared: MutexGuard<'_, Shared>,
+        change: impl FnOnce(&mut Shared, Instant) -> T,
+    ) -> Option<T> {
         let now = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| {
             let result = change(&mut shared, now);
@@ -798,20 +811,26 @@ impl RouteEnds {
         out: &mut Vec<Delivery>,
         max: usize,
     ) -> Poll<Option<usize>> {
+        let mut shared = self.engine().lock();
+        if self.has_ended(&shared) {
+            return Poll::Ready(None);
+        }
+        if self.epoch() > shared.core.epoch() {
+            shared.next_sink = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        // Most polls find nothing. They change no state, so they need no clock and wake no task.
+        if max == 0 || shared.core.next_queued().is_none() {
+            shared.register_sink(cx.waker(), max > 0);
+            return Poll::Pending;
+        }
         let before = out.len();
-        let polled = self.engine().update(|shared, now| {
-            if self.has_ended(shared) {
-                return Poll::Ready(None);
-            }
-            if self.epoch() > shared.core.epoch() {
-                shared.next_sink = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
+        let polled = self.engine().update_locked(shared, |shared, now| {
             shared.core.take(out, max, now);
             if out.len() > before {
                 return Poll::Ready(Some(out.len() - before));
             }
-            shared.sink = Some((cx.waker().clone(), max > 0));
+            shared.register_sink(cx.waker(), true);
             Poll::Pending
         });
         polled.unwrap_or_else(|| {

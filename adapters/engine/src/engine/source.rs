@@ -18,7 +18,9 @@ use self::split::Splitter;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
-use crate::engine::{ConnectionState, End, Gaps, RouteEnds, RouteFilter, RouteSettings, SpanEvent};
+use crate::engine::{
+    ConnectionState, End, Gaps, RouteEnds, RouteFilter, RouteSettings, Shared, SpanEvent,
+};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::resync::ResyncRequests;
@@ -149,14 +151,21 @@ impl SourceHandle {
         let acks_before = out.len();
         let backlog_before = active.backlog.0;
         let mut admitted = Vec::new();
-        let polled = engine.update(|shared, now| {
-            shared
-                .core
-                .append_to_backlog(active.id, &mut active.pushed, now);
-            shared.register_source(active.id, cx.waker());
-            let backlog = shared.core.poll_source(active.id, out, &mut admitted);
+        let id = active.id;
+        let mut collect = |shared: &mut Shared| {
+            shared.register_source(id, cx.waker());
+            let backlog = shared.core.poll_source(id, out, &mut admitted);
             (backlog, shared.core.is_suspended())
-        });
+        };
+        // With nothing to admit, a poll needs no clock and wakes no task.
+        let polled = if backlog_before == 0 {
+            Some(collect(&mut engine.lock()))
+        } else {
+            engine.update(|shared, now| {
+                shared.core.append_to_backlog(id, &mut active.pushed, now);
+                collect(shared)
+            })
+        };
         let Some((backlog, suspended)) = polled else {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -13,7 +13,7 @@ use crate::message::outcome::Outcome;
 
 /// The queued message that is next in line.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Candidate {
+pub(crate) struct Candidate {
     index: usize,
     /// Whether it is in the queue of its key. Otherwise it is the first of the main queue.
     is_in_key_queue: bool,
@@ -87,7 +87,7 @@ impl RouteCore {
     ///
     /// Failing keys usually have the oldest messages. If those always went first, a few such keys
     /// could keep a slow destination busy indefinitely.
-    pub(super) fn next_queued(&self) -> Option<Candidate> {
+    pub(crate) fn next_queued(&self) -> Option<Candidate> {
         if self.keys.last_sent_was_retry {
             self.next_in_order().or_else(|| self.next_retry())
         } else {
