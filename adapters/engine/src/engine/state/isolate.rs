@@ -228,10 +228,17 @@ impl RouteCore {
         }
         let mut shed = Vec::new();
         for key in self.keys.table.values() {
-            if let Some(wait) = key.wait()
-                && wait.cause == WaitCause::Uncertain
-                && self.evidence.singles_out(wait)
-            {
+            let Some(wait) = key.wait() else {
+                continue;
+            };
+            let is_failing = match wait.cause {
+                WaitCause::Uncertain => true,
+                WaitCause::Unavailable => {
+                    self.sink.has_consumers.is_none() && self.may_block_others(key, now)
+                }
+                WaitCause::QueueFull | WaitCause::NoSubscriber | WaitCause::ConnectionLost => false,
+            };
+            if is_failing && self.evidence.singles_out(wait) {
                 let may_drop = |index: &usize| {
                     let envelope = &self.entries[*index].envelope;
                     envelope.at_most_once && !envelope.redeliverable

@@ -330,21 +330,26 @@ async fn suspended_route_looks_for_evidence_against_its_only_message() {
 
 #[tokio::test(start_paused = true)]
 async fn failing_key_loses_its_own_at_most_once_messages_when_the_route_is_full() {
-    let mut flow = Flow::new(1, |settings| {
-        settings.buffer_messages = 8;
-        settings.max_in_flight = 1;
-    });
-    for number in 0..100 {
-        let envelope = Envelope {
-            at_most_once: true,
-            redeliverable: false,
-            ..message(["bad", "a"][usize::from(number % 2)], number)
+    for failure in [Outcome::Uncertain, Outcome::Unavailable] {
+        let mut flow = Flow::new(1, |settings| {
+            settings.buffer_messages = 8;
+            settings.max_in_flight = 1;
+        });
+        for number in 0..100 {
+            let envelope = Envelope {
+                at_most_once: true,
+                redeliverable: false,
+                ..message(["bad", "a"][usize::from(number % 2)], number)
+            };
+            flow.route.source.push(None, envelope);
+        }
+        let answer = |number: u8| match number % 2 {
+            0 => Some(failure.clone()),
+            _ => Some(Outcome::Accepted),
         };
-        flow.route.source.push(None, envelope);
+        flow.run(SECOND * 10, answer).await;
+        assert_eq!(flow.arrived.len(), 50, "{failure:?}");
     }
-    flow.run(SECOND * 10, failing(|number| number % 2 == 0))
-        .await;
-    assert_eq!(flow.arrived.len(), 50);
 }
 
 #[tokio::test(start_paused = true)]
