@@ -9,7 +9,7 @@ use cel::{IdedExpr, ParseError};
 use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
-use crate::rewrite::{Rewriter, children};
+use crate::rewrite::{Rewriter, children, index_fields};
 use crate::types::{self, Types};
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
 
@@ -23,6 +23,8 @@ pub struct Expression(pub(crate) Arc<Compiled>);
 pub(crate) struct Compiled {
     text: Box<str>,
     pub(crate) tree: IdedExpr,
+    /// `tree` after [`index_fields`]. It has the same value, but its errors name another operator.
+    pub(crate) indexed: IdedExpr,
     /// The patterns of `matches`, which the tree refers to as `@0`, `@1` and so on.
     pub(crate) patterns: Vec<Pattern>,
     /// The variables that the expression reads, and their fields.
@@ -146,10 +148,13 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let patterns = Rewriter::run(&mut tree, &source, variables)?;
     let types = types::check(&tree);
     let types = types.map_err(|(id, problem)| Rewriter::error_in(&source, id, problem))?;
+    let mut indexed = tree.clone();
+    index_fields(&mut indexed);
     Ok(Compiled {
         types,
         text: text.into(),
         tree,
+        indexed,
         patterns,
         reads,
     })

@@ -371,6 +371,38 @@ fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
     }
 }
 
+/// Replaces each `json.a.b` with `json["a"]["b"]`. Returns whether `tree` is such a path.
+///
+/// For the first form, the interpreter builds the names `json.a.b` and `json.a` at each evaluation,
+/// and searches its variables and types for them.
+pub(crate) fn index_fields(tree: &mut IdedExpr) -> bool {
+    match &mut tree.expr {
+        Expr::Ident(name) => crate::PAYLOAD_VARIABLES.contains(&name.as_str()),
+        Expr::Select(select) if !select.test => {
+            if !index_fields(&mut select.operand) {
+                return false;
+            }
+            let field = IdedExpr {
+                id: tree.id,
+                expr: Expr::Literal(LiteralValue::String(select.field.clone().into())),
+            };
+            let args = vec![std::mem::take(&mut *select.operand), field];
+            tree.expr = Expr::Call(CallExpr {
+                func_name: operators::INDEX.to_owned(),
+                target: None,
+                args,
+            });
+            true
+        }
+        other => {
+            for child in children(other) {
+                index_fields(child);
+            }
+            false
+        }
+    }
+}
+
 /// Replaces `tree` with `function(tree, factor)`.
 fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
     let factor = IdedExpr {

@@ -76,7 +76,7 @@ impl<'a> Scope<'a> {
         };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&resolver);
-        match with_step_limit(|| interpret(&expression.0.tree, &context)) {
+        match with_step_limit(|| interpret(&expression.0.indexed, &context)) {
             Some(Ok(value)) => convert(value.as_ref()),
             // The key names the field, unless it is that of a table.
             Some(Err(error @ ExecutionError::NoSuchKey(_)))
@@ -86,7 +86,12 @@ impl<'a> Scope<'a> {
             }
             Some(Err(error)) => Err(match self.payload_problem(&error) {
                 Some(problem) => problem.clone(),
-                None => failure::explain(&expression.0.tree, &context, &error),
+                None => {
+                    // The error must name the operator that the user wrote.
+                    let tree = &expression.0.tree;
+                    let written = with_step_limit(|| interpret(tree, &context).err());
+                    failure::explain(tree, &context, &written.flatten().unwrap_or(error))
+                }
             }),
             None => Err(EvalProblem::TooExpensive),
         }

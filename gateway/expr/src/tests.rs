@@ -70,6 +70,19 @@ fn eval(text: &str, payload: &str) -> String {
 }
 
 #[test]
+fn fields_are_read_by_index_but_fail_as_written() {
+    let indexed = format!("{:?}", compile("[json.a.b]").0.indexed);
+    assert!(!indexed.contains("Select"), "{indexed}");
+    let text = "[json.a.b, has(json.a.b), has(json.a.c), json.?x.y.orValue(2)]";
+    assert_eq!(eval(text, r#"{"a": {"b": 1}}"#), "[1,true,false,2]");
+    let error = eval("json.a.b", r#"{"a": 1}"#);
+    assert!(
+        error.contains("`json.a.b`") && !error.contains('['),
+        "{error}"
+    );
+}
+
+#[test]
 fn form_has_its_parameters_as_text() {
     let payload = "room=a+%C3%A4&temp=21.5&tag=x&tag=y\r\n";
     assert_eq!(
