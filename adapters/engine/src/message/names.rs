@@ -238,6 +238,13 @@ impl TopicSyntax {
     /// [`NameError::Reserved`] for an unescaped reserved byte, and [`NameError::TooLong`] if either
     /// length limit is exceeded.
     pub fn name_to(&self, target: &Self, name: &str) -> Result<String, NameError> {
+        let has_same_levels = self.separator == target.separator && !target.escape_empty;
+        if has_same_levels && has_none_of(self.special_bytes(target) & !(1 << self.separator), name)
+        {
+            self.check_result(name)?;
+            target.check_result(name)?;
+            return Ok(name.to_owned());
+        }
         self.check_name(name)?;
         let mut out = String::with_capacity(name.len() + 8);
         for (at, segment) in self.split(name).enumerate() {
@@ -414,14 +421,14 @@ impl TopicSyntax {
         self.max_bytes
     }
 
+    /// Returns a bit for each byte that the mapping to `target` may change or reject.
+    const fn special_bytes(&self, target: &Self) -> u128 {
+        self.reserved | target.reserved | target.reserved_whole | (1 << b'%')
+    }
+
     fn map_segment(&self, target: &Self, segment: &str, out: &mut String) {
         // Most segments need no escaping in either syntax and can be copied directly.
-        let special = self.reserved | target.reserved | (1 << b'%');
-        let plain = segment.len() > 1
-            && segment
-                .bytes()
-                .all(|byte| byte >= 128 || special & (1 << byte) == 0);
-        if plain {
+        if !segment.is_empty() && has_none_of(self.special_bytes(target), segment) {
             return out.push_str(segment);
         }
         let mut decoded = String::with_capacity(segment.len());
@@ -604,6 +611,12 @@ fn push_escaped(byte: u8, out: &mut String) {
     out.push('%');
     out.push(char::from(HEX[usize::from(byte >> 4)]));
     out.push(char::from(HEX[usize::from(byte & 15)]));
+}
+
+/// Returns whether no byte of `text` has its bit set in `bytes`.
+fn has_none_of(bytes: u128, text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte >= 128 || bytes & (1 << byte) == 0)
 }
 
 fn find_percent(bytes: &[u8]) -> Option<usize> {

@@ -26,6 +26,24 @@ fn assert_round_trip(source: &TopicSyntax, name: &str, target: &TopicSyntax, enc
 }
 
 #[test]
+fn names_are_mapped_segment_by_segment() {
+    for name in [
+        "a/7/b", "a.7.b", "a..b", "a//b", "a.*", "a/*", "a.>", "a b", "a.%2A",
+    ] {
+        for source in SYNTAXES {
+            for target in SYNTAXES {
+                let segments = source
+                    .split(name)
+                    .map(|segment| target.encoded(&source.decoded(segment)));
+                let mapped = Vec::from_iter(segments).join(&target.separator().to_string());
+                let expected = source.check_name(name).map(|()| mapped);
+                assert_eq!(source.name_to(target, name), expected);
+            }
+        }
+    }
+}
+
+#[test]
 fn mqtt_vectors() {
     let rows = [
         ("a/b/c", "a.b.c"),
