@@ -178,7 +178,7 @@ pub(crate) fn add_gateway_headers(envelope: &Envelope, mut push: impl FnMut(&str
         push(name, &value);
     }
     if !envelope.via.is_empty() {
-        push(VIA, &envelope.via.to_string());
+        push(VIA, &envelope.via.to_text());
     }
     if let Some(dead_letter) = &envelope.dead_letter {
         for (name, value) in dead_letter.headers("x-weida-") {

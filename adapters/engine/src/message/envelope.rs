@@ -382,6 +382,18 @@ impl Via {
         Ok(via)
     }
 
+    /// Returns the text form. Unlike `to_string`, this allocates only once.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        let mut text = String::with_capacity(self.len() * 17);
+        for id in &self.0 {
+            text.push_str(data_encoding::HEXLOWER.encode_mut_str(&id.0, &mut [0; 16]));
+            text.push(',');
+        }
+        text.pop();
+        text
+    }
+
     /// Appends a gateway.
     ///
     /// # Errors
@@ -429,13 +441,7 @@ impl Via {
 
 impl fmt::Display for Via {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, id) in self.0.iter().enumerate() {
-            if index > 0 {
-                f.write_str(",")?;
-            }
-            fmt::Display::fmt(id, f)?;
-        }
-        Ok(())
+        f.write_str(&self.to_text())
     }
 }
 

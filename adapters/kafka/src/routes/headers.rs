@@ -275,7 +275,7 @@ impl RecordEncoder {
         }
         if !envelope.via.is_empty() {
             if self.via.0 != envelope.via {
-                self.via = (envelope.via.clone(), envelope.via.to_string().into());
+                self.via = (envelope.via.clone(), envelope.via.to_text().into());
             }
             headers.push((VIA.to_owned(), Some(self.via.1.clone())));
         }

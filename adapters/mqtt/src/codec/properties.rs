@@ -294,6 +294,14 @@ impl UserProperties {
         Self::from_wire(wire.freeze())
     }
 
+    /// Replaces the value of the last pair. The caller has checked that `value` is a valid MQTT
+    /// string of the same length.
+    pub(crate) fn replace_last_value(&mut self, value: &str) {
+        let start = self.wire.len().saturating_sub(value.len());
+        let (kept, _) = self.wire.split_at(start);
+        self.wire = [kept, value.as_bytes()].concat().into();
+    }
+
     /// Reads one pair. The reader is positioned after the property identifier.
     pub(super) fn read(&mut self, reader: &mut Reader) -> Result<(), Violation> {
         // The identifier is minimally encoded, so it is one byte long.

@@ -241,7 +241,7 @@ pub(super) struct ConvertedProperties {
 }
 
 /// Converts an envelope's headers, trace context, authenticated peer and loop markers to
-/// properties.
+/// properties. The markers are the last User Property, except in a dead letter.
 pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedProperties {
     let envelope = &*envelope.to_binding(Binding::Mqtt);
     let mut builder = PropertiesBuilder::default();
@@ -259,7 +259,7 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedPrope
         builder.push(name, value);
     }
     if !envelope.via.is_empty() {
-        builder.push(VIA, envelope.via.to_string());
+        builder.push(VIA, envelope.via.to_text());
     }
     if let Some(dead_letter) = &envelope.dead_letter {
         for (name, value) in dead_letter.headers(RESERVED_PREFIX) {

@@ -123,12 +123,18 @@ impl PublishConverter {
             && envelope.dead_letter.is_none()
             && envelope.stored_peer_id.is_none();
         if cacheable
-            && let Some(last) = &self.last_properties
+            && let Some(last) = &mut self.last_properties
             && last.headers == envelope.headers
-            && last.via == envelope.via
+            && last.via.len() == envelope.via.len()
             && last.content_type == envelope.content_type
             && last.peer == envelope.peer
         {
+            // The loop marks depend on the topic, so they differ where nothing else does.
+            if last.via != envelope.via {
+                last.via.clone_from(&envelope.via);
+                let pairs = &mut last.properties.user_properties;
+                pairs.replace_last_value(&envelope.via.to_text());
+            }
             return last.properties.clone();
         }
         let ConvertedProperties {
@@ -180,6 +186,9 @@ mod tests {
             ("a", "site", "1", b"text"),
             ("a", "site", "2", b"text"),
             ("b", "site", "2", b"text"),
+            ("a", "site", "2", b"text"),
+            ("ab", "site", "2", b"text"),
+            ("ba", "site", "2", b"text"),
             ("b", "mqtt.pfi", "1", b"text"),
             ("b", "mqtt.pfi", "1", b"\xff"),
             ("b", "mqtt.pfi", "1", b"text"),
@@ -190,6 +199,9 @@ mod tests {
                 let payload = Bytes::from_static(payload);
                 let mut envelope = Envelope::new(Topic::new(&MQTT, topic), payload, now);
                 envelope.headers.push(name, value).unwrap();
+                for byte in topic.bytes() {
+                    envelope.via.push([byte; 8]).unwrap();
+                }
                 let fresh =
                     PublishConverter::new(route(template), false).publish(&envelope, limits, now);
                 assert_eq!(cached.publish(&envelope, limits, now), fresh);

@@ -366,7 +366,7 @@ impl HeaderEncoder {
         }
         if !envelope.via.is_empty() {
             if self.via.0 != envelope.via {
-                self.via = (envelope.via.clone(), envelope.via.to_string());
+                self.via = (envelope.via.clone(), envelope.via.to_text());
             }
             push(headers, VIA, &self.via.1)?;
         }

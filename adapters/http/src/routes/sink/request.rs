@@ -285,7 +285,7 @@ impl RequestEncoder {
             fields.insert(name, headers::value(&value));
         }
         if !envelope.via.is_empty() {
-            fields.insert(VIA, headers::value(&envelope.via.to_string()));
+            fields.insert(VIA, headers::value(&envelope.via.to_text()));
         }
         for (name, value) in envelope
             .dead_letter
