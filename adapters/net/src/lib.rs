@@ -8,7 +8,7 @@
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
-//! | Keep rare events off the path of a message | [`WakeFilter`], [`when_woken`] |
+//! | Keep rare events off the path of a message | [`WakeFilter`], [`when_woken`], [`DeadlineTimer`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |
 //! | Run a listener | [`accept`] |
@@ -20,6 +20,7 @@
 pub mod accept;
 mod certificate;
 pub mod check;
+mod deadline_timer;
 mod diagnosis;
 mod dial;
 mod disconnect;
@@ -44,6 +45,7 @@ mod wake_filter;
 mod websocket;
 
 pub use certificate::ClientCertificate;
+pub use deadline_timer::DeadlineTimer;
 pub use diagnosis::{ExpectedServer, Protocol};
 pub use dial::{dial, dial_broker, dial_link, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};

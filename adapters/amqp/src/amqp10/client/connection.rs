@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use weida_engine::engine::RouteSettings;
 use weida_net::{
-    BrokerUrl, Disconnect, DisconnectKind, Progress, Stream, dial_broker, with_timeout,
+    BrokerUrl, DeadlineTimer, Disconnect, DisconnectKind, Progress, Stream, dial_broker,
+    with_timeout,
 };
 use zeroize::Zeroizing;
 
@@ -159,6 +160,7 @@ pub(crate) struct BrokerConnection {
     machine: Connection,
     /// Whether the TLS layer may still buffer written bytes.
     unflushed: bool,
+    timer: DeadlineTimer,
     progress: Progress,
     /// The TLS error, if one ended the connection.
     tls_error: Option<Disconnect>,
@@ -202,6 +204,7 @@ impl BrokerConnection {
                 input: ReadBuffer::new(),
                 machine: Connection::dial(limits, login, Instant::now()),
                 unflushed: false,
+                timer: DeadlineTimer::default(),
                 progress,
                 tls_error: None,
                 session: 0,
@@ -400,7 +403,7 @@ impl BrokerConnection {
                     return Err(ClientError::Lost);
                 }
             },
-            () = sleep_until(deadline) => {
+            () = self.timer.sleep_until(deadline) => {
                 // On a slow line, one frame can take longer than the idle timeout.
                 if let Some(at) = self.progress.last() {
                     self.machine.reset_idle_timer(at);

@@ -8,6 +8,7 @@ mod unrouted;
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_engine::BoxFuture;
@@ -24,8 +25,8 @@ use weida_engine::access::account::{Charge, Priority};
 use weida_engine::access::auth::{self, Identity, Permit};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
-use weida_net::TlsClient;
 use weida_net::accept::SessionPermit;
+use weida_net::{DeadlineTimer, TlsClient};
 
 use self::admission::Interrupt;
 use self::unrouted::UnroutedLink;
@@ -187,6 +188,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let mut drain_deadline = None;
         // The TLS layer may buffer written bytes.
         let mut unflushed = false;
+        let mut stopped = pin!(stop.cancelled());
+        let mut timer = DeadlineTimer::default();
         let close_reason = loop {
             if self.open_deadline.is_none() && !std::mem::replace(&mut is_counted, true) {
                 self.shared.metrics.sessions.inc();
@@ -239,7 +242,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             }
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if drain_deadline.is_none() => {
+                () = &mut stopped, if drain_deadline.is_none() => {
                     drain_deadline = Some(Instant::now() + drain);
                     self.stop();
                 }
@@ -291,7 +294,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                         Ok(0) | Err(_) => break self.close_reason.unwrap_or(CloseReason::Lost),
                     }
                 }
-                () = sleep_until(deadline) => {
+                () = timer.sleep_until(deadline) => {
                     if let Some(close_reason) = self.check_time(drain_deadline) {
                         break close_reason;
                     }

@@ -73,11 +73,12 @@ impl QueueSink {
         let mut batch = Vec::new();
         let mut uncommitted = PendingCommits::default();
         let mut is_closed = false;
+        let mut stopped = pin!(stop.cancelled());
         while !is_closed || !uncommitted.is_empty() {
             let max = if is_loaded { BATCH } else { 0 };
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
+                () = &mut stopped => return,
                 () = &mut requests => return,
                 () = &mut loading, if !is_loaded => is_loaded = true,
                 () = uncommitted.ready() => self.confirm(&mut uncommitted),

@@ -232,6 +232,7 @@ impl SendingLink<'_> {
             .report_uploads(self.writer.sink.completer());
         let mut uploads = pin!(uploads);
         let mut batch = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
         loop {
             while let Some(event) = connection.receive()? {
                 self.on_event(event, connection)?;
@@ -259,7 +260,7 @@ impl SendingLink<'_> {
             let sink = &mut self.writer.sink;
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if drain_deadline.is_none() => {
+                () = &mut stopped, if drain_deadline.is_none() => {
                     drain_deadline = Some(Instant::now() + drain);
                 }
                 received = sink.recv_many(&mut batch, limit), if can_take => {

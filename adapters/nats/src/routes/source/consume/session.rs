@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
 use weida_engine::ConnectionState;
-use weida_net::Disconnect;
+use weida_net::{DeadlineTimer, Disconnect};
 
 use super::gap::Jump;
 use super::position::Backlog;
@@ -211,6 +211,7 @@ impl<'a> ConsumerSession<'a> {
             },
         );
         let mut filter_change = pin!(filter_change);
+        let mut timer = DeadlineTimer::default();
         loop {
             if std::mem::take(&mut self.consumer.was_reset) {
                 let message = "the stream was recreated or has lost messages";
@@ -259,7 +260,7 @@ impl<'a> ConsumerSession<'a> {
                     consumer.exhausted.on_advisory(&self.bound, &advisory);
                 }
                 _ = progress.tick() => self.send_progress().await?,
-                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {
+                () = timer.sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {
                     self.on_timeout(&mut phase)?;
                 }
             }

@@ -11,6 +11,7 @@
 //! ID is random, so a worker can only reply to requests that it received.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,11 +89,12 @@ impl DealerSink {
             limits.sum::<usize>().max(1)
         };
         let mut batch = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let can_send = self.pending.len() < max_pending;
             let next_deadline = self.deadlines.first().copied();
             tokio::select! {
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 reply = socket_context.recv() => match reply {
                     Some(reply) => self.handle_reply(&reply),
                     None => return,

@@ -6,6 +6,7 @@
 //! permission is accepted, and each message for it is checked.
 
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -47,12 +48,13 @@ impl PubSink {
         let mut batch = Vec::new();
         // The number of peers at their high-water mark when a message last had to wait.
         let mut full_peers = 0;
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let peer_drained =
                 socket_context.wait_until(move |core| core.full_peers() < full_peers);
             // Not `biased`, so that subscription events and deliveries cannot starve each other.
             tokio::select! {
-                () = stop.cancelled() => return,
+                () = &mut stopped => return,
                 event = socket_context.recv_event() => match event {
                     Some(event) => self.handle_event(event),
                     None => return,

@@ -4,6 +4,7 @@
 //! without such a peer applies backpressure.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
@@ -33,12 +34,13 @@ impl PushSink {
         let mut batch = Vec::new();
         let mut unsent = VecDeque::new();
         let mut results = Vec::new();
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let deliveries =
                 socket_context.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES);
             let index = tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
+                () = &mut stopped => return,
                 index = deliveries => index,
             };
             let sink = &mut self.sinks.routes[index];

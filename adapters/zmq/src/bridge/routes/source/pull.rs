@@ -4,6 +4,7 @@
 //! applies backpressure to the PUSH peers.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -26,6 +27,7 @@ impl PullSource {
     /// Reads until `stop` is cancelled. On shutdown, the receive queues are drained. On a reload,
     /// unread messages stay queued for the next route.
     pub(crate) async fn run(mut self, stop: CancellationToken, shutdown: &CancellationToken) {
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let next = async {
                 self.input.flush().await;
@@ -33,7 +35,7 @@ impl PullSource {
             };
             let message = tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 message = next => message,
             };
             let Some(message) = message else { return };

@@ -11,6 +11,7 @@
 //! takes over the routing ID therefore never receives another peer's reply.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -67,9 +68,10 @@ impl RouterSource {
         let mut in_flight: FuturesUnordered<PendingReply> = FuturesUnordered::new();
         let mut later: SelectAll<BoxStream<'static, (Arc<ReplyAddress>, Box<Reply>)>> =
             SelectAll::new();
+        let mut stopped = pin!(stop.cancelled());
         loop {
             tokio::select! {
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
                     let more = self.complete_request(&reply_to, outcome);
                     if let Some(more) = more && later.len() < MAX_REPLY_STREAMS {

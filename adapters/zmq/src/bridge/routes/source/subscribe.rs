@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -64,11 +65,12 @@ impl SubSource {
         let socket_context = Arc::clone(&self.socket_context);
         let on_demand = self.inputs.iter().any(|input| input.config.on_demand);
         let mut demand_checks = demand_interval();
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let message = tokio::select! {
                 biased;
                 never = poll_fn(|cx| self.poll_flush(cx)) => match never {},
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
                 now = demand_checks.tick(), if on_demand => {
                     self.update_on_demand(now);
                     continue;

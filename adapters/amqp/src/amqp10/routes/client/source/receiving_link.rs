@@ -12,12 +12,14 @@
 //! overtaking them. The link also recalls messages whose locks would expire before their turn.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
+use weida_net::DeadlineTimer;
 
 use super::NodeReader;
 use crate::amqp10::client::{BrokerConnection, ClientError};
@@ -132,6 +134,8 @@ impl<'a> ReceivingLink<'a> {
         let window_bytes = self.source.settings().window_bytes.max(MIN_WINDOW_BYTES);
         connection.machine().limit_windows(window_bytes);
         self.apply_window(connection);
+        let mut stopped = pin!(stop.cancelled());
+        let mut timer = DeadlineTimer::default();
         loop {
             let now = Instant::now();
             for ack in acks.drain(..) {
@@ -194,12 +198,12 @@ impl<'a> ReceivingLink<'a> {
                 .min();
             tokio::select! {
                 biased;
-                () = stop.cancelled(), if drain_deadline.is_none() => {
+                () = &mut stopped, if drain_deadline.is_none() => {
                     drain_deadline = Some(Instant::now() + drain);
                 }
                 () = self.source.acks(&mut acks) => {}
                 progress = connection.poll_io() => progress?,
-                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
+                () = timer.sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
             self.accept_admitted(connection);
         }
