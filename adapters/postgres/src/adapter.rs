@@ -19,8 +19,7 @@ use weida_net::{BrokerClient, RouteConnections, ServerPool, connection_task};
 use crate::client::connect::Server;
 use crate::codec::row::RowPreview;
 use crate::config::{SinkConfig, check_broker};
-use crate::routes::sink::{RouteConnector, Writer};
-use crate::state::duplicates::DuplicateShare;
+use crate::routes::sink::{Omissions, RouteConnector, Writer};
 
 /// How long a route waits for a commit before its status says so.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
@@ -39,8 +38,8 @@ struct PostgresAdapter;
 struct PostgresClient {
     server: Arc<Server>,
     pool: ServerPool,
-    /// The name of each route, and its duplicates while it runs.
-    routes: Mutex<Vec<(RouteId, Weak<Mutex<DuplicateShare>>)>>,
+    /// The name of each route, and its omissions while it runs.
+    routes: Mutex<Vec<(RouteId, Weak<Mutex<Omissions>>)>>,
 }
 
 impl BrokerClient<PostgresAdapter> for PostgresClient {
@@ -57,8 +56,8 @@ impl BrokerClient<PostgresAdapter> for PostgresClient {
             let route = &end.spec.route;
             let writer = Writer::new(cx.sink(&route.id)?, end);
             let mut routes = self.routes.lock();
-            routes.retain(|(_, duplicates)| duplicates.strong_count() > 0);
-            routes.push((route.name.clone(), Arc::downgrade(&writer.duplicates)));
+            routes.retain(|(_, omissions)| omissions.strong_count() > 0);
+            routes.push((route.name.clone(), Arc::downgrade(&writer.omissions)));
             connector.writer = Some(writer);
         }
         Ok(connection_task(connector, &self.pool, cx))
@@ -70,16 +69,25 @@ impl BrokerClient<PostgresAdapter> for PostgresClient {
 
     fn incidents(&self) -> Vec<Incident> {
         let routes = self.routes.lock();
-        let incidents = routes.iter().filter_map(|(route, duplicates)| {
-            Some(Incident {
-                kind: IncidentKind::RowsSkipped,
-                subject: route.as_str().into(),
-                message: "a unique index of the table skips most rows of the route as duplicates"
-                    .into(),
-                count: duplicates.upgrade()?.lock().alarming_total()?,
-            })
-        });
-        incidents.collect()
+        let mut incidents = Vec::new();
+        for (route, omissions) in &*routes {
+            let Some(omissions) = omissions.upgrade() else {
+                continue;
+            };
+            let omissions = omissions.lock();
+            incidents.extend(omissions.lost_fields.clone());
+            if let Some(count) = omissions.duplicates.alarming_total() {
+                let message =
+                    "a unique index of the table skips most rows of the route as duplicates";
+                incidents.push(Incident {
+                    kind: IncidentKind::RowsSkipped,
+                    subject: route.as_str().into(),
+                    message: message.into(),
+                    count,
+                });
+            }
+        }
+        incidents
     }
 }
 

@@ -25,6 +25,8 @@ const MAX_ID_BYTES: usize = 256;
 pub enum IncidentKind {
     /// Clients keep displacing each other.
     ClientIdShared,
+    /// Messages have a field whose column was renamed or dropped.
+    ColumnLost,
     /// A listener or queue has refused something at a limit.
     LimitReached,
     /// Messages have expired in a queue.

@@ -28,6 +28,8 @@ pub(crate) struct Row {
     values: Vec<(usize, Option<Range<usize>>)>,
     /// Whether the message has a field for which the table has no column.
     pub(crate) has_unknown_field: bool,
+    /// Whether such a field had a column earlier.
+    pub(crate) has_lost_field: bool,
 }
 
 /// The reason why a message is not a row.
@@ -111,6 +113,8 @@ impl Row {
             for_each_field(&envelope.payload, |name, json| {
                 let Some(position) = table.position(name) else {
                     row.has_unknown_field = true;
+                    let mut lost = table.lost_columns.iter();
+                    row.has_lost_field |= lost.any(|column| column.eq_ignore_ascii_case(name));
                     return Ok(());
                 };
                 let column = &table.columns[position];

@@ -34,6 +34,9 @@ pub(crate) struct Table {
     pub(crate) ancestors: Vec<u32>,
     pub(crate) columns: Vec<Column>,
     pub(crate) indexes: Vec<Index>,
+    /// The columns that were renamed or dropped while the route ran. See [`Self::columns_lost_in`].
+    #[serde(skip)]
+    pub(crate) lost_columns: Vec<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
@@ -129,17 +132,16 @@ impl Index {
 }
 
 impl Table {
-    /// Returns the names of the fields that fill a column of this table, but none of `newer`.
-    pub(crate) fn fields_lost_in(&self, newer: &Self) -> Vec<&str> {
-        let is_kept = |name: &str| {
-            newer
-                .position(name)
-                .is_some_and(|at| newer.columns[at].takes_field())
-        };
+    /// Returns the columns that a field could fill in this table or an earlier one, and that `newer`
+    /// lacks.
+    pub(crate) fn columns_lost_in(&self, newer: &Self) -> Vec<String> {
         self.columns
             .iter()
-            .filter(|column| column.takes_field() && !is_kept(&column.name))
-            .map(|column| column.name.as_str())
+            .filter(|column| column.takes_field())
+            .map(|column| &column.name)
+            .chain(&self.lost_columns)
+            .filter(|name| newer.position(name).is_none())
+            .cloned()
             .collect()
     }
 

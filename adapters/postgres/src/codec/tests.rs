@@ -38,19 +38,29 @@ fn table(indexed: &[&str]) -> Table {
 }
 
 fn row(payload: &'static str, key: &[String]) -> Result<Row, RowError> {
+    row_of(&table(&[]), payload, key)
+}
+
+fn row_of(table: &Table, payload: &'static str, key: &[String]) -> Result<Row, RowError> {
     let route = Route::new("r".into(), Template::parse("t", &WEIDA).unwrap());
     let envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
-    Row::new(&envelope, &route, &table(&[]), key)
+    Row::new(&envelope, &route, table, key)
 }
 
 #[test]
 fn field_is_lost_when_its_column_is_renamed_or_dropped() {
     let old = table(&[]);
     let mut new = table(&[]);
-    assert!(old.fields_lost_in(&new).is_empty());
+    assert!(old.columns_lost_in(&new).is_empty());
     new.columns[1].name = "renamed".into();
     new.columns.truncate(3);
-    assert_eq!(old.fields_lost_in(&new), ["a", "unit"]);
+    new.lost_columns = old.columns_lost_in(&new);
+    assert_eq!(new.lost_columns, ["a", "unit"]);
+    assert_eq!(new.columns_lost_in(&new), ["a", "unit"]);
+    assert_eq!(new.columns_lost_in(&old), ["renamed"]);
+    for (payload, is_lost) in [(r#"{"b":1,"A":1}"#, true), (r#"{"b":1,"c":1}"#, false)] {
+        assert_eq!(row_of(&new, payload, &[]).unwrap().has_lost_field, is_lost);
+    }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use weida_net::{BrokerUrl, Connector, Disconnect, ExpectedServer, OpenConnection};
 
-pub(crate) use self::writer::Writer;
 use self::writer::stop_requested;
+pub(crate) use self::writer::{Omissions, Writer};
 use crate::client::connect::Server;
 use crate::client::connection::Connection;
 

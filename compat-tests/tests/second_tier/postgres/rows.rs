@@ -223,6 +223,9 @@ async fn changes_of_the_table_and_the_route_cost_no_message() {
         send(gateway.mqtt_port, "a", &[payload]).await;
         expect_count(&gateway, "a", "delivered", count).await;
     }
+    gateway
+        .wait_for_page("/api/v1/status", "column_lost", TIMEOUT)
+        .await;
     send(gateway.mqtt_port, "b", &["21"]).await;
     expect_status(&gateway, "b", "has no column").await;
     gateway.reload_with("tmep", "temp").await;

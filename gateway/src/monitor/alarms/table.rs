@@ -113,6 +113,7 @@ impl AlarmCode {
     pub(super) const fn of_incident(kind: IncidentKind) -> Self {
         match kind {
             IncidentKind::ClientIdShared => Self::ClientIdShared,
+            IncidentKind::ColumnLost => Self::ColumnLost,
             IncidentKind::LimitReached => Self::LimitReached,
             IncidentKind::QueueTimeout => Self::QueueTimeout,
             IncidentKind::RowsSkipped => Self::RowsSkipped,
@@ -321,6 +322,13 @@ alarms! {
         "A unique index skips most of the rows that a route writes to a table.",
         "Make sure that the index has all columns that tell two messages apart, or set `to.key` \
          to update the rows.",
+    )
+    .lasting(600),
+    ColumnLost = warning(
+        "column_lost",
+        "A route no longer stores a field, because its column was renamed or dropped.",
+        "Restore the column, or name the columns to fill in `to.columns`. If the field is not \
+         needed, a restart ends this alarm.",
     )
     .lasting(600),
     MessagesDropped = warning(

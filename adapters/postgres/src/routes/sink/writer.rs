@@ -13,8 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use tracing::warn;
-use weida_engine::adapter::RouteEndSpec;
+use weida_engine::adapter::{Incident, IncidentKind, RouteEndSpec};
 use weida_engine::metrics::Gauge;
 use weida_engine::remedy::CORRECT_EXPRESSION;
 use weida_engine::{
@@ -56,10 +55,18 @@ pub(super) async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
     }
 }
 
+/// The data that a route's commits have left out.
+#[derive(Debug, Default)]
+pub(crate) struct Omissions {
+    pub(crate) duplicates: DuplicateShare,
+    /// Counts the batches with a field whose column is gone.
+    pub(crate) lost_fields: Option<Incident>,
+}
+
 /// The destination side of a route.
 pub(crate) struct Writer {
     pub(super) handle: SinkHandle,
-    pub(crate) duplicates: Arc<Mutex<DuplicateShare>>,
+    pub(crate) omissions: Arc<Mutex<Omissions>>,
     route: Route,
     config: SinkConfig,
     /// `None` while the table is missing or does not suit the route.
@@ -88,7 +95,7 @@ impl Writer {
         let now = Instant::now();
         Self {
             handle,
-            duplicates: Arc::default(),
+            omissions: Arc::default(),
             route: end.spec.sink_route(),
             config: end.config.clone(),
             table: None,
@@ -200,20 +207,14 @@ impl Writer {
     }
 
     /// Records a table that suits the route, and returns whether it has changed.
-    fn set_table(&mut self, table: Table) -> bool {
+    fn set_table(&mut self, mut table: Table) -> bool {
+        table.lost_columns = self.last_table.columns_lost_in(&table);
         self.refresh_at = Instant::now() + REFRESH_INTERVAL;
         if self.table.as_deref() == Some(&table) {
             return false;
         }
-        let lost = self.last_table.fields_lost_in(&table);
-        if self.route.column_evaluator.is_none() && !lost.is_empty() {
-            warn!(
-                route = %self.route.name,
-                table = %table.sql_name(),
-                columns = %quote_all(lost, ", "),
-                "the table has lost columns, so fields with their names are no longer stored; \
-                 if a column was renamed, set `to.columns`"
-            );
+        if table.lost_columns != self.last_table.lost_columns {
+            self.omissions.lock().lost_fields = None;
         }
         self.last_table = Arc::new(table);
         self.table = Some(Arc::clone(&self.last_table));
@@ -323,6 +324,9 @@ impl Writer {
                 self.batch_size.record_commit(rows.len());
                 self.allow_for(started_at.elapsed());
                 self.has_committed = true;
+                if rows.iter().any(|row| row.has_lost_field) {
+                    self.report_lost_fields(&table);
+                }
                 self.committed(batch, duplicates);
                 Ok(())
             }
@@ -343,6 +347,22 @@ impl Writer {
         self.answer_timeout = (last * 2).clamp(ANSWER_TIMEOUT, Progress::MAX_DELAY);
     }
 
+    fn report_lost_fields(&self, table: &Table) {
+        let mut omissions = self.omissions.lock();
+        let incident = omissions.lost_fields.get_or_insert_with(|| Incident {
+            kind: IncidentKind::ColumnLost,
+            subject: self.route.name.as_str().into(),
+            message: Reason::from(format!(
+                "fields are no longer stored, because columns of the table {} were renamed or \
+                 dropped: {}",
+                table.sql_name(),
+                quote_all(&table.lost_columns, ", ")
+            )),
+            count: 0,
+        });
+        incident.count += 1;
+    }
+
     fn acknowledge(&self, batch: &Batch, duplicates: u64) {
         let deliveries = batch.iter().map(|(delivery, _)| delivery);
         // The gateway's own resends say nothing about the index.
@@ -351,8 +371,9 @@ impl Writer {
             .filter(|delivery| delivery.attempt > 0)
             .count();
         let unexpected = duplicates.saturating_sub(resent as u64);
-        self.duplicates
+        self.omissions
             .lock()
+            .duplicates
             .record(batch.len() - resent, unexpected);
         self.handle
             .complete_stored(deliveries.map(|delivery| delivery.id), duplicates);
