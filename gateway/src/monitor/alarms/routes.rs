@@ -84,14 +84,27 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
     }
     let dead = recent(AlarmCode::DeadLettersNew, counters.dead_lettered);
     if !dead.is_empty() {
-        let message = format!("new dead letters: {}", list(&dead));
-        alarms.push(alarm(AlarmCode::DeadLettersNew, name, message));
+        let stored = route.dead_letters().map_or(0, |queue| queue.size().0);
+        alarms.push(new_dead_letters(name, &dead, stored));
     }
     if counters.difference() != 0 {
         let message = format!("{} messages are unaccounted for", counters.difference());
         alarms.push(alarm(AlarmCode::AccountsDiffer, name, message));
     }
     alarms
+}
+
+/// Returns the alarm for new dead letters. It advises a replay only while some are `stored`.
+fn new_dead_letters(route: &str, dead: &[(DropCause, u64)], stored: usize) -> Alarm {
+    let message = format!("new dead letters: {}", list(dead));
+    let raised = alarm(AlarmCode::DeadLettersNew, route, message);
+    if stored > 0 {
+        return raised;
+    }
+    raised.with_remedy(
+        "The route holds none of them now. If more follow, `weida-gateway tap {route}` shows the \
+         error.",
+    )
 }
 
 /// Returns the alarm for dropped messages, with the remedy for their most frequent cause.
@@ -201,6 +214,13 @@ mod tests {
                 "{cause}"
             );
         }
+    }
+
+    #[test]
+    fn replay_is_advised_only_while_dead_letters_are_stored() {
+        let remedy = |stored| new_dead_letters("up", &[(DropCause::Expired, 1)], stored).remedy;
+        assert!(remedy(1).contains("replay up"));
+        assert!(!remedy(0).contains("replay"));
     }
 
     #[test]
