@@ -109,6 +109,7 @@ impl ConnectionContext {
                         // A server in lame duck mode still responds, and closes the connection
                         // later.
                         let _: Result<(), Disconnect> = self.record(&notice);
+                        check_subscription_limit(&notice)?;
                         if let ServerNotice::SubscribeDenied { subject, .. } = notice {
                             return Err(subscribe_denied(&subject));
                         }
@@ -132,6 +133,7 @@ impl ConnectionContext {
             ConnectionEvent::Echo | ConnectionEvent::EchoDenied => {}
             ConnectionEvent::Notice(notice) => {
                 self.record(notice)?;
+                check_subscription_limit(notice)?;
                 if let ServerNotice::PublishDenied(subject) = notice {
                     client.deny(subject);
                 }
@@ -203,9 +205,35 @@ impl ConnectionContext {
     }
 }
 
+/// Fails if the server has refused a subscription at its limit. It keeps the connection open then.
+fn check_subscription_limit(notice: &ServerNotice) -> Result<(), Disconnect> {
+    if let ServerNotice::Other(text) = notice
+        && text.eq_ignore_ascii_case("maximum subscriptions exceeded")
+    {
+        return Err(reason::misconfigured("the server refused a subscription")
+            .with_detail(text)
+            .with_remedy("Raise `max_subscriptions` of the server, the account or the user."));
+    }
+    Ok(())
+}
+
 /// Returns the disconnect for a denied subscription.
 pub(crate) fn subscribe_denied(subject: &str) -> Disconnect {
     reason::misconfigured("no permission to subscribe to the subject")
         .with_detail(subject)
         .with_remedy(remedy::GRANT_PERMISSION)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscription_beyond_the_limit_fails_its_route() {
+        let check = |text: &str| check_subscription_limit(&ServerNotice::from_error(text));
+        let refusal = check("maximum subscriptions exceeded").unwrap_err();
+        assert!(refusal.needs_operator);
+        assert!(refusal.remedy.unwrap().contains("max_subscriptions"));
+        assert_eq!(check("Slow Consumer"), Ok(()));
+    }
 }
