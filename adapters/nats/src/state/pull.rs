@@ -52,15 +52,15 @@ pub(crate) struct PullRequest {
     pub(crate) max_bytes: Option<usize>,
 }
 
-/// The action to take after a status message.
+/// The action to take after a status message. An error has its cause and its remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusAction {
     /// Continue pulling.
     Continue,
     /// The consumer is gone or unavailable, so look it up again.
-    Rebind(&'static str),
+    Rebind(&'static str, Option<&'static str>),
     /// Further requests would fail in the same way.
-    Fail(&'static str),
+    Fail(&'static str, Option<&'static str>),
 }
 
 /// The open pull requests to one consumer on one connection.
@@ -233,27 +233,30 @@ impl PullTracker {
                 StatusAction::Continue
             }
             409 if contains_ignore_case(text, "consumer deleted") => {
-                StatusAction::Rebind("the consumer was deleted")
+                StatusAction::Rebind("the consumer was deleted", None)
             }
             409 if contains_ignore_case(text, "push based") => StatusAction::Fail(
                 "the consumer is a push consumer, but the route needs a pull consumer",
+                Some("Name a pull consumer in `from.consumer`."),
             ),
             409 if contains_ignore_case(text, "exceeded max") => {
                 // Other clients have used up the consumer's `max_waiting`.
                 if contains_ignore_case(text, "waiting") {
                     StatusAction::Rebind(
                         "the consumer has too many waiting pull requests (max_waiting)",
+                        Some("Stop its other clients, or use one with a higher `max_waiting`."),
                     )
                 } else {
                     StatusAction::Fail(
                         "the pull request exceeds the consumer's max_batch, max_bytes or \
                          max_expires",
+                        Some("Raise or remove that limit of the consumer."),
                     )
                 }
             }
             409 => StatusAction::Continue,
-            503 => StatusAction::Rebind("the consumer is unavailable (no responders)"),
-            _ => StatusAction::Fail("the consumer rejected the pull request"),
+            503 => StatusAction::Rebind("the consumer is unavailable (no responders)", None),
+            _ => StatusAction::Fail("the consumer rejected the pull request", None),
         }
     }
 
@@ -424,9 +427,10 @@ mod tests {
             pull.next_request(10, now);
             pull.on_status(Some(0), code, text, None, now)
         };
-        let is_fail = |action| matches!(action, StatusAction::Fail(_));
-        let is_rebind = |action| matches!(action, StatusAction::Rebind(_));
-        assert!(is_fail(action(409, "Exceeded MaxRequestBatch of 5")));
+        let is_fail = |action| matches!(action, StatusAction::Fail(..));
+        let is_rebind = |action| matches!(action, StatusAction::Rebind(..));
+        let exceeded = action(409, "Exceeded MaxRequestBatch of 5");
+        assert!(matches!(exceeded, StatusAction::Fail(_, Some(_))));
         assert!(is_fail(action(409, "Consumer is push based")));
         assert!(is_fail(action(400, "Bad Request")));
         assert!(is_rebind(action(409, "Exceeded MaxWaiting")));

@@ -159,7 +159,11 @@ pub(super) fn on_status(
     let remaining = remaining.and_then(|count| count.parse().ok());
     match pull.on_status(id, code, text, remaining, Instant::now()) {
         StatusAction::Continue => Ok(()),
-        StatusAction::Rebind(cause) => Err(reason::unavailable(cause).with_detail(text)),
-        StatusAction::Fail(cause) => Err(reason::misconfigured(cause).with_detail(text)),
+        StatusAction::Rebind(cause, remedy) => Err(reason::unavailable(cause)
+            .or_remedy(remedy)
+            .with_detail(text)),
+        StatusAction::Fail(cause, remedy) => Err(reason::misconfigured(cause)
+            .or_remedy(remedy)
+            .with_detail(text)),
     }
 }
