@@ -77,6 +77,7 @@ fn describe(error: &rustls::Error) -> Option<Disconnect> {
         }
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Disconnect::NO_TLS,
         AlertReceived(Alert::CertificateRequired) => Disconnect::NEEDS_CERTIFICATE,
+        // `DecryptError` means a certificate from another authority of the same name.
         AlertReceived(
             Alert::BadCertificate
             | Alert::UnsupportedCertificate
@@ -84,8 +85,7 @@ fn describe(error: &rustls::Error) -> Option<Disconnect> {
             | Alert::CertificateExpired
             | Alert::CertificateUnknown
             | Alert::UnknownCA
-// The certificate is from another authority of the same name.
-| Alert::DecryptError,
+            | Alert::DecryptError,
         ) => Disconnect::REJECTED_CERTIFICATE,
         AlertReceived(Alert::UnrecognisedName) => {
             failure("the server does not know this host name")

@@ -216,7 +216,13 @@ mod tests {
         accounts.set_max_memory(4 << 20);
         let account = accounts.get(None, &Principal::user("ann"));
         let clients = [(); 3].map(|()| ByteBudget::new(Arc::clone(&account)));
-        let fill = |client: &ByteBudget| (0..9).filter(|_| client.try_reserve(256 << 10)).count();
+        let fill = |client: &ByteBudget| {
+            let mut reserved = 0;
+            while reserved < 9 && client.try_reserve(256 << 10) {
+                reserved += 1;
+            }
+            reserved
+        };
         assert_eq!(clients.each_ref().map(fill), [8, 4, 1]);
         drop(clients);
         assert_eq!(account.held(Resource::Memory), 0);
