@@ -13,7 +13,7 @@ use tracing::{Instrument, Span};
 use weida_engine::RouteId;
 use weida_engine::adapter::{ComponentError, Task};
 
-/// How long the sink of a removed route may keep delivering while a new sink waits to start.
+/// How long the sink of a removed route may keep delivering while a remaining route waits for it.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The route ends that share connections to a broker, and so start and stop together.
@@ -78,13 +78,17 @@ struct TaskLifetime {
     ended: CancellationToken,
 }
 
-/// Waits until the tasks have ended, and stops those that outlast [`HANDOVER_TIMEOUT`].
-async fn wait_for_handover(tasks: Vec<TaskLifetime>) {
+/// Waits until the tasks have ended. If that interrupts a route, stops those that outlast
+/// [`HANDOVER_TIMEOUT`]. A new route, such as a renamed one, waits for the whole drain.
+async fn wait_for_handover(tasks: Vec<TaskLifetime>, interrupts_route: bool) {
     let ended = async {
         for task in &tasks {
             task.ended.cancelled().await;
         }
     };
+    if !interrupts_route {
+        return ended.await;
+    }
     let mut ended = pin!(ended);
     if timeout(HANDOVER_TIMEOUT, &mut ended).await.is_err() {
         for task in &tasks {
@@ -170,6 +174,10 @@ impl Supervisor {
             .stopping
             .iter()
             .filter(|(old, _)| group.may_succeed(old));
+        let interrupts_route = predecessors
+            .clone()
+            .flat_map(|(old, _)| old.routes())
+            .any(|old| group.routes().any(|route| route == old));
         let predecessors: Vec<_> = predecessors.map(|(_, old)| old.clone()).collect();
         let lifetime = TaskLifetime {
             stop: self.stop.child_token(),
@@ -180,7 +188,7 @@ impl Supervisor {
         let close_timeout = self.close_timeout;
         let run = async move {
             let _ended = ended;
-            wait_for_handover(predecessors).await;
+            wait_for_handover(predecessors, interrupts_route).await;
             if stop.is_cancelled() {
                 return Ok(());
             }
@@ -272,12 +280,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn removed_route_keeps_its_sink_until_it_has_drained_or_a_new_sink_has_waited() {
+    async fn removed_route_keeps_its_sink_until_it_has_drained() {
         let removed = "removed".into();
         let before = [RouteGroup::source(&removed), RouteGroup::sink(&removed)];
         assert_eq!(run_times(&before, &[], &[]).await, [(0, 11), (0, 16)]);
         let added = [RouteGroup::sink(&"new".into())];
         let times = run_times(&before, &[], &added).await;
+        assert_eq!(times, [(0, 11), (0, 16), (16, 21)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changed_route_waits_only_briefly_for_a_removed_one() {
+        let before = ["changed", "removed"].map(|id| RouteGroup::sink(&id.into()));
+        let times = run_times(&before, &[], &before[..1]).await;
         assert_eq!(times, [(0, 11), (0, 13), (13, 21)]);
     }
 }
