@@ -457,7 +457,7 @@ impl Addresses {
 
   Dashboard  http://{admin}/
 {token}  MQTT       {mqtt}
-{others}  weida      {weida}
+{others}  weida      {weida}{path}
   Config     {config}
 {demo}
 To send your own messages, run each command in its own terminal. They need the Mosquitto
@@ -526,6 +526,7 @@ mod tests {
         let text = addresses().to_text(None);
         assert!(text.contains("mosquitto_pub -h 127.0.0.1 -p 1 -t plant/7/temp"));
         assert!(text.contains("weida sub --filter 'plant.#' 'weida://sha256:ab@127.0.0.1:2/mqtt'"));
+        assert!(text.contains("weida      weida://sha256:ab@127.0.0.1:2/mqtt\n"));
         assert!(text.contains("AMQP 1.0   127.0.0.1:4\n") && !text.contains("ZeroMQ"));
     }
 
