@@ -105,6 +105,8 @@ pub struct RouteTracer {
     route: RouteId,
     /// The `messaging.system` of the source and of the destination.
     systems: [&'static str; 2],
+    /// Whether the route reads a path, whose writer has already decided what is sampled.
+    is_reader: bool,
 }
 
 impl RouteTracer {
@@ -121,6 +123,7 @@ impl RouteTracer {
                     .map_or("weida", |from| from.adapter.system),
                 route.to.adapter.system,
             ],
+            is_reader: route.is_reader(),
         }
     }
 
@@ -136,7 +139,9 @@ impl RouteTracer {
         let mut random = rand::rng();
         let (trace_id, flags) = match parent {
             Some(parent) if parent.is_sampled() => (parent.trace_id, parent.flags),
-            None if random.random_bool(sample_ratio) => (random.random(), FLAG_SAMPLED),
+            None if !self.is_reader && random.random_bool(sample_ratio) => {
+                (random.random(), FLAG_SAMPLED)
+            }
             _ => return None,
         };
         let span_ids = [(); 3].map(|()| random.random_range(1..=u64::MAX).to_be_bytes());

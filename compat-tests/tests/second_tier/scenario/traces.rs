@@ -1,6 +1,7 @@
 //! Trace recording: the context that the next hop receives, and the spans that a collector
 //! receives.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::Value;
@@ -194,6 +195,37 @@ async fn a_recorded_hop_is_the_parent_of_the_next_one() {
         "filtered"
     );
     println!("15 spans of 5 hops over gRPC, TLS and HTTP; none of 7 other messages");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reader_of_a_path_continues_exactly_the_traces_of_its_writer() {
+    let mut hop = Hop::start().await;
+    let (collector, [.., http]) = collector(hop.folder.path()).await;
+    hop.enable_recording(&format!(
+        "{http}\nsample_ratio = 0.5
+         [[route]]\nname = 'writer'\nto = {{ weida = '/plant' }}
+         from = {{ listener = 'mqtt', topic = 'plant' }}
+         [[route]]\nname = 'reader'\nfrom = {{ weida = '/plant', pattern = 'subscribe' }}
+         to = {{ listener = 'mqtt', topic = 'copy', retain = true }}"
+    ))
+    .await;
+    hop.publish(&["-t", "plant", "--repeat", "64"]).await;
+    hop.gateway.process.stop(TIMEOUT).await.unwrap();
+    let ids = |route: &str, name: &str, key: &str| {
+        let mut found = BTreeSet::new();
+        for line in &collector.stdout()[1..] {
+            let span: Value = serde_json::from_str(line).unwrap();
+            if span["weida.route"] == route && span["name"] == name {
+                found.insert(format!("{} {}", span["trace"], span[key]));
+            }
+        }
+        found
+    };
+    let are_linked = || {
+        let sent = ids("writer", "send", "id");
+        !sent.is_empty() && sent == ids("reader", "receive", "parent")
+    };
+    assert!(eventually(are_linked, TIMEOUT).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
