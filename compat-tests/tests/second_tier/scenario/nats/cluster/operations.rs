@@ -339,7 +339,10 @@ async fn rebuild_from_a_compacted_log(version: NatsVersion) {
 async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams() {
     const TABLES: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\n\
         bind = '127.0.0.1:0'\n[[route]]\nname = 'jobs'\nto = { broker = 'nats', subject = 'jobs' }\n\
-        from = { listener = 'devices', topic = 'jobs/#' }\n[[credential]]\nfile = 'passwd'";
+        from = { listener = 'devices', topic = 'jobs/#' }\n\
+        [[route]]\nname = 'in'\nfrom = { listener = 'devices', topic = 'in' }\nto.weida = '/p'\n\
+        [[route]]\nname = 'out'\nfrom = { weida = '/p', pattern = 'subscribe' }\n\
+        to = { listener = 'devices', topic = 'plant/2' }\n[[credential]]\nfile = 'passwd'";
     const STATUS: &[&str] = &["cluster", "status"];
     let servers = [NatsServer::start(NatsVersion::Current).await];
     let first = Site::new();
@@ -371,6 +374,9 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
         .request(&publish("plant/1", 1, b"kept"))
         .await
         .unwrap();
+    // This message waits in the spool of a path's reader.
+    second.expect(&["routes", "pause", "out"], "paused").await;
+    device.request(&publish("in", 2, b"spooled")).await.unwrap();
     second.expect(&["routes", "pause", "jobs"], "paused").await;
     let ban = ["bans", "add", "client-id:thief"];
     first.expect(&ban, "is a standby").await;
@@ -423,6 +429,11 @@ async fn operator_state_and_messages_outlast_a_kill_and_the_loss_of_all_streams(
     let mut reader = Client::connect(first.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"kept");
     assert_is_paused("work").await;
+    assert!(first.command(&["routes", "resume", "out"]).await.0);
+    assert_eq!(reader.next_message().await.unwrap(), b"spooled");
+    let mut device = Client::connect(first.mqtt, "device").await;
+    device.request(&publish("in", 3, b"live")).await.unwrap();
+    assert_eq!(reader.next_message().await.unwrap(), b"live");
     first.expect(&["bans"], "thief").await;
     assert!(
         first
