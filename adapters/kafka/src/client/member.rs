@@ -18,8 +18,8 @@ use krafka::__private::protocol::{
     decode_consumer_protocol_subscription, encode_consumer_protocol_assignment,
     encode_consumer_protocol_subscription,
 };
-use krafka::KrafkaError;
 use krafka::error::ErrorCode;
+use krafka::{KrafkaError, TopicInfo};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -183,9 +183,14 @@ impl<'a> Member<'a> {
         let names = Vec::from_iter(subscriptions.iter().flatten().map(String::as_str));
         self.client.fetch_metadata(Some(&names)).await?;
         let count = |name: &str| {
-            self.client
-                .topic(name)
-                .map_or(0, |topic| topic.partition_count())
+            // A broker that has just started may not know a topic yet. Without its partitions, the
+            // group would read nothing until the next rebalance.
+            let current = self.client.topic(name).ok();
+            let known = self.topics.iter().find(|topic| topic.name == name);
+            current
+                .as_deref()
+                .or(known)
+                .map_or(0, TopicInfo::partition_count)
         };
         let is_chosen =
             |assignor: &Assignor| joined.protocol_name.as_deref() == Some(assignor.name());
