@@ -34,6 +34,7 @@ TIMEOUT = 120
 admin = api.AdminClient(SETTINGS)
 producer = Producer(PRODUCER)
 readers = {}
+members = {}
 
 
 def wait(futures):
@@ -151,6 +152,21 @@ def read(topic):
     ]
 
 
+def join(topic, assignor):
+    """Joins the group that has the topic's name, in place of this script's previous member."""
+    if topic in members:
+        members[topic].close()
+    settings = {"group.id": topic, "partition.assignment.strategy": assignor, "auto.offset.reset": "earliest"}
+    members[topic] = Consumer({**SETTINGS, **settings})
+    members[topic].subscribe([topic])
+
+
+def poll(topic):
+    """Returns the member's partitions, and the values that it has received since the last call."""
+    values = [decode(message.value()) for message in members[topic].consume(100, 0.1) if not message.error()]
+    return {"partitions": [at.partition for at in members[topic].assignment()], "values": values}
+
+
 def groups(topic):
     """Returns the number of members and the sum of the offsets of each group of the topic."""
     found = []
@@ -158,8 +174,8 @@ def groups(topic):
         listed = wait(admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)]))[group]
         offsets = [at.offset for at in listed.topic_partitions if at.topic == topic]
         if offsets:
-            members = wait(admin.describe_consumer_groups([group]))[group].members
-            found.append({"members": len(members), "committed": sum(offsets)})
+            joined = wait(admin.describe_consumer_groups([group]))[group].members
+            found.append({"members": len(joined), "committed": sum(offsets)})
     return found
 
 

@@ -60,6 +60,7 @@ async fn check_copies(kafka: &Kafka, max_age: &str) {
             kafka, max_age
         )),
         Box::pin(copies::source_reads_a_list_and_a_pattern(kafka)),
+        Box::pin(group_is_shared_with_a_stock_consumer(kafka)),
     );
 }
 
@@ -111,6 +112,34 @@ async fn records_are_copied_unchanged(kafka: &Kafka) {
         received
     };
     assert_eq!(normalized("same-out").await, normalized("same-in").await);
+}
+
+/// The oldest member leads the group: first librdkafka, and then the gateway.
+async fn group_is_shared_with_a_stock_consumer(kafka: &Kafka) {
+    let client = &kafka.client;
+    let poll = move || client.call(json!(["poll", "mixed-in"]));
+    let count = |polled: &Value| polled["partitions"].as_array().unwrap().len();
+    let assert_is_shared = async |leader: &str| {
+        let polled = until("one partition", poll, |polled| count(polled) == 1).await;
+        let partition = polled["partitions"][0].as_u64().unwrap();
+        let for_stock = format!("stock, led by {leader}");
+        let records = [
+            json!({ "partition": partition, "value": for_stock }),
+            json!({ "partition": 1 - partition, "value": leader }),
+        ];
+        produce(client, "mixed-in", &records).await;
+        expect_values(client, "mixed-out", &records[1..]).await;
+        let polled = until("a record", poll, |polled| polled["values"][0].is_string()).await;
+        assert_eq!(polled["values"], json!([for_stock]));
+    };
+    create_both(kafka, "mixed", 2).await;
+    client.call(json!(["join", "mixed-in", "range"])).await;
+    until("both partitions", poll, |polled| count(polled) == 2).await;
+    let config = copy(kafka, "r", "mixed").replace("'mixed-in'", "'mixed-in', group = 'mixed-in'");
+    let _gateway = Gateway::run(&config).await;
+    assert_is_shared("librdkafka").await;
+    client.call(json!(["join", "mixed-in", "roundrobin"])).await;
+    assert_is_shared("the gateway").await;
 }
 
 /// The header `kafka.topic`, which a site can also send, names another topic than the message's.
