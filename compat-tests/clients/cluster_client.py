@@ -46,8 +46,11 @@ def settle_kafka():
     topics = admin.list_topics(timeout=10).topics
     for name in set(NAMES) - set(topics):
         admin.create_topics([NewTopic(name, 6, 3)])[name].result()
-    partitions = [partition for topic in topics.values() for partition in topic.partitions.values()]
-    assert partitions and all(len(partition.isrs) == 3 for partition in partitions)
+    # A node that was frozen still lists itself as in sync, so every node is asked.
+    for address in ADDRESSES:
+        topics = AdminClient({**KAFKA, "bootstrap.servers": address}).list_topics(timeout=10).topics
+        in_sync = {len(partition.isrs) for topic in topics.values() for partition in topic.partitions.values()}
+        assert set(NAMES) <= set(topics) and in_sync == {3}, f"{address} has {in_sync} replicas in sync"
     admin.elect_leaders(ElectionType.PREFERRED).result()
 
 

@@ -150,7 +150,6 @@ impl Cluster {
             .arg(script("cluster_client.py"))
             .args([self.scheme, action])
             .args(self.ports.iter().map(|port| format!("127.0.0.1:{port}")))
-            .stderr(Stdio::null())
             .kill_on_drop(true);
         command
     }
@@ -263,6 +262,7 @@ async fn run_traffic(
     let mut stock = stock
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
+        .stderr(Stdio::null())
         .spawn()
         .unwrap();
     let mut input = stock.stdin.take().unwrap();
