@@ -34,7 +34,7 @@ group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver cu
 node="root cgroups node-system kube-apiserver node-tools engines conda-tools system-mosquitto"
 group helm "the chart in a Kubernetes of one node" "$node"
 group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables postgresql"
+group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables postgresql valgrind"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
 group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
 # Nor is this: only `compat-tests/long old-kafka` installs it.
@@ -52,6 +52,7 @@ prerequisite() { source_of[$1]="$2"; size_of[$1]="$3"; packages_of[$1]="$4"; pro
 prerequisite system-mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto mosquitto_pub"
 prerequisite nginx apt 3 "nginx libnginx-mod-stream" \
     "/usr/sbin/nginx /usr/lib/nginx/modules/ngx_stream_module.so"
+prerequisite valgrind apt 80 "valgrind" "valgrind"
 prerequisite haproxy apt 5 "haproxy" "/usr/sbin/haproxy"
 prerequisite influxdb apt 20 "influxdb" "influxd"
 prerequisite victoria-metrics apt 90 "victoria-metrics" "victoria-metrics"

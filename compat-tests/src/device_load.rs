@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use weida_testkit::gateway::base_config;
@@ -72,7 +73,7 @@ struct Servers {
 }
 
 impl Servers {
-    async fn start(setup: Setup, folder: &Path) -> Self {
+    async fn start(setup: Setup, folder: &Path, wrapper: &[String]) -> Self {
         let first = free_port();
         let second = free_port();
         let mut servers = Self {
@@ -87,7 +88,7 @@ impl Servers {
                 servers.subscriber_port = first;
             }
             Setup::Listener => {
-                let gateway = start_gateway("").await;
+                let gateway = start_gateway("", wrapper).await;
                 servers.device_port = gateway.mqtt_address().port();
                 servers.subscriber_port = servers.device_port;
                 servers.gateway = Some(gateway);
@@ -101,7 +102,7 @@ impl Servers {
             Setup::GatewayBridge => {
                 servers.add_broker(folder, first, "").await;
                 servers.add_broker(folder, second, "").await;
-                servers.gateway = Some(start_gateway(&bridge_tables(first, second)).await);
+                servers.gateway = Some(start_gateway(&bridge_tables(first, second), wrapper).await);
             }
         }
         servers
@@ -120,9 +121,13 @@ impl Servers {
     }
 }
 
-async fn start_gateway(tables: &str) -> Gateway {
+async fn start_gateway(tables: &str, wrapper: &[String]) -> Gateway {
     let builder = Gateway::builder().program(bench_gateway::program());
-    builder.config(&base_config(tables)).start().await
+    builder
+        .wrapper(wrapper)
+        .config(&base_config(tables))
+        .start()
+        .await
 }
 
 fn bridge_tables(source_port: u16, destination_port: u16) -> String {
@@ -150,7 +155,56 @@ to = {{ broker = "destination" }}
 /// If a program does not start, or closes a connection.
 pub async fn measure(setup: Setup, load: DeviceLoad) -> Measurement {
     let folder = tempfile::tempdir().unwrap();
-    let servers = Servers::start(setup, folder.path()).await;
+    let servers = Servers::start(setup, folder.path(), &[]).await;
+    send_load(&servers, load, || {}).await.0
+}
+
+/// Returns the gateway's user-space instructions per reading, without those that it needs for
+/// being idle for the same time. Needs valgrind.
+///
+/// # Panics
+/// As [`measure`] does, or if a reading is lost or `setup` has no gateway.
+pub async fn count_instructions(setup: Setup, load: DeviceLoad) -> f64 {
+    let folder = tempfile::tempdir().unwrap();
+    let profile = folder.path().join("profile");
+    let output = format!("--callgrind-out-file={}", profile.display());
+    let wrapper = [
+        "valgrind",
+        "-q",
+        "--tool=callgrind",
+        "--fair-sched=yes",
+        "--instr-atstart=no",
+        &output,
+    ];
+    let servers = Servers::start(setup, folder.path(), &wrapper.map(str::to_owned)).await;
+    let pid = servers.gateway.as_ref().unwrap().process.pid().to_string();
+    let control = |option: &str| {
+        let output = Command::new("callgrind_control")
+            .args([option, &pid])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    // Each dump has the instructions since the one before.
+    let dump = |number: &str| -> f64 {
+        control("--dump");
+        let text = std::fs::read_to_string(profile.with_extension(number)).unwrap();
+        let total = text.lines().find_map(|line| line.strip_prefix("totals: "));
+        total.unwrap().parse().unwrap()
+    };
+    let (measurement, _devices) = send_load(&servers, load, || control("--instr=on")).await;
+    assert_eq!(measurement.latencies.len(), load.readings);
+    let busy = dump("1");
+    tokio::time::sleep(measurement.duration).await;
+    (busy - dump("2")) / load.readings as f64
+}
+
+/// Connects the clients, calls `on_start`, and sends `load`. The devices stay connected.
+async fn send_load(
+    servers: &Servers,
+    load: DeviceLoad,
+    on_start: impl FnOnce(),
+) -> (Measurement, Vec<TcpStream>) {
     let mut devices = Vec::new();
     for number in 0..load.devices {
         devices.push(connect(servers.device_port, &format!("device-{number}")).await);
@@ -167,6 +221,7 @@ pub async fn measure(setup: Setup, load: DeviceLoad) -> Measurement {
     });
     let subscriber = waiting.await.unwrap();
 
+    on_start();
     // Threads keep the schedule, because tokio's timer would send a burst every millisecond.
     let cpu_before = servers.cpu_time();
     let start = Instant::now();
@@ -175,13 +230,14 @@ pub async fn measure(setup: Setup, load: DeviceLoad) -> Measurement {
         send_readings(&mut devices, load, start);
         devices
     });
-    let _connected_devices = sending.await.unwrap();
+    let devices = sending.await.unwrap();
     let (latencies, duration) = receiving.await.unwrap();
-    Measurement {
+    let measurement = Measurement {
         latencies,
         duration,
         cpu_time: servers.cpu_time().saturating_sub(cpu_before),
-    }
+    };
+    (measurement, devices)
 }
 
 /// Returns a blocking connection with a clean session.

@@ -1,6 +1,6 @@
 //! The cases of the gateway benchmark in which many devices publish on a schedule.
 
-use weida_compat_tests::device_load::{DeviceLoad, Setup, measure};
+use weida_compat_tests::device_load::{DeviceLoad, Setup, count_instructions, measure};
 use weida_compat_tests::figures::Sample;
 
 use super::harness::{BenchResult, Options};
@@ -54,6 +54,20 @@ pub(crate) async fn sample(
         value: time.as_secs_f64() * 1e6,
         arrived: Some(arrived as f64 / load.readings as f64),
     })
+}
+
+/// Returns the gateway's instructions per reading, at a rate at which valgrind sees each alone.
+pub(crate) async fn instructions(role: Role) -> f64 {
+    let setup = match role {
+        Role::Listener => Setup::Listener,
+        Role::Bridge => Setup::GatewayBridge,
+    };
+    let load = DeviceLoad {
+        devices: 50,
+        rate: 50,
+        readings: 600,
+    };
+    count_instructions(setup, load).await
 }
 
 /// Doubles the rate until a bridge loses readings or falls behind, and then bisects.

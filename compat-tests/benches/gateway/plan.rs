@@ -35,6 +35,8 @@ pub(crate) enum Workload {
     Reload,
     /// The highest rate of scheduled readings that a bridge carries without loss.
     LosslessRate,
+    /// The instructions for a single reading, which hardly depend on the machine.
+    Instructions(Role),
     /// Many devices that publish on a schedule, at this total rate per second.
     Devices {
         role: Role,
@@ -75,6 +77,20 @@ const fn device_case(name: &'static str, role: Role, rate: u32, metric: Metric) 
     };
     let workload = Workload::Devices { role, rate, metric };
     case(name, "µs", Better::Lower, reference, None, workload)
+}
+
+const fn instruction_case(name: &'static str, role: Role, at_most: f64) -> Case {
+    let workload = Workload::Instructions(role);
+    let mut case = case(
+        name,
+        "instructions",
+        Better::Lower,
+        "no reference",
+        None,
+        workload,
+    );
+    case.aim.at_most = Some(at_most);
+    case
 }
 
 /// All cases. Payloads are 64 bytes, except those of the devices.
@@ -263,6 +279,8 @@ pub(crate) const CASES: &[Case] = &[
         Some(1.0),
         Workload::LosslessRate,
     ),
+    instruction_case("devices, listener: instructions", Role::Listener, 20_000.0),
+    instruction_case("devices, bridge: instructions", Role::Bridge, 36_000.0),
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
@@ -301,6 +319,9 @@ pub(crate) async fn run(
                 .await
                 .map(Some);
         }
+        // A debug build is too slow for valgrind.
+        Workload::Instructions(_) if !use_gateway || options.is_smoke => return Ok(None),
+        Workload::Instructions(role) => Ok(devices::instructions(role).await),
         Workload::LosslessRate => Ok(devices::highest_lossless_rate(use_gateway, options).await),
     }
     .map(|value| Some(Sample::lossless(value, is_latency)))
