@@ -13,7 +13,7 @@ mod readme;
 pub use link_chart::link_chart;
 pub use page::page;
 pub use plot::{PlotError, plots};
-pub use readme::readme;
+pub use readme::{is_headline, readme};
 
 /// The benchmarks, in the order of the report.
 pub const BENCHMARKS: [&str; 10] = [
@@ -114,7 +114,7 @@ pub enum Better {
     Lower,
 }
 
-/// The target of a benchmark case. A case without any target is only displayed.
+/// The target of a benchmark case. A run prints a miss, which the book does not show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct BenchTarget {
     /// The target ratio of our result to the reference's.
@@ -138,7 +138,7 @@ pub struct ThirdContender {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A baseline: the bare transport doing the same work, which bounds the achievable result.
+    /// A baseline: a simple program that moves the same data.
     Baseline,
     /// A second reference.
     Reference,
@@ -312,6 +312,9 @@ impl std::fmt::Display for Figure {
                 third.name
             )?;
         }
+        if self.verdict() == Verdict::Missed {
+            write!(f, "\n    missed: {:?}", self.aim)?;
+        }
         write!(
             f,
             "\n    {}, load {:.1}, commit {}",
@@ -321,14 +324,6 @@ impl std::fmt::Display for Figure {
 }
 
 impl Better {
-    /// Returns the sign in front of a target.
-    const fn sign(self) -> char {
-        match self {
-            Self::Higher => '≥',
-            Self::Lower => '≤',
-        }
-    }
-
     /// Returns whether `actual` meets `target`, within [`TOLERANCE`].
     #[must_use]
     pub fn meets_target(self, actual: f64, target: f64) -> bool {

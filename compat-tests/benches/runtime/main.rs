@@ -2,8 +2,7 @@
 //! baseline.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench runtime -- \
-//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! compat-tests/bench runtime [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
 //! `--only ours|reference|third` runs one contender once. `--operations N` runs a fixed number of

@@ -1,5 +1,5 @@
-//! `figures REPOSITORY RESULTS`: generates `docs/reference/benchmarks.md`, its charts and the
-//! README's table from the folder with the JSON results of all benchmarks.
+//! `figures book|readme REPOSITORY RESULTS`: updates `docs/reference/benchmarks.md` and its charts,
+//! or the README's table, from a folder with the JSON results of some or all benchmarks.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -16,11 +16,11 @@ use weida_compat_tests::figures::{
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [root, results] = arguments.as_slice() else {
-        eprintln!("usage: figures REPOSITORY RESULTS");
+    let [part, root, results] = arguments.as_slice() else {
+        eprintln!("usage: figures book|readme REPOSITORY RESULTS");
         return ExitCode::from(2);
     };
-    match write(Path::new(root), Path::new(results)) {
+    match write(part, Path::new(root), Path::new(results)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("figures: {error}");
@@ -29,10 +29,13 @@ fn main() -> ExitCode {
     }
 }
 
-fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
+fn write(part: &str, root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
     let mut benchmarks = Vec::new();
     for name in BENCHMARKS {
         let file = results.join(format!("{name}.json"));
+        if !file.exists() {
+            continue;
+        }
         let unreadable = |error: &dyn Error| {
             let file = file.display();
             format!("cannot read {file}: {error}; run `compat-tests/bench {name}`")
@@ -43,15 +46,25 @@ fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
         benchmarks.push((name, figures));
     }
     check_commit(&benchmarks)?;
-    let previous = std::fs::read_to_string(root.join("README.md"))?;
-    std::fs::write(root.join("README.md"), readme(&previous, &benchmarks)?)?;
-    std::fs::write(root.join("docs/images/link.svg"), link_chart(&benchmarks)?)?;
-    std::fs::write(root.join("docs/reference/benchmarks.md"), page(&benchmarks))?;
+    if part == "readme" {
+        let file = root.join("README.md");
+        std::fs::write(
+            &file,
+            readme(&std::fs::read_to_string(&file)?, &benchmarks)?,
+        )?;
+        println!("wrote the table in README.md");
+        return Ok(());
+    }
+    if benchmarks.iter().any(|(name, _)| *name == "links") {
+        std::fs::write(root.join("docs/images/link.svg"), link_chart(&benchmarks)?)?;
+    }
+    let file = root.join("docs/reference/benchmarks.md");
+    std::fs::write(&file, page(&std::fs::read_to_string(&file)?, &benchmarks))?;
     for (name, figures) in &benchmarks {
         for (chart, svg) in plots(name, figures)? {
             std::fs::write(root.join("docs/reference/benchmarks").join(chart), svg)?;
         }
     }
-    println!("wrote docs/reference/benchmarks.md, the charts and the table in README.md");
+    println!("wrote docs/reference/benchmarks.md and its charts");
     Ok(())
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use super::{BenchTarget, Figure, Role, Verdict, format_amount, median};
+use super::{BENCHMARKS, Figure, Role, format_amount, median};
 
-/// Returns the page, with one section for each of `benchmarks`.
+/// Returns the page. A benchmark without results keeps its section of the `previous` page.
 #[must_use]
-pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
+pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
-    let all = benchmarks.iter().flat_map(|(_, figures)| figures);
-    let runs = BTreeSet::from_iter(all.map(|figure| (&figure.commit, &figure.machine)));
-    for (commit, machine) in runs {
-        page += &format!("\nMeasured at commit {commit} on {machine}.\n");
-    }
-    for (name, figures) in benchmarks {
-        page += &section(name, figures);
+    for name in BENCHMARKS {
+        let mut sections = previous.split("\n## ");
+        if let Some((_, figures)) = benchmarks.iter().find(|(other, _)| *other == name) {
+            page += &section(name, figures);
+        } else if let Some(kept) = sections.find(|text| text.lines().next() == Some(name)) {
+            page += &format!("\n## {kept}");
+        }
     }
     page
 }
@@ -22,15 +22,14 @@ pub fn page(benchmarks: &[(&str, Vec<Figure>)]) -> String {
 const HEAD: &str = "# Benchmarks
 
 Each table compares this project (**ours**) with a **reference**: another program or setup that does
-the same job. Some cases add a second reference or a **baseline**, a minimal program that moves the
-same data with as little work as possible.
+the same job. Some cases add a second reference or a **baseline**, a simple program that moves the
+same data. A baseline is not tuned, so it is no upper limit.
 
 The programs take turns, and results are medians over the rounds. **Ratio** is ours divided by the
 reference in each round, with its range in parentheses. Higher is better for rates, lower for time
 and memory. A latency comes with the share of messages that arrived in the worst round.
 
-A row names its target if it misses it by more than 3 %. The [benchmark notes](benchmarks-notes.md)
-explain those rows.
+The [benchmark notes](benchmarks-notes.md) explain the unfavourable rows.
 
 `compat-tests/bench all` writes this page, and `compat-tests/bench mqtt --case NAME` runs one row.
 The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
@@ -38,7 +37,8 @@ The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
 
 const RUNTIME: &str = "
 The weida runtime compared with the published `weida` crate. The baseline uses QUIC or Unix sockets
-directly, without weida's headers, paths or endpoints.
+directly, without weida's headers, paths or endpoints. All three run on a loopback interface with an
+MTU of 1 500 bytes, as on Ethernet.
 ";
 
 const MQTT: &str = "
@@ -193,8 +193,10 @@ fn section(name: &str, figures: &[Figure]) -> String {
         charts += &format!("\n![Ratio to the {third}](benchmarks/{name}-third.svg)\n");
     }
     format!(
-        "\n## {name}\n{}\nRounds: {}. Load average: {lowest:.1} to {highest:.1}.\n\n{}{charts}",
+        "\n## {name}\n{}\nCommit {} on {}.\nRounds: {}. Load average: {lowest:.1} to {highest:.1}.\n\n{}{charts}",
         introduction(name),
+        first.commit,
+        first.machine,
         first.samples.ours.len(),
         table(&columns, figures.len()),
     )
@@ -242,32 +244,11 @@ fn third_result(figure: &Figure) -> Option<ContenderResult<'_>> {
 }
 
 fn ratio_cell(figure: &Figure) -> String {
-    let ratio = match figure.ratio() {
+    match figure.ratio() {
         Some(ratio) if figure.samples.ours.len() == 1 => format!("{:.2}", ratio.median),
         Some(ratio) => ratio.to_string(),
         None => dash(),
-    };
-    match figure.verdict() {
-        Verdict::Missed => format!("{ratio}, **missed** {}", format_target(figure)),
-        Verdict::Met | Verdict::NoTarget => ratio,
     }
-}
-
-fn format_target(figure: &Figure) -> String {
-    let BenchTarget {
-        ratio,
-        of_third,
-        at_most,
-    } = figure.aim;
-    let sign = figure.better.sign();
-    let third = third_role(figure).label();
-    let parts = [
-        ratio.map(|ratio| format!("{sign} {ratio} x reference")),
-        of_third.map(|share| format!("{sign} {:.0} % of {third}", 100.0 * share)),
-        at_most.map(|limit| format!("≤ {limit} {}", figure.unit)),
-    ];
-    let parts: Vec<String> = parts.into_iter().flatten().collect();
-    parts.join(" and ")
 }
 
 fn dash() -> String {

@@ -1,4 +1,4 @@
-//! Draws benchmark results as bar charts, with each bar's range and target.
+//! Draws benchmark results as bar charts, with each bar's range.
 
 use std::error::Error;
 
@@ -6,7 +6,7 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use super::{Better, Figure, Ratio, Role, Verdict};
+use super::{Figure, Ratio, Role};
 
 /// The error for a chart that could not be drawn.
 #[derive(Debug, thiserror::Error)]
@@ -40,15 +40,9 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
         let bars: Vec<Bar<'_>> = figures
             .iter()
             .filter_map(|figure| {
-                let target = match suffix {
-                    "reference" => figure.aim.ratio,
-                    _ => figure.aim.of_third,
-                };
                 Some(Bar {
                     label: &figure.name,
-                    better: figure.better,
                     ratio: of(figure)?,
-                    target,
                 })
             })
             .collect();
@@ -68,27 +62,7 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
 
 struct Bar<'a> {
     label: &'a str,
-    better: Better,
     ratio: Ratio,
-    target: Option<f64>,
-}
-
-impl Bar<'_> {
-    fn verdict(&self) -> Verdict {
-        match self.target {
-            None => Verdict::NoTarget,
-            Some(target) if self.better.meets_target(self.ratio.median, target) => Verdict::Met,
-            Some(_) => Verdict::Missed,
-        }
-    }
-
-    fn colour(&self) -> RGBColor {
-        match self.verdict() {
-            Verdict::Met => RGBColor(0x2e, 0x8b, 0x57),
-            Verdict::Missed => RGBColor(0xc0, 0x39, 0x2b),
-            Verdict::NoTarget => RGBColor(0x7f, 0x8c, 0x8d),
-        }
-    }
 }
 
 const WIDTH: i32 = 960;
@@ -99,6 +73,7 @@ const VALUE_WIDTH: i32 = 170;
 const TOP: i32 = 56;
 const ROW_HEIGHT: i32 = 34;
 const FOOTER_HEIGHT: i32 = 56;
+const BAR: RGBColor = RGBColor(0x7f, 0xa6, 0xc9);
 const INK: RGBColor = RGBColor(0x2c, 0x3e, 0x50);
 
 type DrawResult = Result<(), Box<dyn Error>>;
@@ -116,8 +91,7 @@ fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
         for (row, bar) in bars.iter().enumerate() {
             draw_bar(&area, &scale, bar, TOP + ROW_HEIGHT * row as i32)?;
         }
-        let legend = "green: target met, red: missed, grey: no target, black mark: target. For \
-            time and memory, lower is better.";
+        let legend = "For rates, higher is better. For time and memory, lower is better.";
         write(&area, legend, (WIDTH / 2, height - 14), 12, HPos::Center)?;
         area.present()?;
     }
@@ -132,10 +106,7 @@ struct Scale {
 
 impl Scale {
     fn of(bars: &[Bar<'_>]) -> Self {
-        let highest = bars
-            .iter()
-            .flat_map(|bar| [bar.ratio.highest, bar.target.unwrap_or(0.0), 1.0])
-            .fold(0.0, f64::max);
+        let highest = bars.iter().map(|bar| bar.ratio.highest).fold(1.0, f64::max);
         let step = [0.25, 0.5, 1.0, 2.0, 5.0, 10.0]
             .into_iter()
             .find(|step| highest / step <= 8.0)
@@ -181,7 +152,7 @@ fn draw_bar(
         (scale.x(0.0), top + 8),
         (scale.x(bar.ratio.median), top + ROW_HEIGHT - 8),
     ];
-    area.draw(&Rectangle::new(body, bar.colour().filled()))?;
+    area.draw(&Rectangle::new(body, BAR.filled()))?;
     let lowest = scale.x(bar.ratio.lowest);
     let highest = scale.x(bar.ratio.highest);
     area.draw(&PathElement::new(
@@ -192,17 +163,7 @@ fn draw_bar(
         let cap = vec![(end, middle - 4), (end, middle + 4)];
         area.draw(&PathElement::new(cap, INK.stroke_width(2)))?;
     }
-    let mut number = format!("{:.2}", bar.ratio.median);
-    if let Some(target) = bar.target {
-        let x = scale.x(target);
-        let mark = vec![(x, top + 3), (x, top + ROW_HEIGHT - 3)];
-        area.draw(&PathElement::new(mark, BLACK.stroke_width(3)))?;
-        let sign = match bar.better {
-            Better::Higher => '≥',
-            Better::Lower => '≤',
-        };
-        number += &format!("   (target {sign} {target})");
-    }
+    let number = format!("{:.2}", bar.ratio.median);
     write(
         area,
         &number,

@@ -11,11 +11,16 @@ pub(super) struct Headline {
 }
 
 /// The cases whose reference is a program that a user would choose instead, whichever wins.
-pub(super) const HEADLINES: [Headline; 9] = [
+pub(super) const HEADLINES: [Headline; 10] = [
     Headline {
         benchmark: "gateway",
-        case: "MQTT to a second broker, QoS 1",
-        label: "Bridge two MQTT brokers, QoS 1",
+        case: "devices, listener, 8 000/s: p50",
+        label: "Serve 500 devices at 8 000 messages/s, median latency",
+    },
+    Headline {
+        benchmark: "gateway",
+        case: "devices, listener, 8 000/s: p99",
+        label: "The same, p99",
     },
     Headline {
         benchmark: "gateway",
@@ -24,8 +29,13 @@ pub(super) const HEADLINES: [Headline; 9] = [
     },
     Headline {
         benchmark: "gateway",
-        case: "spooling to disk, QoS 1",
-        label: "Spool to disk during an outage, QoS 1",
+        case: "devices, bridge, 8 000/s: p99",
+        label: "The same, p99",
+    },
+    Headline {
+        benchmark: "gateway",
+        case: "MQTT to a second broker, QoS 1",
+        label: "Bridge two MQTT brokers, QoS 1",
     },
     Headline {
         benchmark: "amqp",
@@ -48,16 +58,17 @@ pub(super) const HEADLINES: [Headline; 9] = [
         label: "19 000 MQTT clients, memory",
     },
     Headline {
-        benchmark: "mqtt",
-        case: "19 000 connections: all back after a restart",
-        label: "19 000 MQTT clients, time to reconnect",
-    },
-    Headline {
         benchmark: "zmq",
         case: "PUSH to PULL, 64 B",
         label: "`weida-zmq`, PUSH to PULL",
     },
 ];
+
+/// Returns whether the README shows the case with this name.
+#[must_use]
+pub fn is_headline(case: &str) -> bool {
+    HEADLINES.iter().any(|headline| headline.case == case)
+}
 
 const HEADER: &str = "| Workload | This project | Alternative | Ratio |
 | --- | --- | --- | --- |

@@ -106,20 +106,20 @@ fn amounts_are_rounded_and_grouped() {
 }
 
 #[test]
-fn page_shows_missed_targets_and_the_machine() {
+fn only_the_terminal_shows_a_missed_target() {
     let target = BenchTarget {
         ratio: Some(1.0),
         of_third: Some(0.9),
         at_most: None,
     };
     let missed = figure(Better::Higher, target, samples(&[80.0], &[40.0], &[100.0]));
-    let page = page(&[("runtime", vec![missed])]);
+    assert!(missed.to_string().contains("missed"));
+    let page = page("", &[("runtime", vec![missed])]);
     for word in [
         "2 x a processor",
         "0123abc",
         "| Case | Ours | Reference (published) | Ratio | Baseline (raw QUIC) |",
-        "| push 64 B | 80.0 messages/s | 40.0 | 2.00, **missed** ",
-        " ≥ 1 x reference and ≥ 90 % of baseline | 100 |",
+        "| push 64 B | 80.0 messages/s | 40.0 | 2.00 | 100 |",
     ] {
         assert!(page.contains(word), "no {word} in {page}");
     }
@@ -131,7 +131,7 @@ fn page_names_different_references_in_their_rows_and_has_no_empty_column() {
     let first = figure(Better::Higher, BenchTarget::default(), rounds);
     let mut second = first.clone();
     second.reference = "other".to_owned();
-    let page = page(&[("runtime", vec![first, second])]);
+    let page = page("", &[("runtime", vec![first, second])]);
     for part in [
         "| Case | Ours | Reference | Ratio |\n",
         "| 1.00 (published) | 3.00 (2.00 to 4.00) |\n",
@@ -139,6 +139,23 @@ fn page_names_different_references_in_their_rows_and_has_no_empty_column() {
     ] {
         assert!(page.contains(part), "no {part} in {page}");
     }
+}
+
+#[test]
+fn benchmark_without_results_keeps_its_section() {
+    let results = |name, commit: &str| {
+        let mut figure = figure(
+            Better::Higher,
+            BenchTarget::default(),
+            samples(&[2.0], &[1.0], &[]),
+        );
+        commit.clone_into(&mut figure.commit);
+        (name, vec![figure])
+    };
+    let old = page("", &[results("mqtt", "a"), results("zmq", "a")]);
+    let expected = page("", &[results("mqtt", "a"), results("zmq", "b")]);
+    assert_ne!(old, expected);
+    assert_eq!(page(&old, &[results("zmq", "b")]), expected);
 }
 
 #[test]
@@ -267,10 +284,13 @@ fn a_plot_names_every_figure() {
 fn latency_row_shows_even_a_small_loss() {
     let mut rounds = samples(&[1.0], &[2.0], &[]);
     rounds.arrived = [Some(0.999_999), Some(1.0), None];
-    let page = page(&[(
-        "gateway",
-        vec![figure(Better::Lower, BenchTarget::default(), rounds)],
-    )]);
+    let page = page(
+        "",
+        &[(
+            "gateway",
+            vec![figure(Better::Lower, BenchTarget::default(), rounds)],
+        )],
+    );
     assert!(
         page.contains(", 99.99 % arrived | 2.00, 100 % arrived |"),
         "{page}"

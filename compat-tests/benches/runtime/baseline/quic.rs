@@ -15,7 +15,7 @@ use super::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight, median_micro
 use crate::harness::{BenchResult, BoxError};
 use crate::plan::Transport;
 
-/// Largest UDP payload, as in `weida`.
+/// Largest UDP payload, as in `weida`. MTU discovery finds the limit of the interface.
 const MAX_DATAGRAM_BYTES: u16 = 6500;
 /// Maximum number of concurrent streams, high enough that opening a stream never waits.
 pub(super) const STREAMS: u32 = 4096;
