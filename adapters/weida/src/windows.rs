@@ -1,4 +1,4 @@
-//! Divides the memory for unread input among the connections of one key.
+//! Divides the memory for unread input and unsent output among the connections of one key.
 //!
 //! QUIC must keep whatever follows a gap in a stream, and cannot take a window back. So each
 //! connection gets at most half of what its key has left. Anonymous peers count as one key.

@@ -169,6 +169,9 @@ impl AcceptedConnection {
                 limits.connection_receive_window = bytes;
             }
             quic_config::unrestrict(quic, &limits, state.is_busy);
+            if let Some(bytes) = state.receive_window {
+                quic.set_send_window(bytes);
+            }
         } else {
             drop(state);
             self.report_limit(LISTENER_FULL);
@@ -178,6 +181,8 @@ impl AcceptedConnection {
     }
 
     /// Sets the flow-control window, in bytes, that the connection gets when it is next permitted.
+    ///
+    /// It also bounds the unacknowledged output, and half of it the copies that wait for a subscriber.
     pub fn set_receive_window(&self, bytes: u64) {
         self.0.state.lock().receive_window = Some(bytes);
     }

@@ -81,6 +81,17 @@ struct ConnectionSubscriptions {
     budget: Arc<ByteBudget>,
 }
 
+fn budget_of(connection: &Connection) -> ByteBudget {
+    let budget = ByteBudget::new(connection.shared().config.limits.subscriber_buffer_bytes);
+    match connection
+        .access()
+        .and_then(crate::AcceptedConnection::receive_window)
+    {
+        Some(window) => budget.with_share(usize::try_from(window / 2).unwrap_or(usize::MAX)),
+        None => budget,
+    }
+}
+
 /// A filter to record, with its admission result.
 #[derive(Clone, Copy, Debug)]
 struct NewFilter<'a> {
@@ -201,7 +212,7 @@ impl SubscriptionRegistry {
                 .or_insert_with(|| ConnectionSubscriptions {
                     paths: Vec::new(),
                     filters: 0,
-                    budget: Arc::new(ByteBudget::new(config.limits.subscriber_buffer_bytes)),
+                    budget: Arc::new(budget_of(connection)),
                 });
         if subscriptions.filters >= max && !path.has_filter(connection.id(), new_filter.filter) {
             // The path may have been created just for this filter.

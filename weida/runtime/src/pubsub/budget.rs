@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 pub(crate) struct ByteBudget {
     queued: AtomicUsize,
     max: usize,
+    /// A limit of at most `max`, which a message may exceed if nothing else is queued.
+    share: usize,
     /// Whether any waker is registered, so that `release` can usually skip the lock.
     has_waiters: AtomicBool,
     waiters: Mutex<Vec<Waker>>,
@@ -23,17 +25,26 @@ impl ByteBudget {
         Self {
             queued: AtomicUsize::new(0),
             max,
+            share: max,
             has_waiters: AtomicBool::new(false),
             waiters: Mutex::default(),
         }
     }
 
+    /// Lowers the budget, except for a message that is alone.
+    pub(super) fn with_share(mut self, bytes: usize) -> Self {
+        self.share = bytes.min(self.max);
+        self
+    }
+
+    fn after_charge(&self, queued: usize, bytes: usize) -> Option<usize> {
+        let limit = if queued == 0 { self.max } else { self.share };
+        queued.checked_add(bytes).filter(|total| *total <= limit)
+    }
+
     /// Charges `bytes` and returns `true` if they fit.
     pub(crate) fn try_charge(&self, bytes: usize) -> bool {
-        let within = |queued: usize| {
-            let queued = queued.checked_add(bytes)?;
-            (queued <= self.max).then_some(queued)
-        };
+        let within = |queued| self.after_charge(queued, bytes);
         self.queued
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, within)
             .is_ok()
@@ -41,7 +52,8 @@ impl ByteBudget {
 
     /// Returns whether `bytes` fit now.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.queued.load(Ordering::Acquire).saturating_add(bytes) <= self.max
+        let queued = self.queued.load(Ordering::Acquire);
+        self.after_charge(queued, bytes).is_some()
     }
 
     /// Releases `bytes` and wakes all waiters.
@@ -86,6 +98,14 @@ impl Drop for BudgetGuard<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_single_message_may_exceed_the_share() {
+        let budget = ByteBudget::new(10).with_share(4);
+        assert!(!budget.try_charge(11) && budget.try_charge(10));
+        budget.release(10);
+        assert!(budget.try_charge(3) && budget.has_room(1) && !budget.try_charge(2));
+    }
 
     #[test]
     fn charges_succeed_up_to_the_exact_limit() {

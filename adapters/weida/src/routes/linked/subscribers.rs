@@ -24,9 +24,8 @@ use crate::link::sender::{LinkSender, SendOptions, SenderEvent};
 use crate::link::stream::LinkStream;
 use crate::routes::sent_state::{Digest, SentState, SentValue};
 
-/// The most messages and bytes that wait for one subscriber. All subscribers share the payloads.
+/// The most messages that wait for one subscriber. All subscribers share the payloads.
 const MAX_MESSAGES: usize = 8192;
-const MAX_BYTES: usize = 8 << 20;
 
 /// How long a stopping hub keeps sending what is queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,6 +61,8 @@ struct Subscriber {
     filters: Mutex<Vec<Filter>>,
     queue: mpsc::Sender<Arc<Published>>,
     queued_bytes: AtomicUsize,
+    /// Half of the [window](crate::windows) of its connection.
+    max_bytes: usize,
     /// The token of its last request for state.
     resync: Mutex<Option<u64>>,
 }
@@ -69,7 +70,7 @@ struct Subscriber {
 impl Subscriber {
     fn has_room(&self, bytes: usize) -> bool {
         let queued = self.queued_bytes.load(Relaxed);
-        self.queue.capacity() > 0 && (queued == 0 || queued + bytes <= MAX_BYTES)
+        self.queue.capacity() > 0 && (queued == 0 || queued + bytes <= self.max_bytes)
     }
 }
 
@@ -186,6 +187,8 @@ impl Subscribers {
             filters: Mutex::new(filters),
             queue,
             queued_bytes: AtomicUsize::new(0),
+            max_bytes: usize::try_from(stream.connection().receive_window() / 2)
+                .unwrap_or(usize::MAX),
             resync: Mutex::default(),
         });
         self.add(Arc::clone(&subscriber));
@@ -264,7 +267,7 @@ impl Subscribers {
         sender: &mut LinkSender<SentValue>,
     ) {
         while !(queued.is_closed() && queued.is_empty() && sender.is_idle()) {
-            let has_room = sender.has_room() && sender.unsent_bytes() < MAX_BYTES / 2;
+            let has_room = sender.has_room() && sender.unsent_bytes() < subscriber.max_bytes / 2;
             tokio::select! {
                 biased;
                 Some(message) = queued.recv(), if has_room => {
