@@ -161,8 +161,16 @@ impl Headers {
     /// Returns the value of the first header with exactly this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
-        let found = self.iter().find(|(other, _)| *other == name);
-        found.map(|(_, value)| value)
+        let (text, entries) = self.parts();
+        let mut start = 0;
+        for entry in entries {
+            // Every message is searched for several names, and the length rules out most.
+            if entry.name_end - start == name.len() && text[start..entry.name_end] == *name {
+                return Some(&text[entry.name_end..entry.value_end]);
+            }
+            start = entry.value_end;
+        }
+        None
     }
 
     /// Iterates over names and values.

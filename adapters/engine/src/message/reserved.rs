@@ -102,6 +102,10 @@ pub fn remove_verified_names(headers: &mut Headers) {
 }
 
 pub(super) fn is_verified_name(name: &str) -> bool {
+    // The gateway's own headers are the most frequent ones.
+    if name.starts_with("gateway.") || PROTOCOL_PREFIXES.iter().any(|own| name.starts_with(own)) {
+        return false;
+    }
     let mut verified = VERIFIED_NAMES.iter();
     // CGI and PHP do not distinguish `_` and `.` from `-`.
     verified.any(|start| starts_with(name, start, b"_."))
