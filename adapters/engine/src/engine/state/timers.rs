@@ -21,6 +21,14 @@ const SUSPEND_AFTER: Duration = Duration::from_secs(10);
 /// would requeue them again and again.
 const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 
+/// A tick visits every key with a state while it holds the route's lock. Each time this many add a
+/// [`TICK`] to the interval, so that the other keys keep most of the time.
+const KEYS_PER_TICK: usize = 25_000;
+
+pub(super) fn tick_interval(keys: usize) -> Duration {
+    TICK * (1 + (keys / KEYS_PER_TICK).min(4) as u32)
+}
+
 /// The clock for a route's `timeout`. It is paused while the destination accepts no messages.
 #[derive(Debug)]
 pub(super) struct RouteClock {
