@@ -55,7 +55,12 @@ impl ConnectionDriver {
         }
         self.read.shrink();
         let read = self.read.bytes.len();
+        let in_transport = match self.stalled_since {
+            Some(_) => self.stream.max_unsent_bytes(),
+            None => 0,
+        };
         let buffered = read
+            + in_transport
             + self.write.copied_bytes()
             + self.handler.backlog_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
