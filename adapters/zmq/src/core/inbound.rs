@@ -296,6 +296,11 @@ impl SocketCore {
         self.connected_pipe(key).is_some_and(|pipe| pipe.in_full)
     }
 
+    /// Returns the size of the pipe's receive queue.
+    pub(crate) fn inbound_bytes(&mut self, key: PeerKey) -> usize {
+        self.connected_pipe(key).map_or(0, |pipe| pipe.in_bytes)
+    }
+
     /// Returns the next received item, fair-queued across peers, or `None` if all queues are empty.
     pub(crate) fn recv(&mut self) -> Result<Option<Received>, Error> {
         if self.terminated {

@@ -193,6 +193,7 @@ impl Connection {
             stream: &self.stream,
             key,
             signals: &signals,
+            gated,
             max_message_bytes: gated
                 .and_then(GatedConnection::max_message_bytes)
                 .unwrap_or(self.shared.options.max_message_bytes),
@@ -430,12 +431,17 @@ async fn close_timeout(signals: &PipeSignals) {
 
 /// The size from which one frame can keep a slow line busy for seconds.
 const LARGE_FRAME_BYTES: usize = 16 << 10;
+/// A connection with less input than this is not charged for it.
+const FREE_INPUT_BYTES: usize = 16 << 10;
+/// How often a connection updates that charge while it does not read.
+const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Reader<'a> {
     shared: &'a SharedSocket,
     stream: &'a Stream,
     key: PeerKey,
     signals: &'a PipeSignals,
+    gated: Option<&'a dyn GatedConnection>,
     max_message_bytes: u64,
     heartbeat: &'a HeartbeatMonitor,
     received_any: AtomicBool,
@@ -469,13 +475,40 @@ impl Reader<'_> {
                 since_yield = 0;
                 tokio::task::yield_now().await;
             }
+            if let Some(gated) = self.gated {
+                self.charge_input(gated, buffer.len() + decoder.partial_bytes())
+                    .await;
+            }
             match self.read_into(&mut buffer, &mut size, max_size).await {
                 Ok(0) => return StopReason::Eof,
                 Ok(count) => {
                     since_yield += count;
                     self.heartbeat.record_activity();
                 }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(_) => return StopReason::Io,
+            }
+        }
+    }
+
+    /// Keeps the gate informed of the `incomplete` and the queued bytes, until they are few or the
+    /// connection can read more.
+    async fn charge_input(&self, gated: &dyn GatedConnection, incomplete: usize) {
+        loop {
+            let bytes = incomplete + self.shared.core.lock().inbound_bytes(self.key);
+            if bytes < FREE_INPUT_BYTES {
+                gated.charge_input(0);
+                return;
+            }
+            if gated.charge_input(bytes) {
+                let readable = poll_fn(|context| self.stream.poll_readable(context));
+                if timeout(CHARGE_INTERVAL, readable).await.is_ok() {
+                    return;
+                }
+            } else {
+                self.heartbeat.set_paused(true);
+                sleep(CHARGE_INTERVAL).await;
+                self.heartbeat.set_paused(false);
             }
         }
     }
@@ -486,30 +519,23 @@ impl Reader<'_> {
         size: &mut usize,
         max_size: usize,
     ) -> io::Result<usize> {
-        loop {
-            poll_fn(|context| {
-                let ready = self.stream.poll_readable(context);
-                if ready.is_pending() && buffer.is_empty() {
-                    // An idle connection holds no buffer.
-                    *buffer = BytesMut::new();
-                }
-                ready
-            })
-            .await?;
-            reserve_for_read(buffer, *size);
-            match self.stream.try_read_all(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Ok(count) => {
-                    if count >= *size {
-                        *size = (*size * 2).min(max_size);
-                    } else if count < *size / 8 {
-                        *size = (*size / 2).max(FIRST_READ_BYTES.min(max_size));
-                    }
-                    return Ok(count);
-                }
-                Err(error) => return Err(error),
+        poll_fn(|context| {
+            let ready = self.stream.poll_readable(context);
+            if ready.is_pending() && buffer.is_empty() {
+                // An idle connection holds no buffer.
+                *buffer = BytesMut::new();
             }
+            ready
+        })
+        .await?;
+        reserve_for_read(buffer, *size);
+        let count = self.stream.try_read_all(buffer)?;
+        if count >= *size {
+            *size = (*size * 2).min(max_size);
+        } else if count < *size / 8 {
+            *size = (*size / 2).max(FIRST_READ_BYTES.min(max_size));
         }
+        Ok(count)
     }
 
     /// Decodes and delivers all complete messages and commands in `buffer`.

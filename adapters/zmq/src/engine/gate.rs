@@ -46,6 +46,9 @@ pub(crate) trait GatedConnection: ZapHandler + Debug {
 
     /// Returns the size of the largest message that the peer may send, if it is below the socket's.
     fn max_message_bytes(&self) -> Option<u64>;
+
+    /// Records that the connection holds `bytes` of input, and returns whether it may read more.
+    fn charge_input(&self, bytes: usize) -> bool;
 }
 
 /// Like [`GatedConnection::ended`], but never completes without a gate.

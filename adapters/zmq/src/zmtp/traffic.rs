@@ -57,6 +57,11 @@ pub struct TrafficDecoder {
 }
 
 impl TrafficDecoder {
+    /// Returns the size of the frames that wait for the rest of their message.
+    pub(crate) fn partial_bytes(&self) -> usize {
+        self.partial_bytes as usize + size_of_val(self.partial.as_slice())
+    }
+
     /// Creates a decoder for one connection.
     #[must_use]
     pub fn new(limits: MessageLimits, decryptor: Option<CurveDecryptor>) -> Self {

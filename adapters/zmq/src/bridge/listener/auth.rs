@@ -8,9 +8,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
-use weida_engine::access::account::Resource;
+use weida_engine::access::account::{Charge, Priority, Resource};
 use weida_engine::access::auth::{
     ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
@@ -30,6 +31,9 @@ use crate::zmtp::Credentials;
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest message of a subscriber without permissions. It has room for any subscription.
 const UNPERMITTED_MESSAGE_BYTES: u64 = 8 << 10;
+/// The least charge for input: the default size of a queue and of a message. A connection that has
+/// it may read on, so incomplete messages never wait for each other.
+const RESERVED_INPUT_BYTES: usize = 1 << 20;
 
 /// The gate's state for one connection.
 #[derive(Debug)]
@@ -41,6 +45,7 @@ pub(crate) struct PeerAuthenticator {
     pub(crate) end: Arc<EndSignal>,
     login: OnceLock<Arc<PeerLogin>>,
     registration: OnceLock<Registration>,
+    input: Mutex<Option<Charge>>,
 }
 
 /// The reason for rejecting a peer in the handshake.
@@ -96,6 +101,7 @@ impl PeerAuthenticator {
             end: Arc::default(),
             login: OnceLock::new(),
             registration: OnceLock::new(),
+            input: Mutex::default(),
         }
     }
 
@@ -315,6 +321,28 @@ impl GatedConnection for PeerAuthenticator {
 
     fn max_message_bytes(&self) -> Option<u64> {
         (!self.has_permission()).then_some(UNPERMITTED_MESSAGE_BYTES)
+    }
+
+    fn charge_input(&self, bytes: usize) -> bool {
+        let mut input = self.input.lock();
+        let reserved = bytes.max(RESERVED_INPUT_BYTES);
+        if bytes == 0 {
+            *input = None;
+        } else if let Some(charge) = &mut *input {
+            charge.set(reserved);
+        } else if let Some(identity) = self.login.get().and_then(|login| login.identity.as_ref()) {
+            let tenant = self.gate.settings.tenant.as_deref().map(Arc::from);
+            let account = self
+                .gate
+                .security
+                .accounts()
+                .get(tenant, identity.principal());
+            if !account.admit_memory(reserved, Priority::Essential) {
+                return false;
+            }
+            *input = Some(account.charge(Resource::Memory, reserved));
+        }
+        true
     }
 }
 

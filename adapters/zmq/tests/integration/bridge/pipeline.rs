@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use weida_engine::access::account::Resource;
 use weida_engine::engine::RouteSettings;
-use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, RouteTable};
+use weida_engine::{
+    ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, Principal, RouteTable,
+};
 use weida_testkit::{SteppedClock, wait_for};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
 use weida_zmq::bridge::metrics::DisconnectReason;
@@ -15,6 +18,7 @@ use crate::bridge::support::{
     TIMEOUT, TestAdapter, envelope, listener, principal, sink_listener, source_listener,
     source_route, with_timeout,
 };
+use crate::sockets::support::RawPeer;
 
 const SENT: Outcome = Outcome::Published {
     copies: 1,
@@ -60,6 +64,39 @@ async fn full_route_applies_backpressure_without_loss() {
         assert_eq!(message.payload[..4], number.to_be_bytes());
     }
     assert_eq!(route_table.counters("in").dropped.total(), 0);
+}
+
+#[tokio::test]
+async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
+    const HALF: usize = 20 << 10;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", SENT);
+    let config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let accounts = adapter.security.accounts();
+    accounts.set_max_memory(4 << 20);
+    let account = accounts.get(None, &Principal::anonymous());
+    let mut peers = Vec::new();
+    for _ in 0..8 {
+        let mut peer = RawPeer::connect(&adapter.endpoint, "PUSH").await;
+        peer.send(&[&[0x02][..], &(2 * HALF as u64).to_be_bytes(), &[0; HALF]].concat())
+            .await;
+        peers.push(peer);
+    }
+    wait_for("a peer waits", || !accounts.refusals().is_empty()).await;
+    assert_eq!(account.held(Resource::Memory), 3 << 20);
+    for peer in &mut peers {
+        peer.send(&[0; HALF]).await;
+    }
+    for _ in &peers {
+        assert_eq!(with_timeout(probe.next()).await.payload.len(), 2 * HALF);
+    }
+    wait_for("the memory is free", || account.held(Resource::Memory) == 0).await;
 }
 
 #[tokio::test]
