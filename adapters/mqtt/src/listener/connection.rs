@@ -256,7 +256,9 @@ impl ConnectionDriver {
             }
             self.outgoing.settle();
             self.acknowledge()?;
-            self.send_deferred_acks(cx)?;
+            if !self.deferred_acks.is_empty() {
+                self.send_deferred_acks(cx)?;
+            }
             if self.final_input.is_none() {
                 self.encode_outgoing(cx)?;
             }
@@ -341,6 +343,10 @@ impl ConnectionDriver {
                 .connection
                 .take_pubacks(&mut self.read.bytes, now, finished);
             self.counters.pubacks_in += pubacks;
+            if self.read.bytes.is_empty() {
+                self.has_buffered_input = false;
+                break;
+            }
             let received = self.connection.receive(&mut self.read.bytes, now);
             let event = received.map_err(|violation| self.on_violation(violation))?;
             let Some(event) = event else {
@@ -547,6 +553,33 @@ impl ConnectionDriver {
         Ok(())
     }
 
+    /// Returns the earliest time at which a pass is due.
+    fn next_deadline(&self, is_paused: bool) -> Option<Instant> {
+        let now = self.now;
+        let mut next = match self.connection.next_deadline() {
+            Some(at) if !is_paused => Some(Instant::from_std(at)),
+            Some(_) => Some(now + Duration::from_secs(1)),
+            None => None,
+        };
+        let mut include = |deadline: Option<Instant>| {
+            if let Some(at) = deadline {
+                next = Some(next.map_or(at, |earliest| earliest.min(at)));
+            }
+        };
+        let write_stall = self.server.mqtt().write_stall.get();
+        include(self.stalled_since.map(|since| since + write_stall));
+        include(self.busy_until());
+        include(self.final_input.as_deref().map(FinalInput::deadline));
+        include(self.progress_deadline());
+        include(self.unfinished.as_ref().map(|packet| packet.deadline(now)));
+        include(self.withheld_since.map(|at| at + WITHHELD_ACK_TIMEOUT));
+        include(self.handler.drop_deadline());
+        include(self.blocked_acks.front().map(|blocked| blocked.deadline));
+        include(self.rate_limiter.paused_until());
+        include((self.is_over_budget || self.has_backlog).then(|| now + BUDGET_POLL_INTERVAL));
+        next
+    }
+
     /// Arms the timer for the next deadline. The timer only moves earlier: a postponed deadline is
     /// picked up when the old one fires.
     fn arm_timer(&mut self, cx: &mut Context<'_>) {
@@ -555,31 +588,7 @@ impl ConnectionDriver {
             cx.waker().wake_by_ref();
             return;
         }
-        let keep_alive = match self.connection.next_deadline() {
-            Some(at) if !paused => Some(Instant::from_std(at)),
-            Some(_) => Some(self.now + Duration::from_secs(1)),
-            None => None,
-        };
-        let stall = self
-            .stalled_since
-            .map(|since| since + self.server.mqtt().write_stall.get());
-        let deadlines = [
-            keep_alive,
-            stall,
-            self.busy_until(),
-            self.final_input.as_deref().map(FinalInput::deadline),
-            self.progress_deadline(),
-            self.unfinished
-                .as_ref()
-                .map(|packet| packet.deadline(self.now)),
-            self.withheld_since
-                .map(|since| since + WITHHELD_ACK_TIMEOUT),
-            self.handler.drop_deadline(),
-            self.blocked_acks.front().map(|blocked| blocked.deadline),
-            self.rate_limiter.paused_until(),
-            (self.is_over_budget || self.has_backlog).then(|| self.now + BUDGET_POLL_INTERVAL),
-        ];
-        let Some(&next) = deadlines.iter().flatten().min() else {
+        let Some(next) = self.next_deadline(paused) else {
             return;
         };
         let timer = match &mut self.timer {

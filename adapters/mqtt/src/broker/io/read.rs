@@ -100,7 +100,8 @@ impl ReadBuffer {
             Poll::Ready(read) => read?,
         }
         let filled = buffer.filled();
-        self.bytes.extend_from_slice(filled);
+        // The buffer is empty, and a new one is cheaper than growing it.
+        self.bytes = BytesMut::from(filled);
         self.adjust_size(filled.len(), MIN_READ_BYTES);
         Poll::Ready(Ok(filled.len()))
     }

@@ -244,6 +244,11 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
+    /// Returns whether no bytes are in use, not even within the allowance.
+    pub(crate) const fn is_unused(&self) -> bool {
+        self.bytes == 0
+    }
+
     /// Records how many of the bytes in use belong to a large packet that is being received.
     pub(crate) fn set_unfinished(&mut self, bytes: usize) {
         let bytes = self.charge(bytes);

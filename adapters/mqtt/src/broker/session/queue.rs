@@ -468,6 +468,9 @@ impl OutboundQueue {
             ..
         } = self;
         let now = (*unacked_count, *unacked_bytes);
+        if now == *reported {
+            return;
+        }
         let (messages, bytes) = std::mem::replace(reported, now);
         metrics
             .queue_messages

@@ -477,4 +477,12 @@ fn congested_queue_wakes_the_driver_immediately() {
     session.waker().register(&Arc::clone(&wake_count).into());
     drop(slow);
     assert_eq!(wake_count.0.load(Ordering::Relaxed), 2);
+
+    // A list that is used again does not repeat a wake-up.
+    other.push(&session);
+    for _ in 0..2 {
+        session.waker().register(&Arc::clone(&wake_count).into());
+        other.wake();
+        assert_eq!(wake_count.0.load(Ordering::Relaxed), 3);
+    }
 }

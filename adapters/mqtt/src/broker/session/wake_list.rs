@@ -24,9 +24,10 @@ impl WakeList {
 
     /// Wakes all listed sessions.
     pub(crate) fn wake(&mut self) {
-        for session in std::mem::take(&mut self.0) {
+        for session in &self.0 {
             session.waker().wake();
         }
+        self.0.clear();
     }
 }
 

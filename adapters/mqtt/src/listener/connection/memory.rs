@@ -64,6 +64,10 @@ impl ConnectionDriver {
             + self.write.copied_bytes()
             + self.handler.backlog_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
+        // The last pass that found the buffers empty has released everything, and ended any pause.
+        if buffered == 0 && self.share.is_unused() {
+            return Ok(());
+        }
         // Rounded, so that the shared counter does not change with every packet.
         let step = if buffered > FREE_BYTES {
             ACCOUNTING_STEP_BYTES

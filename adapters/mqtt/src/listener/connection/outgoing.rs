@@ -9,6 +9,9 @@ use crate::broker::session::replay::RetainedReplays;
 use crate::broker::session::{InFlightCopy, MessageCopy, Session, return_to_groups};
 use crate::codec::{PacketId, QoS, ReasonCode};
 
+/// The largest capacity that [`OutgoingMessages::finished`] keeps between passes.
+const MAX_KEPT_FINISHED: usize = 4;
+
 /// Messages between the session's queue and the client.
 pub(super) struct OutgoingMessages {
     session: Arc<Session>,
@@ -66,12 +69,15 @@ impl OutgoingMessages {
 
     /// Completes a message and returns its QoS, or `None` for an unknown identifier.
     pub(super) fn acknowledged(&mut self, packet_id: PacketId, reason: ReasonCode) -> Option<QoS> {
-        let index = self.position(packet_id)?;
+        let entry = match self.position(packet_id)? {
+            0 => self.in_flight.pop_front(),
+            index => self.in_flight.remove(index),
+        };
         let InFlightCopy {
             mut copy,
             pubrec_received: received,
             ..
-        } = self.in_flight.remove(index)?;
+        } = entry?;
         let qos = copy.qos;
         match copy.ticket.take() {
             Some(ticket) if reason.is_error() => ticket.rejected(),
@@ -101,8 +107,12 @@ impl OutgoingMessages {
     /// its lock.
     pub(super) fn settle(&mut self) {
         if !self.finished.is_empty() {
-            let finished = std::mem::take(&mut self.finished);
+            let mut finished = std::mem::take(&mut self.finished);
             self.session.complete(&finished);
+            if finished.capacity() <= MAX_KEPT_FINISHED {
+                finished.clear();
+                self.finished = finished;
+            }
         }
     }
 }
