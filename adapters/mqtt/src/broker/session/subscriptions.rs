@@ -22,35 +22,17 @@ pub(crate) struct Subscriptions {
 /// Stored filters that had no room in memory at the start. They match no message.
 #[derive(Debug)]
 struct UnloadedFilters {
-    /// Sorted.
     filters: Vec<SubscriptionKey>,
     _refusal: Arc<Principal>,
 }
 
 impl Subscriptions {
     /// Remembers filters that stay in the store, and keeps the alarm for `account` raised meanwhile.
-    pub(crate) fn set_unloaded(&mut self, mut filters: Vec<SubscriptionKey>, account: &Account) {
-        filters.sort_unstable();
+    pub(crate) fn set_unloaded(&mut self, filters: Vec<SubscriptionKey>, account: &Account) {
         self.unloaded = Some(Box::new(UnloadedFilters {
             filters,
             _refusal: account.record_lasting_refusal(),
         }));
-    }
-
-    /// Forgets a filter that is only in the store. Returns whether there was one.
-    pub(crate) fn remove_unloaded(&mut self, filter: &TopicFilter) -> bool {
-        let Some(unloaded) = &mut self.unloaded else {
-            return false;
-        };
-        let filters = &mut unloaded.filters;
-        let Ok(index) = filters.binary_search_by(|key| (**key).cmp(filter.as_bytes())) else {
-            return false;
-        };
-        filters.remove(index);
-        if filters.is_empty() {
-            self.unloaded = None;
-        }
-        true
     }
 
     /// Removes the filters that are only in the store.
@@ -82,7 +64,6 @@ impl Subscriptions {
     }
 
     pub(crate) fn insert(&mut self, filter: &TopicFilter) {
-        self.remove_unloaded(filter);
         if self.filters.is_empty() {
             self.filters.reserve_exact(1);
         }

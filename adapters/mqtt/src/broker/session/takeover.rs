@@ -143,8 +143,18 @@ impl SessionGuard {
     pub(crate) fn confirm(&mut self) {
         self.state = GuardState::Confirmed;
         // Without Session Present, the client subscribes again.
-        let is_lost = &self.client_handle.session().has_lost_subscriptions;
-        self.resumed &= !is_lost.swap(false, Ordering::Relaxed);
+        let session = self.client_handle.session();
+        if session
+            .has_lost_subscriptions
+            .swap(false, Ordering::Relaxed)
+        {
+            self.resumed = false;
+            let _batch = session.journal().atomic_batch();
+            let unloaded = session.subscriptions().take_unloaded();
+            for filter in &unloaded {
+                session.persister().delete_subscription(filter);
+            }
+        }
     }
 }
 

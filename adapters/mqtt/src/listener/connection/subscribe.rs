@@ -222,11 +222,6 @@ impl ConnectionDriver {
                     removed.push(filter);
                     ReasonCode::Success
                 }
-                Ok(filter) if self.session.subscriptions().remove_unloaded(&filter) => {
-                    let persister = self.session.persister();
-                    commit = commit.max(persister.delete_subscription(filter.as_bytes()));
-                    ReasonCode::Success
-                }
                 Ok(_) => ReasonCode::NoSubscriptionExisted,
             });
         }

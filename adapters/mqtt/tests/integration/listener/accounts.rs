@@ -110,16 +110,16 @@ async fn subscriptions_of_one_login_leave_room_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn subscriptions_beyond_a_lowered_memory_limit_stay_in_the_store() {
+async fn subscriptions_beyond_a_lowered_memory_limit_stay_until_their_client_connects() {
     let disk = Disk::new();
     let server = TestServer::with_disk(config("#"), &disk).await;
-    for id in ["kept", "ended"] {
+    for id in ["kept", "told", "ended"] {
         let mut client = log_in(&server, "ann", id).await;
         for filter in ["t", "old", "$share/g/jobs"] {
             client.subscribe(filter, QOS1).await;
         }
     }
-    server.wait_offline(2).await;
+    server.wait_offline(3).await;
     let mut office = log_in(&server, "bob", "office").await;
     office.publish_acked("jobs", b"job").await;
     server.stop().await;
@@ -128,12 +128,12 @@ async fn subscriptions_beyond_a_lowered_memory_limit_stay_in_the_store() {
     let server = TestServer::with_disk(lowered, &disk).await;
     advance_clock(Duration::from_secs(61)).await;
     assert_refused(&server, "ann", Resource::Memory);
-    let mut client = log_in(&server, "ann", "kept").await;
+    let mut client = log_in(&server, "ann", "told").await;
     assert!(!client.session_present());
-    client.unsubscribe(&["old"]).await;
+    client.subscribe("t", QOS1).await;
     Client::connect(server.addr, ConnectOptions::v5("ended").login("ann", "ann")).await;
     server.stop().await;
-    assert_eq!(disk.0.scan(Table::Filter.all(), 9).await.unwrap().len(), 2);
+    assert_eq!(disk.0.scan(Table::Filter.all(), 9).await.unwrap().len(), 4);
 
     let server = TestServer::with_disk(config("#"), &disk).await;
     let mut client = log_in(&server, "ann", "kept").await;
