@@ -61,7 +61,7 @@ struct Subscriber {
     filters: Mutex<Vec<Filter>>,
     queue: mpsc::Sender<Arc<Published>>,
     queued_bytes: AtomicUsize,
-    /// Half of the [window](crate::windows) of its connection.
+    /// See [`queue_limit`].
     max_bytes: usize,
     /// The token of its last request for state.
     resync: Mutex<Option<u64>>,
@@ -72,6 +72,12 @@ impl Subscriber {
         let queued = self.queued_bytes.load(Relaxed);
         self.queue.capacity() > 0 && (queued == 0 || queued + bytes <= self.max_bytes)
     }
+}
+
+/// Returns how many bytes may wait for a new subscriber, given the [`window`](crate::windows) of its
+/// connection and the bytes `granted` to that connection's other subscribers at the path.
+fn queue_limit(window: usize, granted: usize) -> usize {
+    (window.saturating_sub(granted) / 2).max(window / 64)
 }
 
 impl Subscribers {
@@ -180,15 +186,24 @@ impl Subscribers {
             _ = &mut revoked => return,
         };
         let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
+        let connection = stream.connection().id();
+        let id = (stream.connection().peer(), id);
+        let mut granted = 0;
+        for other in self.list.lock().iter() {
+            if other.connection == connection && other.id != id {
+                granted += other.max_bytes;
+            }
+        }
+        let window = usize::try_from(stream.connection().receive_window()).unwrap_or(usize::MAX);
+        let max_bytes = queue_limit(window, granted);
         let subscriber = Arc::new(Subscriber {
-            connection: stream.connection().id(),
-            id: (stream.connection().peer(), id),
+            connection,
+            id,
             replaced: CancellationToken::new(),
             filters: Mutex::new(filters),
             queue,
             queued_bytes: AtomicUsize::new(0),
-            max_bytes: usize::try_from(stream.connection().receive_window() / 2)
-                .unwrap_or(usize::MAX),
+            max_bytes,
             resync: Mutex::default(),
         });
         self.add(Arc::clone(&subscriber));
@@ -288,5 +303,18 @@ impl Subscribers {
                 },
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::queue_limit;
+
+    #[test]
+    fn subscribers_of_one_connection_share_its_window() {
+        let window = 16 << 20;
+        assert_eq!(queue_limit(window, 0), 8 << 20);
+        let granted = (0..32).fold(0, |granted, _| granted + queue_limit(window, granted));
+        assert!(granted < 24 << 20);
     }
 }
