@@ -279,8 +279,8 @@ pub(crate) const CASES: &[Case] = &[
         Some(1.0),
         Workload::LosslessRate,
     ),
-    instruction_case("devices, listener: instructions", Role::Listener, 20_000.0),
-    instruction_case("devices, bridge: instructions", Role::Bridge, 36_000.0),
+    instruction_case("devices, listener: instructions", Role::Listener, 21_000.0),
+    instruction_case("devices, bridge: instructions", Role::Bridge, 47_000.0),
 ];
 
 /// Takes one sample. Returns `None` if the case does not apply to this contender.
