@@ -59,7 +59,8 @@ pub struct TrafficDecoder {
 impl TrafficDecoder {
     /// Returns the size of the frames that wait for the rest of their message.
     pub(crate) fn partial_bytes(&self) -> usize {
-        self.partial_bytes as usize + size_of_val(self.partial.as_slice())
+        let payload = usize::try_from(self.partial_bytes).unwrap_or(usize::MAX);
+        payload.saturating_add(size_of_val(self.partial.as_slice()))
     }
 
     /// Creates a decoder for one connection.
