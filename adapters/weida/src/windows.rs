@@ -2,14 +2,17 @@
 //!
 //! QUIC must keep whatever follows a gap in a stream, and cannot take a window back. So each
 //! connection gets at most half of what its key has left. Anonymous peers count as one key.
+//!
+//! Messages for subscribers can be refused at any time, so only those that do wait are counted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use weida::relay::BudgetPool;
 use weida::{Fingerprint, Limits};
 
-/// One key may use this part of `limits.memory_high`.
+/// One key may use this part of `limits.memory_high` for its windows, and again for its subscribers.
 const BUDGET_DIVISOR: u64 = 4;
 /// The window of a connection whose key has used up its budget. It must exceed the 256 KiB that a
 /// sender on a slow line lets pass a held body, or that body could never follow.
@@ -22,12 +25,20 @@ pub(crate) struct KeyWindows(Mutex<State>);
 #[derive(Default)]
 struct State {
     memory_high: Option<u64>,
-    granted: HashMap<Option<Fingerprint>, u64>,
+    keys: HashMap<Option<Fingerprint>, KeyState>,
+}
+
+#[derive(Default)]
+struct KeyState {
+    granted: u64,
+    subscribers: Arc<BudgetPool>,
 }
 
 /// The window of one connection. Dropping it returns the bytes to its key.
 pub(crate) struct Window {
     pub(crate) bytes: u64,
+    /// The limit on what waits for all subscribers with its key.
+    pub(crate) subscribers: Arc<BudgetPool>,
     key: Option<Fingerprint>,
     windows: Arc<KeyWindows>,
 }
@@ -40,7 +51,11 @@ impl KeyWindows {
     pub(crate) fn grant(self: &Arc<Self>, key: Option<Fingerprint>) -> Window {
         let mut state = self.0.lock();
         let budget = state.memory_high.unwrap_or(u64::MAX) / BUDGET_DIVISOR;
-        let granted = state.granted.entry(key).or_default();
+        let KeyState {
+            granted,
+            subscribers,
+        } = state.keys.entry(key).or_default();
+        subscribers.set_max(usize::try_from(budget).unwrap_or(usize::MAX));
         let half = budget.saturating_sub(*granted) / 2;
         let bytes = half.clamp(
             MIN_WINDOW_BYTES,
@@ -49,6 +64,7 @@ impl KeyWindows {
         *granted += bytes;
         Window {
             bytes,
+            subscribers: Arc::clone(subscribers),
             key,
             windows: Arc::clone(self),
         }
@@ -57,11 +73,12 @@ impl KeyWindows {
 
 impl Drop for Window {
     fn drop(&mut self) {
-        let all = &mut self.windows.0.lock().granted;
-        if let Some(granted) = all.remove(&self.key)
-            && granted > self.bytes
+        let all = &mut self.windows.0.lock().keys;
+        if let Some(mut state) = all.remove(&self.key)
+            && state.granted > self.bytes
         {
-            all.insert(self.key, granted - self.bytes);
+            state.granted -= self.bytes;
+            all.insert(self.key, state);
         }
     }
 }
@@ -78,8 +95,11 @@ mod tests {
         for key in [stolen, None] {
             let all = Vec::from_iter((0..64).map(|_| windows.grant(key)));
             assert!(all.iter().map(|window| window.bytes).sum::<u64>() < 48 << 20);
-            assert_eq!(windows.grant(honest).bytes, 8 << 20);
+            assert!(Arc::ptr_eq(&all[0].subscribers, &all[63].subscribers));
+            let other = windows.grant(honest);
+            assert_eq!(other.bytes, 8 << 20);
+            assert!(!Arc::ptr_eq(&all[0].subscribers, &other.subscribers));
         }
-        assert!(windows.0.lock().granted.is_empty());
+        assert!(windows.0.lock().keys.is_empty());
     }
 }

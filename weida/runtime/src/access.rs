@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use weida_core::{Limits, PeerIdentity, codes};
 
+use crate::budget::BudgetPool;
 use crate::link::varint;
 use crate::quic_config;
 use crate::socket::canonical;
@@ -100,6 +101,7 @@ struct State {
     has_ended: bool,
     /// Replaces [`Limits::connection_receive_window`].
     receive_window: Option<u64>,
+    budget_pool: Option<Arc<BudgetPool>>,
 }
 
 impl AcceptedConnection {
@@ -182,13 +184,24 @@ impl AcceptedConnection {
 
     /// Sets the flow-control window, in bytes, that the connection gets when it is next permitted.
     ///
-    /// It also bounds the unacknowledged output, and half of it the copies that wait for a subscriber.
+    /// It also bounds the unacknowledged output.
     pub fn set_receive_window(&self, bytes: u64) {
         self.0.state.lock().receive_window = Some(bytes);
     }
 
     pub(crate) fn receive_window(&self) -> Option<u64> {
         self.0.state.lock().receive_window
+    }
+
+    /// Counts the messages that wait for the connection's subscribers in `pool`. Call this before
+    /// the connection subscribes.
+    #[doc(hidden)]
+    pub fn set_budget_pool(&self, pool: Arc<BudgetPool>) {
+        self.0.state.lock().budget_pool = Some(pool);
+    }
+
+    pub(crate) fn budget_pool(&self) -> Option<Arc<BudgetPool>> {
+        self.0.state.lock().budget_pool.clone()
     }
 
     /// Closes the connection with one of the [`codes`] and a reason phrase.

@@ -74,6 +74,7 @@
 mod access;
 #[cfg(feature = "blocking")]
 pub mod blocking;
+mod budget;
 mod config;
 mod connection;
 mod cursor;
@@ -211,6 +212,7 @@ pub mod patterns {
 /// The parts with which a relay or a queue reads transfers fairly, in order and within bounds.
 #[doc(hidden)]
 pub mod relay {
+    pub use crate::budget::{BudgetPool, ByteBudget};
     pub use crate::reader::{
         FairQueue, PayloadError, PayloadReader, ReadOrder, ReadPermit, ReadTransfer, SenderKey,
     };

@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use weida_core::{Filter, PeerIdentity};
 use weida_protocol::SubscriptionHeader;
 
+use crate::budget::ByteBudget;
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId};
 
 mod admission;
-mod budget;
 mod drops;
 mod fanout;
 mod index;
@@ -34,7 +34,6 @@ pub use drops::TopicDrops;
 pub use fanout::FanOut;
 pub use path::Published;
 
-pub(crate) use budget::{BudgetGuard, ByteBudget};
 pub(crate) use drops::{DropCause, DropTable};
 pub(crate) use options::FilterOptions;
 pub(crate) use path::{PathSubscriptions, PublishMeta, SegmentRecipient, check_topic};
@@ -81,15 +80,11 @@ struct ConnectionSubscriptions {
     budget: Arc<ByteBudget>,
 }
 
-fn budget_of(connection: &Connection) -> ByteBudget {
-    let budget = ByteBudget::new(connection.shared().config.limits.subscriber_buffer_bytes);
-    match connection
-        .access()
-        .and_then(crate::AcceptedConnection::receive_window)
-    {
-        Some(window) => budget.with_share(usize::try_from(window / 2).unwrap_or(usize::MAX)),
-        None => budget,
-    }
+/// Returns an empty budget for the messages that wait for a subscriber at `connection`.
+pub(crate) fn budget_of(connection: &Connection) -> ByteBudget {
+    let max = connection.shared().config.limits.subscriber_buffer_bytes;
+    let pool = connection.access().and_then(|access| access.budget_pool());
+    ByteBudget::in_pool(max, pool)
 }
 
 /// A filter to record, with its admission result.

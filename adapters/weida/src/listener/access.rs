@@ -201,6 +201,7 @@ impl ListenerAccess {
         let key = connection.peer().and_then(PeerIdentity::key);
         let window = self.windows.grant(key);
         connection.set_receive_window(window.bytes);
+        connection.set_budget_pool(Arc::clone(&window.subscribers));
         let acl = self.acl.clone();
         let connection = connection.clone();
         let mut acl_changed = self.acl_changed.subscribe();

@@ -16,13 +16,14 @@ use parking_lot::Mutex;
 use weida_core::{Error, Result};
 
 use super::BusMember;
+use crate::budget::ByteBudget;
 use crate::connection::{Connection, shared_transfer};
 use crate::cursor::RequestedReport;
 use crate::dispatch::{
     EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration, ServedConnection,
 };
 use crate::guard::RuntimeGuard;
-use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnsequencedHead};
+use crate::pubsub::{CopyWriter, DropCause, MessageCopy, UnsequencedHead};
 use crate::slot::{ConnectionHook, Dialer, InstallFuture, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, TransferMeta};

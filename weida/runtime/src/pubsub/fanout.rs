@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, Result, TraceContext};
 
-use super::budget::{BudgetGuard, ByteBudget};
 use super::drops::{DropCause, DropTable};
 use super::path::{PathSubscriptions, Recipient};
+use crate::budget::{BudgetGuard, ByteBudget};
 use crate::connection::Connection;
 use crate::exec::{Exec, unlock_and_wake};
 use crate::link::SendHalf;

@@ -11,11 +11,11 @@ use weida_protocol::{DataHeader, Extensions, FrameKind, encode_frame};
 
 use super::NewFilter;
 use super::admission::{AdmissionDecision, AdmissionHook, SubscriptionRequest};
-use super::budget::ByteBudget;
 use super::drops::DropTable;
 use super::index::FilterEntry;
 use super::options::FilterOptions;
 use super::writer::{MessageCopy, reserve};
+use crate::budget::ByteBudget;
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId};
 use crate::link::SendHalf;

@@ -16,8 +16,8 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::budget::ByteBudget;
 use super::drops::DropCause;
+use crate::budget::ByteBudget;
 use crate::connection::{Connection, EncodedHead, StartError, start_stream};
 use crate::exec::{YieldEvery, unlock_and_wake};
 use crate::link::{OpenError, SendError, SendHalf};

@@ -24,9 +24,10 @@ use weida_core::codes;
 
 use super::drops::DropRecorder;
 use super::layer::{Layer, LayerPhase};
+use crate::budget::{BudgetGuard, ByteBudget};
 use crate::connection::{Connection, PathEstimate};
 use crate::link::{SendError, SendHalf};
-use crate::pubsub::{BudgetGuard, ByteBudget, DropCause, reserve};
+use crate::pubsub::{DropCause, reserve};
 
 /// Maximum number of queued chunks per layer.
 const MAX_QUEUED_CHUNKS: usize = 64;

@@ -10,9 +10,10 @@ use super::copy::{CopyParams, LAYERS, SegmentCopy};
 use super::drops::DropRecorder;
 use super::segment::{Segment, SegmentTerms};
 use super::topics::{SenderId, TopicTable};
+use crate::budget::ByteBudget;
 use crate::config::RuntimeConfig;
 use crate::connection::Connection;
-use crate::pubsub::{ByteBudget, DropTable};
+use crate::pubsub::DropTable;
 
 /// Segment state of one dialing peer.
 pub(crate) struct PeerSegments {

@@ -6,12 +6,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use weida_core::{Address, EndpointAddr, Error, LossCause, PeerIdentity, Result, codes};
 
 use crate::access::AcceptedConnection;
+use crate::budget::ByteBudget;
 use crate::config::DialOptions;
 use crate::connection::{Connection, ConnectionId};
 use crate::cursor::RequestedReport;
 use crate::dial::{DialTarget, TUNNEL_PEER};
 use crate::guard::RuntimeGuard;
 use crate::network::TunnelSocket;
+use crate::pubsub::budget_of;
 use crate::quic_config;
 use crate::quic_config::Handshake;
 use crate::stats::TransportStats;
@@ -153,6 +155,11 @@ impl RawConnection {
             .access()
             .and_then(AcceptedConnection::receive_window);
         own.unwrap_or_else(|| self.connection.limits().connection_receive_window)
+    }
+
+    /// Returns an empty budget for the messages that wait for one subscriber at this connection.
+    pub fn subscriber_budget(&self) -> ByteBudget {
+        budget_of(&self.connection)
     }
 
     /// Returns the QUIC statistics, or `None` on a local transport.

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use weida::relay::ByteBudget;
 use weida::{ConnectionId, PeerIdentity, codes};
 use weida_core::{Filter, Fingerprint};
 use weida_engine::adapter::TopicDrops;
@@ -26,6 +27,9 @@ use crate::routes::sent_state::{Digest, SentState, SentValue};
 
 /// The most messages that wait for one subscriber. All subscribers share the payloads.
 const MAX_MESSAGES: usize = 8192;
+
+/// The bytes that a stream may have taken from its queue and not sent, whatever its budget.
+const MIN_UNSENT_BYTES: usize = 128 << 10;
 
 /// How long a stopping hub keeps sending what is queued.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,24 +64,20 @@ struct Subscriber {
     replaced: CancellationToken,
     filters: Mutex<Vec<Filter>>,
     queue: mpsc::Sender<Arc<Published>>,
-    queued_bytes: AtomicUsize,
-    /// See [`queue_limit`].
-    max_bytes: usize,
+    budget: ByteBudget,
     /// The token of its last request for state.
     resync: Mutex<Option<u64>>,
 }
 
 impl Subscriber {
     fn has_room(&self, bytes: usize) -> bool {
-        let queued = self.queued_bytes.load(Relaxed);
-        self.queue.capacity() > 0 && (queued == 0 || queued + bytes <= self.max_bytes)
+        self.queue.capacity() > 0 && self.budget.has_room(self.cost(bytes))
     }
-}
 
-/// Returns how many bytes may wait for a new subscriber, given the [`window`](crate::windows) of its
-/// connection and the bytes `granted` to that connection's other subscribers at the path.
-fn queue_limit(window: usize, granted: usize) -> usize {
-    (window.saturating_sub(granted) / 2).max(window / 64)
+    /// Returns the charge for a message. One that exceeds the whole budget may wait alone.
+    fn cost(&self, bytes: usize) -> usize {
+        bytes.min(self.budget.max())
+    }
 }
 
 impl Subscribers {
@@ -152,12 +152,10 @@ impl Subscribers {
                     digest: self.sent.digest(&delivery.envelope, topic),
                 })
             });
-            if subscriber.has_room(message.encoded.len())
-                && let Ok(slot) = subscriber.queue.try_reserve()
+            let cost = subscriber.cost(message.encoded.len());
+            if let Ok(slot) = subscriber.queue.try_reserve()
+                && subscriber.budget.try_charge(cost)
             {
-                subscriber
-                    .queued_bytes
-                    .fetch_add(message.encoded.len(), Relaxed);
                 slot.send(Arc::clone(message));
                 copies += 1;
             } else {
@@ -186,24 +184,13 @@ impl Subscribers {
             _ = &mut revoked => return,
         };
         let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
-        let connection = stream.connection().id();
-        let id = (stream.connection().peer(), id);
-        let mut granted = 0;
-        for other in self.list.lock().iter() {
-            if other.connection == connection && other.id != id {
-                granted += other.max_bytes;
-            }
-        }
-        let window = usize::try_from(stream.connection().receive_window()).unwrap_or(usize::MAX);
-        let max_bytes = queue_limit(window, granted);
         let subscriber = Arc::new(Subscriber {
-            connection,
-            id,
+            connection: stream.connection().id(),
+            id: (stream.connection().peer(), id),
             replaced: CancellationToken::new(),
             filters: Mutex::new(filters),
             queue,
-            queued_bytes: AtomicUsize::new(0),
-            max_bytes,
+            budget: stream.connection().subscriber_budget(),
             resync: Mutex::default(),
         });
         self.add(Arc::clone(&subscriber));
@@ -282,11 +269,13 @@ impl Subscribers {
         sender: &mut LinkSender<SentValue>,
     ) {
         while !(queued.is_closed() && queued.is_empty() && sender.is_idle()) {
-            let has_room = sender.has_room() && sender.unsent_bytes() < subscriber.max_bytes / 2;
+            let unsent = sender.unsent_bytes();
+            let may_hold_more = unsent < MIN_UNSENT_BYTES || subscriber.budget.has_room(unsent);
+            let has_room = sender.has_room() && may_hold_more;
             tokio::select! {
                 biased;
                 Some(message) = queued.recv(), if has_room => {
-                    subscriber.queued_bytes.fetch_sub(message.encoded.len(), Relaxed);
+                    subscriber.budget.release(subscriber.cost(message.encoded.len()));
                     self.push(subscriber, Arc::unwrap_or_clone(message), sender);
                 }
                 event = sender.next() => match event {
@@ -303,18 +292,5 @@ impl Subscribers {
                 },
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::queue_limit;
-
-    #[test]
-    fn subscribers_of_one_connection_share_its_window() {
-        let window = 16 << 20;
-        assert_eq!(queue_limit(window, 0), 8 << 20);
-        let granted = (0..32).fold(0, |granted, _| granted + queue_limit(window, granted));
-        assert!(granted < 24 << 20);
     }
 }

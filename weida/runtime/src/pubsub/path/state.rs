@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use weida_core::{Filter, GuaranteeSet, Limits};
 
+use crate::budget::ByteBudget;
 use crate::connection::{Connection, ConnectionId, SequenceCounters, uses_sequence_numbers};
 use crate::pubsub::admission::AdmissionHook;
-use crate::pubsub::budget::ByteBudget;
 use crate::pubsub::drops::DropCause;
 use crate::pubsub::index::FilterIndex;
 use crate::pubsub::options::FilterOptions;
