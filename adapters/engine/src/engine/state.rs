@@ -551,7 +551,7 @@ impl RouteCore {
             self.promote_unwritten(now);
         }
         if self.next_tick.is_none() && self.needs_ticks() {
-            self.next_tick = Some(now + timers::tick_interval(self.keys.table.len()));
+            self.next_tick = Some(now + timers::TICK * timers::tick_factor(self.keys.table.len()));
         }
     }
 

@@ -33,8 +33,9 @@ impl RetryBudget {
     /// An uncertain failure is expensive for the destination, which may have to split a batch.
     const UNCERTAIN_COST: usize = 16;
 
-    pub(super) fn on_tick(&mut self) {
-        self.0 = self.0.max(Self::PER_TICK);
+    /// Refills the budget for the time of this many ticks.
+    pub(super) fn on_tick(&mut self, ticks: u32) {
+        self.0 = self.0.max(Self::PER_TICK * ticks as usize);
     }
 
     pub(super) fn on_recovery(&mut self) {

@@ -25,8 +25,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 /// [`TICK`] to the interval, so that the other keys keep most of the time.
 const KEYS_PER_TICK: usize = 25_000;
 
-pub(super) fn tick_interval(keys: usize) -> Duration {
-    TICK * (1 + (keys / KEYS_PER_TICK).min(4) as u32)
+/// Returns the interval between two ticks as a multiple of [`TICK`].
+pub(super) fn tick_factor(keys: usize) -> u32 {
+    1 + (keys / KEYS_PER_TICK).min(4) as u32
 }
 
 /// The clock for a route's `timeout`. It is paused while the destination accepts no messages.
@@ -152,7 +153,8 @@ impl RouteCore {
         self.unload_waiting(now);
         self.shed_waiting(now);
         self.evict_unroutable(now);
-        self.retry_budget.on_tick();
+        let ticks = tick_factor(self.keys.table.len());
+        self.retry_budget.on_tick(ticks);
         self.update_suspension(now);
     }
 
