@@ -1,7 +1,6 @@
 //! Starts and stops the tasks of a broker's route groups.
 
 use std::collections::{HashMap, HashSet};
-use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,7 +12,7 @@ use tracing::{Instrument, Span};
 use weida_engine::RouteId;
 use weida_engine::adapter::{ComponentError, Task};
 
-/// How long the sink of a removed route may keep delivering while a remaining route waits for it.
+/// How long a remaining route waits for the sink of a removed one.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The route ends that share connections to a broker, and so start and stop together.
@@ -50,9 +49,17 @@ impl RouteGroup {
     ///
     /// A sink does not wait for a source, which may need that sink to finish its messages.
     fn may_succeed(&self, old: &Self) -> bool {
-        let both_read = !self.sources.is_empty() && !old.sources.is_empty();
         let both_write = !self.sinks.is_empty() && !old.sinks.is_empty();
-        both_read || both_write
+        self.both_read(old) || both_write
+    }
+
+    const fn both_read(&self, other: &Self) -> bool {
+        !self.sources.is_empty() && !other.sources.is_empty()
+    }
+
+    fn shares_route(&self, other: &Self) -> bool {
+        self.routes()
+            .any(|route| other.routes().any(|other| other == route))
     }
 }
 
@@ -78,23 +85,24 @@ struct TaskLifetime {
     ended: CancellationToken,
 }
 
-/// Waits until the tasks have ended. If that interrupts a route, stops those that outlast
-/// [`HANDOVER_TIMEOUT`]. A new route, such as a renamed one, waits for the whole drain.
-async fn wait_for_handover(tasks: Vec<TaskLifetime>, interrupts_route: bool) {
-    let ended = async {
-        for task in &tasks {
-            task.ended.cancelled().await;
-        }
-    };
-    if !interrupts_route {
-        return ended.await;
-    }
-    let mut ended = pin!(ended);
-    if timeout(HANDOVER_TIMEOUT, &mut ended).await.is_err() {
-        for task in &tasks {
+/// Waits until the predecessors of `group` have ended.
+///
+/// A new route, such as a renamed one, waits for their whole drain. One that was running waits for
+/// [`HANDOVER_TIMEOUT`], and then stops those that it cannot run beside.
+async fn wait_for_handover(group: &RouteGroup, mut predecessors: Vec<(RouteGroup, TaskLifetime)>) {
+    if predecessors.iter().any(|(old, _)| group.shares_route(old)) {
+        let _: Result<(), _> = timeout(HANDOVER_TIMEOUT, all_ended(&predecessors)).await;
+        predecessors.retain(|(old, _)| group.shares_route(old) || group.both_read(old));
+        for (_, task) in &predecessors {
             task.stop.cancel();
         }
-        ended.await;
+    }
+    all_ended(&predecessors).await;
+}
+
+async fn all_ended(tasks: &[(RouteGroup, TaskLifetime)]) {
+    for (_, task) in tasks {
+        task.ended.cancelled().await;
     }
 }
 
@@ -174,11 +182,7 @@ impl Supervisor {
             .stopping
             .iter()
             .filter(|(old, _)| group.may_succeed(old));
-        let interrupts_route = predecessors
-            .clone()
-            .flat_map(|(old, _)| old.routes())
-            .any(|old| group.routes().any(|route| route == old));
-        let predecessors: Vec<_> = predecessors.map(|(_, old)| old.clone()).collect();
+        let predecessors: Vec<_> = predecessors.cloned().collect();
         let lifetime = TaskLifetime {
             stop: self.stop.child_token(),
             ended: CancellationToken::new(),
@@ -186,9 +190,10 @@ impl Supervisor {
         let stop = lifetime.stop.clone();
         let ended = lifetime.ended.clone().drop_guard();
         let close_timeout = self.close_timeout;
+        self.active.push((group.clone(), lifetime));
         let run = async move {
             let _ended = ended;
-            wait_for_handover(predecessors, interrupts_route).await;
+            wait_for_handover(&group, predecessors).await;
             if stop.is_cancelled() {
                 return Ok(());
             }
@@ -203,7 +208,6 @@ impl Supervisor {
             }
         };
         self.tasks.spawn(run.instrument(span));
-        self.active.push((group, lifetime));
     }
 }
 
@@ -293,6 +297,15 @@ mod tests {
     async fn changed_route_waits_only_briefly_for_a_removed_one() {
         let before = ["changed", "removed"].map(|id| RouteGroup::sink(&id.into()));
         let times = run_times(&before, &[], &before[..1]).await;
-        assert_eq!(times, [(0, 11), (0, 13), (13, 21)]);
+        assert_eq!(times, [(0, 11), (0, 16), (12, 21)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn removed_route_drains_only_briefly_on_a_connection_that_another_needs() {
+        let after = RouteGroup::sink(&"kept".into());
+        let mut before = after.clone();
+        before.sinks.push("removed".into());
+        let times = run_times(&[before], &[], &[after]).await;
+        assert_eq!(times, [(0, 13), (13, 21)]);
     }
 }
