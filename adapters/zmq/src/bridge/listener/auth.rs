@@ -31,8 +31,8 @@ use crate::zmtp::Credentials;
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest message of a subscriber without permissions. It has room for any subscription.
 const UNPERMITTED_MESSAGE_BYTES: u64 = 8 << 10;
-/// The least charge for input: the default size of a queue and of a message. A connection that has
-/// it may read on, so incomplete messages never wait for each other.
+/// The least charge for input: the default size of a queue and of a message. A connection with more
+/// input reserves room for the largest message.
 const RESERVED_INPUT_BYTES: usize = 1 << 20;
 
 /// The gate's state for one connection.
@@ -325,10 +325,18 @@ impl GatedConnection for PeerAuthenticator {
 
     fn charge_input(&self, bytes: usize) -> bool {
         let mut input = self.input.lock();
-        let reserved = bytes.max(RESERVED_INPUT_BYTES);
+        let least = if bytes > RESERVED_INPUT_BYTES {
+            self.gate.settings.max_message_bytes
+        } else {
+            RESERVED_INPUT_BYTES
+        };
+        // A peer that needs more gives up what it has, so that two never wait for each other.
+        input.take_if(|charge| bytes == 0 || charge.amount() < least);
         if bytes == 0 {
-            *input = None;
-        } else if let Some(charge) = &mut *input {
+            return true;
+        }
+        let reserved = bytes.max(least);
+        if let Some(charge) = &mut *input {
             charge.set(reserved);
         } else if let Some(identity) = self.login.get().and_then(|login| login.identity.as_ref()) {
             let tenant = self.gate.settings.tenant.as_deref().map(Arc::from);

@@ -100,6 +100,28 @@ async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
 }
 
 #[tokio::test]
+async fn large_incomplete_message_reserves_the_size_limit() {
+    const LIMIT: usize = 4 << 20;
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("in", SENT);
+    let mut config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
+    config.socket.max_message_bytes = LIMIT;
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let accounts = adapter.security.accounts();
+    let account = accounts.get(None, &Principal::anonymous());
+    let mut peer = RawPeer::connect(&adapter.endpoint, "PUSH").await;
+    let head = [&[0x02][..], &(LIMIT as u64).to_be_bytes()].concat();
+    peer.send(&[head, vec![0; LIMIT / 2]].concat()).await;
+    let is_reserved = || account.held(Resource::Memory) == LIMIT;
+    wait_for("the peer has reserved the limit", is_reserved).await;
+}
+
+#[tokio::test]
 async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
     let (server_secret, server) = curve_keypair();
     let curve = (
