@@ -10,6 +10,7 @@ use std::thread::{Builder, JoinHandle};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
+use tokio::task::coop::unconstrained;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -103,7 +104,9 @@ impl DiskStore {
     async fn submit(&self, batch: Batch) -> Result<(), StoreError> {
         let cost = (batch.bytes() + REQUEST_OVERHEAD_BYTES).min(MAX_QUEUED_BYTES);
         let cost = u32::try_from(cost).expect("the queue is smaller than 4 GiB");
-        let permit = Arc::clone(&self.capacity).acquire_many_owned(cost).await;
+        // Writes that had to yield here would resume in reverse order, and the store's index needs
+        // an entry for each row that does not follow its predecessor.
+        let permit = unconstrained(Arc::clone(&self.capacity).acquire_many_owned(cost)).await;
         let permit = permit.map_err(|_| StoreError::Closed)?;
         let (reply, result) = oneshot::channel();
         let request = Request {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
 use weida_engine::metrics::MetricsScope;
 use weida_engine::store::{Batch, KeyRange};
 use weida_engine::{Store, StoreError};
@@ -66,6 +67,17 @@ async fn every_engine_satisfies_the_store_contract() {
 async fn put(store: &dyn Store, key: &'static str, bytes: usize) -> Result<(), StoreError> {
     let written = store.put(key.into(), vec![7; bytes].into()).await?;
     written.await
+}
+
+#[tokio::test]
+async fn concurrent_writes_of_one_task_keep_their_order() {
+    // This exceeds the number of operations after which tokio makes a task yield.
+    const WRITES: usize = 200;
+    let folder = tempfile::tempdir().unwrap();
+    let store = open(&settings(StoreEngine::Log, folder.path()));
+    let writes = (1..=WRITES).map(|bytes| put(&*store, "a", bytes));
+    try_join_all(writes).await.unwrap();
+    assert_eq!(store.get("a".into()).await.unwrap().unwrap().len(), WRITES);
 }
 
 /// Rows and statistics survive a restart, and only the owner can access the files.
