@@ -1,8 +1,12 @@
 //! Routes that meet at a path, in a gateway with a store and without a weida listener.
 
+use std::net::TcpStream;
+
 use serde_json::json;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
 use weida_testkit::{Gateway, Signal, TIMEOUT, eventually_some, free_port};
+
+use crate::common::running::MqttStream;
 
 const TOPIC: &str = "plant/7/temp";
 
@@ -94,6 +98,51 @@ async fn paused_reader_spools_and_holds_up_nobody() {
     gateway.stdout_of("routes resume late");
     expect(&mut late, "late/plant/7/temp", 0..20).await;
     gateway.assert_counters_balance().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letter_of_a_reader_is_replayed_only_there() {
+    let subscribe = "pattern = 'subscribe'";
+    let readers =
+        reader("live", subscribe) + &reader("late", subscribe) + "on_unroutable = 'dead-letter'";
+    let gateway = Gateway::run(&config("publish", &readers)).await;
+    let mut live = subscriber(&gateway, "live/#").await;
+    tokio::join!(
+        send(&gateway, 0..1),
+        expect(&mut live, "live/plant/7/temp", 0..1)
+    );
+    wait_for_field(&gateway, "routes/late", "dead_letters", json!(1)).await;
+
+    let mut late = subscriber(&gateway, "late/#").await;
+    gateway.stdout_of("routes dead replay late");
+    expect(&mut late, "late/plant/7/temp", 0..1).await;
+    // A second copy would arrive before this message.
+    tokio::join!(
+        send(&gateway, 1..2),
+        expect(&mut live, "live/plant/7/temp", 1..2),
+        expect(&mut late, "late/plant/7/temp", 1..2)
+    );
+}
+
+/// An MQTT 5 subscriber receives the rest of the time as the Message Expiry Interval.
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_of_a_writer_binds_its_readers() {
+    let routes = format!("timeout = '1h'\n{}", reader("out", "pattern = 'subscribe'"));
+    let gateway = Gateway::run(&config("publish", &routes)).await;
+    let mut out = MqttStream::new(TcpStream::connect(gateway.mqtt_address()).unwrap());
+    assert_eq!(out.connect("out"), 0);
+    out.send(0x82, b"\0\x01\0\0\x05out/#\0");
+    out.receive(0x90);
+    let mut device = Client::connect(gateway.mqtt_port, "device").await;
+    device.send(&publish(TOPIC, 1, b"x")).await;
+
+    let message = out.receive(0x30);
+    let after_topic = &message[2 + usize::from(message[1])..];
+    let [_length, 0x02, 0, 0, high, low, ..] = *after_topic else {
+        panic!("the first property is not the expiry: {message:?}");
+    };
+    let seconds = u16::from_be_bytes([high, low]);
+    assert!((3000..=3600).contains(&seconds), "{seconds}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -189,6 +238,20 @@ async fn new_subscriptions_all_get_the_backlog_of_their_writer() {
         let mut client = subscriber(&gateway, &format!("{name}/#")).await;
         expect(&mut client, &format!("{name}/{TOPIC}"), 0..20).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changed_subscription_applies_while_its_route_waits_for_a_confirmation() {
+    let narrow = "subscription = 's', topic = 'plant.1'";
+    let gateway = Gateway::run(&config("subscriptions", &reader("out", narrow))).await;
+    let mut silent = subscriber(&gateway, "out/plant/1").await;
+    let mut device = Client::connect(gateway.mqtt_port, "first").await;
+    device.send(&publish("plant/1", 1, b"x")).await;
+    silent.expect_publish("out/plant/1", b"x").await;
+
+    gateway.reload_with(narrow, "subscription = 's'").await;
+    send(&gateway, 0..5).await;
+    wait_for_field(&gateway, "routes/in", "delivered", json!(6)).await;
 }
 
 #[test]

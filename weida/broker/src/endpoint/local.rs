@@ -101,6 +101,18 @@ impl<C: Codec> Queue<C> {
         })
     }
 
+    /// Creates the subscription of `consumer` or changes its filter, without consuming it.
+    ///
+    /// # Errors
+    /// See [`ConsumeError`].
+    ///
+    /// # Cancel safety
+    /// The subscription may remain if the future is dropped.
+    pub async fn register(&self, consumer: &LocalConsumer) -> Result<(), ConsumeError> {
+        self.loaded().await;
+        self.group_of(consumer).await.map(drop)
+    }
+
     async fn group_of(&self, consumer: &LocalConsumer) -> Result<GroupId, ConsumeError> {
         if consumer.subscription.is_some() != self.has_subscriptions {
             return Err(ConsumeError::WrongKind);

@@ -81,9 +81,9 @@ impl QueueReader {
     /// Runs until `stop` is cancelled, and the queue has the results of all messages. It starts when
     /// it can lock `turn`.
     pub(in crate::routes) async fn run(mut self, turn: Arc<Mutex<()>>, stop: CancellationToken) {
-        if turn.try_lock().is_err() {
-            // The previous configuration may wait for its destination, and has a subscription.
-            self.registration = None;
+        if self.registration.is_some() && turn.try_lock().is_err() {
+            // The previous configuration may wait for its destination, and the writers must not.
+            stop.run_until_cancelled(self.register()).await;
         }
         let Some(_turn) = stop.run_until_cancelled(turn.lock()).await else {
             return;
@@ -99,6 +99,15 @@ impl QueueReader {
                 }
             }
         }
+    }
+
+    /// Registers the route's subscription, and lets the queue's writers continue.
+    async fn register(&mut self) {
+        if let Some(served) = self.find_queue().await {
+            // `consume` meets the same error, and reports it.
+            let _: Result<(), _> = served.lease.queue.register(&self.consumer).await;
+        }
+        self.registration = None;
     }
 
     /// Waits until a route fills a queue at the path. Returns `None` if the component has stopped.
