@@ -104,6 +104,8 @@ pub(super) struct StreamSession {
     silence: Option<(Instant, Instant)>,
     /// Whether the server has reported that the stream does not exist.
     is_missing: bool,
+    /// Whether the last `STREAM.INFO` request had no responders, and no stream has answered since.
+    is_api_unavailable: bool,
     monitor: BucketMonitor,
     /// The stream's subjects according to the last `STREAM.INFO` response.
     subjects: Option<Vec<String>>,
@@ -132,6 +134,7 @@ impl StreamSession {
             is_one_per_key: options.is_ordered,
             silence: None,
             is_missing: false,
+            is_api_unavailable: false,
             monitor: BucketMonitor::default(),
             subjects: None,
             assumed_capacity: Capacity::NONE,
@@ -251,6 +254,7 @@ impl StreamSession {
             return;
         };
         if token == INFO_TOKEN {
+            self.is_api_unavailable = inbox::has_no_responders(reply);
             return self.on_info(reply.payload, outbox);
         }
         if let Some(lookups) = &mut self.options.lookups
@@ -282,6 +286,7 @@ impl StreamSession {
         if !matches!(result, Err(ApiError::Request(_))) {
             self.silence = None;
             self.is_missing = false;
+            self.is_api_unavailable = false;
         }
         match result {
             Ok(is_duplicate) => {
@@ -320,6 +325,11 @@ impl StreamSession {
                     Some("Add the subject to the stream, or correct the route's `subject`."),
                 )
             }
+            ApiError::Request(_) if self.is_api_unavailable => (
+                Outcome::Unavailable,
+                format!("no responders for subject {subject}: JetStream is unavailable"),
+                error.remedy(),
+            ),
             ApiError::Request(_) => {
                 let (causes, remedy) = no_responders(self.is_bucket());
                 let reason = format!("no responders for subject {subject}: {stream} {causes}");

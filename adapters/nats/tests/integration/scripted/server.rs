@@ -154,6 +154,14 @@ impl ServerConnection {
             .await;
     }
 
+    /// Sends the status "no responders" for a publish.
+    pub(crate) async fn reply_no_responders(&mut self, publish: &Publish) {
+        let (_, sid) = self.inbox.clone().unwrap();
+        let subject = publish.reply.as_ref().unwrap().as_str();
+        let status = format!("HMSG {subject} {sid} 16 16\r\nNATS/1.0 503\r\n\r\n\r\n");
+        self.write(status.as_bytes()).await;
+    }
+
     /// Waits for a subscription.
     pub(crate) async fn wait_for_subscription(&mut self, expected: &str) -> String {
         let sid = loop {

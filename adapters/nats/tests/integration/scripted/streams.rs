@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
     AckOn, DeliveryClass, MemoryRouteTable, Pattern, Route, RouteTable, SourceHandle,
@@ -90,6 +90,30 @@ async fn wait_until_delivered(route_table: &MemoryRouteTable, messages: u64) {
         0,
         "no attempt counted toward the poison message threshold"
     );
+}
+
+#[tokio::test]
+async fn server_without_jetstream_is_named_as_the_cause() {
+    let server = ScriptedServer::bind().await;
+    let (_fixture, route_table, mut source) = start(&server, &["a"], "");
+    source.acks(&mut Vec::new()).await;
+    let mut peer = server.accept(INFO).await;
+    let refuse_all = async {
+        loop {
+            let publish = peer.wait_for_publish().await;
+            peer.reply_no_responders(&publish).await;
+        }
+    };
+    let status = || route_table.route("out").status(Instant::now());
+    let names_jetstream = || {
+        let reason = status().reason;
+        let remedy = reason.as_ref().and_then(|reason| reason.remedy());
+        remedy.is_some_and(|remedy| remedy.starts_with("Enable JetStream"))
+    };
+    tokio::select! {
+        () = refuse_all => {}
+        is_named = eventually(names_jetstream, TIMEOUT) => assert!(is_named, "{:?}", status()),
+    }
 }
 
 #[tokio::test]
