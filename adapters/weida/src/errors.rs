@@ -42,8 +42,8 @@ pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
             Some(remedy::CORRECT_HOST)
         }
         Error::Untrusted(_) => Some(
-            "Write the key that `weida-gateway identity show` prints at the peer into the URL, or \
-             correct its host.",
+            "Write the peer's key into the URL (a gateway prints it with `weida-gateway identity \
+             show`), or correct its host.",
         ),
         Error::ConnectionLost(LossCause::IdleTimeout) => Some(remedy::START_SERVER),
         _ => None,
