@@ -110,14 +110,19 @@ impl GatewayState {
             .iter()
             .flat_map(|queue| queue.describe())
         {
-            if queue.messages > 0 {
-                let reason = format!(
-                    "{} messages wait for a consumer; connect one, or delete them with \
-                     `weida-gateway queues purge`",
-                    queue.messages
-                );
-                add(format!("queue {}", queue.path), reason);
+            let messages = queue.messages;
+            if messages == 0 {
+                continue;
             }
+            let reason = if queue.consumers > 0 {
+                format!("{messages} messages are not acknowledged yet")
+            } else {
+                format!(
+                    "{messages} messages wait for a consumer; connect one, or delete them with \
+                     `weida-gateway queues purge`"
+                )
+            };
+            add(format!("queue {}", queue.path), reason);
         }
         for component in self.components().iter() {
             let sessions = component.handle.sessions();
