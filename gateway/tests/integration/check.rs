@@ -148,6 +148,30 @@ fn check_prints_the_guarantee_of_each_route() {
 }
 
 #[test]
+fn check_says_that_only_the_published_crate_needs_per_key_ordering() {
+    let folder = tempfile::tempdir().unwrap();
+    let key = "ab".repeat(32);
+    let advice = ", except at a receiver built on the published `weida` crate (only that needs \
+                  `ordering = \"per-key\"`, which costs a round trip per message)";
+    for (keys, exception) in [("", advice), ("ordering = 'per-key'", "")] {
+        let config = format!(
+            "broker = [{{ name = 'plant', url = 'mqtt://localhost' }}]
+             [[route]]
+             name = 'r'
+             from = {{ broker = 'plant', topic = 'a/#' }}
+             to.weida = 'weida://sha256:{key}@hub/in'
+             {keys}"
+        );
+        std::fs::write(folder.path().join("push.toml"), config).unwrap();
+        let output = check(folder.path(), &["--config", "push.toml"]);
+        let expected = format!(" ordered per topic{exception}");
+        let printed = stdout(&output);
+        let mut clauses = printed.split([';', '\n']);
+        assert!(clauses.any(|clause| clause == expected), "{output:?}");
+    }
+}
+
+#[test]
 fn check_says_where_messages_wait_and_how_many_bytes_fit() {
     let folder = tempfile::tempdir().unwrap();
     let topic = "from = { broker = 'plant', topic = 'a/#' }";

@@ -121,14 +121,13 @@ fn protocol_violations_do_not_lock_an_address_out() {
     assert_eq!(dial_from(&gateway, [192, 0, 2, 7]).connect("bystander"), 0);
 }
 
-#[test]
-fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
+/// Configures a listener with these `keys` for anonymous clients and the user `ann`.
+fn configure_with_ann(keys: &str) -> BlockingGateway {
     let listener = MQTT
         .replace("auth = [", "auth = ['password', ")
         .replace("principals = [", "principals = ['user:*', ");
-    let mut gateway = BlockingGateway::new(&format!(
-        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
-    ));
+    let gateway =
+        BlockingGateway::new(&format!("{listener}{keys}\n[[credential]]\nfile = 'users'"));
     gateway.write("word", "sesame sesame");
     let password = std::fs::File::open(gateway.path("word")).unwrap();
     assert!(
@@ -139,6 +138,12 @@ fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
             .unwrap()
             .success()
     );
+    gateway
+}
+
+#[test]
+fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
+    let mut gateway = configure_with_ann(TRUSTED_PROXY);
     gateway.start();
     let mut ann = dial_from(&gateway, [192, 0, 2, 1]);
     assert_eq!(ann.log_in(0xC2, &["hers", "ann", "sesame sesame"]), 0);
@@ -151,6 +156,38 @@ fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
     assert_eq!(gateway.get("refusals")["items"][0]["claimed_user"], "ann");
     wait_until(|| gateway.has_alarm("clients_banned", "mqtt"));
     assert_eq!(gateway.wait_for_log("ALM001")["alarm"], "clients_banned");
+}
+
+#[test]
+fn stored_session_is_evicted_with_an_alarm_unless_the_password_file_is_unreadable() {
+    let mut gateway = configure_with_ann("max_sessions = 1");
+    gateway.start();
+    let mut ann = gateway.dial();
+    // In MQTT 3.1.1, a session without the Clean Session flag is stored.
+    ann.send(
+        0x10,
+        b"\0\x04MQTT\x04\xc0\0\0\0\x01c\0\x03ann\0\x0dsesame sesame",
+    );
+    assert_eq!(ann.receive(0x20), [0, 0]);
+    ann.send(0x82, b"\0\x01\0\x01t\x01");
+    ann.receive(0x90);
+    drop(ann);
+    gateway.stop();
+
+    // Not even root can read a folder as a file.
+    std::fs::remove_file(gateway.path("users")).unwrap();
+    std::fs::create_dir(gateway.path("users")).unwrap();
+    gateway.start();
+    assert_ne!(gateway.dial().connect("other"), 0);
+    gateway.stop();
+
+    std::fs::remove_dir(gateway.path("users")).unwrap();
+    gateway.write("users", "");
+    gateway.start();
+    let _other = gateway.client("other");
+    wait_until(|| gateway.has_alarm("sessions_evicted", "mqtt"));
+    let alarms = gateway.get("status")["alarms"].to_string();
+    assert!(alarms.contains("user:ann"), "{alarms}");
 }
 
 #[test]

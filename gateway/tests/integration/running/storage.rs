@@ -3,7 +3,7 @@
 
 use std::net::TcpListener;
 
-use crate::common::brokers::{accept_mqtt, ack_publish, with_route_keys};
+use crate::common::brokers::{accept_mqtt, ack_publish, configure_with_broker, with_route_keys};
 use crate::common::running::{BlockingGateway, wait_until};
 use crate::running::brokers::{accept_replacement, discard_backlog};
 
@@ -213,6 +213,36 @@ fn discarded_spool_stays_empty_when_its_route_returns() {
     let route = gateway.get("routes/out");
     let counts = ["queued", "dead_letters", "spooled_bytes"].map(|key| &route[key]);
     assert_eq!(counts, [0, 0, 0]);
+}
+
+#[test]
+fn topic_is_exported_and_discarded_from_a_paused_route_whose_alarm_names_the_sender() {
+    let (mut gateway, _socket) = configure_with_broker("", "");
+    gateway.edit("topic = 't'", "topic = '+/t'");
+    gateway.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "0s"));
+    gateway.stdout_of("routes pause out");
+    let mut client = gateway.client("busy");
+    for (topic, payload) in [("a/t", "1"), ("b/t", "2"), ("a/t", "3"), ("b/t", "4")] {
+        client.send(0x32, format!("\0\x03{topic}\0\x01\0{payload}").as_bytes());
+        client.receive(0x40);
+    }
+    let payloads = |arguments: &str| -> Vec<serde_json::Value> {
+        let export = gateway.stdout_of(&format!("spool export {arguments}"));
+        let parse = |line| serde_json::from_str::<serde_json::Value>(line).unwrap();
+        let messages = export.lines().map(parse);
+        messages.map(|message| message["payload"].clone()).collect()
+    };
+    assert_eq!(payloads("out --topic b/#"), ["2", "4"]);
+
+    // With a slow disk, the command may stop early and has to be repeated.
+    wait_until(|| {
+        let mut discard = gateway.command("spool discard out --topic b/#");
+        discard.output().unwrap().status.success() && payloads("out --topic b/#").is_empty()
+    });
+    assert_eq!(payloads("out"), ["1", "3"]);
+    let sender = r#"most of the backlog is from the client \"busy\""#;
+    wait_until(|| gateway.get("status")["alarms"].to_string().contains(sender));
+    assert!(gateway.has_alarm("messages_waiting", "out"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of the open-file alarm and of `status --watch`, which follow periodic samples.
+//! Tests of alarms and of `status --watch`, which follow periodic samples.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -30,6 +30,79 @@ fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
     drop(connections);
     wait_until(|| !gateway.has_alarm("open_files", "process"));
     assert!(gateway.get("status")["recent_alarms"][0]["until"].is_string());
+}
+
+#[test]
+fn stalled_reader_of_a_path_is_one_alarm_about_that_reader() {
+    let mut gateway = BlockingGateway::new(&format!(
+        "{MQTT}[[route]]
+        name = 'in'
+        from = {{ listener = 'mqtt', topic = 't' }}
+        to.weida = '/plant'
+        [[route]]
+        name = 'healthy'
+        from = {{ weida = '/plant', pattern = 'subscribe' }}
+        to = {{ listener = 'mqtt', topic = 'healthy' }}
+        [[route]]
+        name = 'stalled'
+        from = {{ weida = '/plant', pattern = 'subscribe' }}
+        to = {{ listener = 'mqtt', topic = 'stalled' }}
+        on_unroutable = 'retry'
+        overflow = 'block'"
+    ));
+    gateway.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "0s"));
+    let mut subscriber = gateway.client("subscriber");
+    subscriber.send(0x82, b"\0\x01\0\0\x07healthy\0");
+    subscriber.receive(0x90);
+    let mut device = gateway.client("device");
+    device.publish();
+    subscriber.receive(0x30);
+    wait_until(|| {
+        let status = gateway.get("status");
+        let mut alarms = status["alarms"].as_array().unwrap().clone();
+        // The machine may raise others, such as `disk_full`.
+        let routes = ["in", "healthy", "stalled"];
+        alarms.retain(|alarm| routes.iter().any(|route| alarm["subject"] == *route));
+        let cause = "the writers and the other readers of /plant wait for it";
+        alarms.len() == 1 && alarms[0].to_string().contains(cause)
+    });
+    assert!(gateway.has_alarm("route_stuck", "stalled"));
+}
+
+#[test]
+fn command_outside_the_filter_of_its_site_raises_an_alarm() {
+    let mut hub = BlockingGateway::new(&format!(
+        "{MQTT}[[listener]]
+        name = 'sites'
+        protocol = 'weida'
+        bind = '127.0.0.1:0'
+        [[acl]]
+        principals = ['group:sites']
+        subscribe = ['/down/{{peer}}']
+        [[route]]
+        name = 'down'
+        from = {{ listener = 'mqtt', topic = 'commands/+' }}
+        to = {{ weida = '/down/{{1}}', pattern = 'queue', topic = 'valve' }}
+        # SITE"
+    ));
+    // This also limits how long the alarm lasts after a sample, so it must exceed their interval.
+    hub.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "3s"));
+    let site = BlockingGateway::run(&format!(
+        "{MQTT}[[route]]
+        name = 'down'
+        from = {{ weida = '{}/down/{{peer}}', pattern = 'queue', topic = 'pump' }}
+        to.listener = 'mqtt'",
+        hub.started().weida
+    ));
+    let key = &site.started().fingerprint;
+    let entry = format!("[[peer]]\nname = 's7'\nkey = '{key}'\ngroups = ['sites']");
+    hub.reload_with("# SITE", &entry);
+    let mut sender = hub.client("sender");
+    sender.send(0x32, b"\0\x0bcommands/s7\0\x01\0open");
+    sender.receive(0x40);
+    wait_until(|| hub.has_alarm("site_filter_mismatch", "/down/s7"));
+    let alarms = hub.get("status")["recent_alarms"].to_string();
+    assert!(alarms.contains(r#"the topic \"valve\" waits"#), "{alarms}");
 }
 
 #[test]

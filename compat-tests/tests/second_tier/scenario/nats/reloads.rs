@@ -1,8 +1,9 @@
 //! Configuration reloads with a connected NATS server.
 
+use futures_util::StreamExt as _;
 use weida::TransferMeta;
 use weida_testkit::gateway::GENERATION;
-use weida_testkit::{Gateway, NatsServer, NatsVersion, free_port};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, TIMEOUT, eventually_some, free_port};
 
 use super::{NatsClient, pusher, runtime};
 
@@ -89,4 +90,50 @@ bind = "127.0.0.1:{admin}"
         "the counter survives reloads: {connects:?}"
     );
     gateway.assert_counters_balance().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changed_broker_keeps_the_announced_servers_while_the_configured_one_is_down() {
+    let mut servers =
+        NatsServer::start_cluster(NatsVersion::Current, 2, "jetstream: disabled").await;
+    let configured = &servers[0];
+    let announces_both = || async {
+        let client = NatsClient::connect(configured).await;
+        (client.0.server_info().connect_urls.len() == 2).then_some(())
+    };
+    assert!(eventually_some(announces_both, TIMEOUT).await.is_some());
+    let gateway = Gateway::run(&format!(
+        "gateway.data_dir = 'data'
+         admin.bind = '127.0.0.1:0'
+         [[broker]]
+         name = 'n'
+         url = '{}'
+         reconnect.max = '1s'
+         [[route]]
+         name = 'copy'
+         from = {{ broker = 'n', subject = 'in' }}
+         to = {{ broker = 'n', subject = 'before' }}",
+        configured.url()
+    ))
+    .await;
+    let nats = NatsClient::connect(&servers[1]).await;
+    expect_copy(&nats, "before").await;
+
+    servers[0].process.kill().unwrap();
+    gateway.edit("'before'", "'after'");
+    gateway.reload_with("max = '1s'", "max = '2s'").await;
+    expect_copy(&nats, "after").await;
+}
+
+/// Publishes to `in` until a message arrives at `subject`. Core NATS keeps none for a later route.
+async fn expect_copy(nats: &NatsClient, subject: &'static str) {
+    let mut copies = nats.0.subscribe(subject).await.unwrap();
+    let publish = || async {
+        nats.0.publish("in", "x".into()).await.unwrap();
+        None::<()>
+    };
+    tokio::select! {
+        copy = copies.next() => assert!(copy.is_some()),
+        _ = eventually_some(publish, TIMEOUT) => panic!("no message at {subject}"),
+    }
 }
