@@ -46,7 +46,7 @@ const SOURCES: &[(&str, &str)] = &[
     ("weida", "weida = '/NAME', pattern = 'pull'"),
     (
         "feed",
-        "weida = 'HUB/feed', subscription = 'NAME', topic = 'NAME'",
+        "weida = 'HUB/FEED', subscription = 'NAME', topic = 'NAME'",
     ),
     ("amqp10", "listener = 'amqp10', address = 'in-NAME'"),
     ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
@@ -296,12 +296,14 @@ impl Route {
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
             "zmq" => "zmq-in",
+            // The hub's routes are named after their paths.
+            "feed" => hub_feed(self.has_path),
             source => source,
         };
         flow.path = [&self.name, source, self.destination]
             .map(str::to_owned)
             .into();
-        if source == "feed" {
+        if self.source == "feed" {
             flow.path.insert(1, "hub".to_owned());
         }
         flow
@@ -341,6 +343,12 @@ fn has_turn_at_path(source: &str, destination: &str) -> bool {
     is_long() || turns.any(|turn| turn == (source, destination))
 }
 
+/// Returns the name of the hub's path for a route from `feed`. A hub admits 32 routes of one site
+/// at a path, and the long test has more.
+const fn hub_feed(has_path: bool) -> &'static str {
+    if has_path { "second-feed" } else { "feed" }
+}
+
 fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
     let further = selection == Selection::FurtherBrokers;
     let mut routes = Vec::new();
@@ -368,7 +376,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 name: format!("{source}-{destination}-{kind}"),
                 source,
                 destination,
-                from: from.clone(),
+                from: from.replace("FEED", hub_feed(kind == "path")),
                 to: to.replace("HUB", hub).replace("PEER", peer),
                 spills: kind == "spill",
                 has_path: kind == "path",
@@ -633,7 +641,7 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
     hub.configure(&format!(
         "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
          acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['*'], \
-                   subscribe = ['/feed', '/down/branch'] }}]
+                   subscribe = ['/feed', '/second-feed', '/down/branch'] }}]
          broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
          [gateway]
          data_dir = 'data'
@@ -643,8 +651,12 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
          to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}
          [[route]]
          name = 'feed'
-         from = {{ weida = '/events' }}
+         from = {{ weida = '/events/feed' }}
          to = {{ weida = '/feed', pattern = 'subscriptions' }}
+         [[route]]
+         name = 'second-feed'
+         from = {{ weida = '/events/second-feed' }}
+         to = {{ weida = '/second-feed', pattern = 'subscriptions' }}
          {branch_tables}"
     ));
     let routes = all_routes(&hub_url, &peer_url, selection);
@@ -667,7 +679,10 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
                 let url = lines.weida(&mut deployment, "weida", &gateway, weida).await;
                 Producer::Push(format!("{url}/{name}"))
             }
-            "feed" => Producer::Push(format!("weida://{}@{hub_weida}/events", hub.fingerprint)),
+            "feed" => {
+                let url = format!("weida://{}@{hub_weida}", hub.fingerprint);
+                Producer::Push(format!("{url}/events/{}", hub_feed(route.has_path)))
+            }
             "amqp10" => {
                 let address = lines.tcp(&mut deployment, "amqp10", amqp10).await;
                 Producer::Link(address, format!("in-{name}"), false)
