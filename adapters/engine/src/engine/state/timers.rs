@@ -23,7 +23,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// A tick visits every key with a state while it holds the route's lock. Each time this many add a
 /// [`TICK`] to the interval, so that the other keys keep most of the time.
-const KEYS_PER_TICK: usize = 25_000;
+const KEYS_PER_TICK: usize = if cfg!(test) { 500 } else { 25_000 };
 
 /// Returns the interval between two ticks as a multiple of [`TICK`].
 pub(super) fn tick_factor(keys: usize) -> u32 {

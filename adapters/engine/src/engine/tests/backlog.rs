@@ -117,6 +117,25 @@ async fn more_waiting_keys_than_the_buffer_holds_do_not_stop_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retries_keep_their_rate_when_many_keys_make_ticks_rare() {
+    let refusal = Outcome::Refused(Refusal::QueueFull);
+    let mut route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
+    route.sink.set_has_consumers(true);
+    for key in 0..3_000 {
+        route.send(&format!("bad{key}"), [0]);
+    }
+    route.refuse_for(4, refusal.clone()).await;
+
+    let end = Instant::now() + SECOND * 2;
+    let mut retries = 0;
+    while Instant::now() < end {
+        retries += route.complete_next(refusal.clone()).await.len();
+    }
+    // The budget is 1,280 a second. One refill for each of these ticks would be a fifth of that.
+    assert!(retries > 1_500, "{retries}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn route_waits_when_too_many_keys_do() {
     let mut route = Route::new(|settings| {
         settings.spool = SpoolPlan::DEFAULT;
