@@ -29,6 +29,10 @@ pub(crate) const fn remedy_for_code(code: u64) -> Option<&'static str> {
             Some("Add a route for this path at the peer, or correct the path.")
         }
         codes::UNSUPPORTED => Some("Give the routes at both ends of the path the same `pattern`."),
+        codes::LIMIT_EXCEEDED => Some(
+            "Merge routes with a wider `topic`, or spread them over more paths. A hub serves 256 \
+             routes of one gateway, and 32 of them at one path.",
+        ),
         NOT_AUTHORIZED => Some(ADMIT_KEY),
         _ => None,
     }
@@ -109,7 +113,7 @@ impl SendFailure {
             ),
             EXPIRED => Self::Final(Outcome::Expired, "the message expired at the peer".into()),
             codes::CANCELED | codes::LIMIT_EXCEEDED | codes::RESTARTING => {
-                unavailable("the peer cannot take messages now")
+                Self::Unavailable(Reason::new("the peer cannot take messages now"))
             }
             _ => Self::Uncertain(format!("the peer refused the message with code {code}")),
         }

@@ -82,6 +82,39 @@ async fn site_cannot_read_or_detect_the_queue_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn route_beyond_the_limit_of_a_path_names_the_remedy_and_waits() {
+    let route = |name: &str| {
+        format!(
+            "[[route]]\nname = '{name}'\nfrom = {{ listener = 'mqtt', topic = '{name}' }}
+             to.weida = 'HUB/up'\n"
+        )
+    };
+    let (hub, address) = start_hub().await;
+    // The site has one route to this path already.
+    let routes: String = (1..32).map(|number| route(&format!("r{number}"))).collect();
+    let site = start_site(&hub, address, &routes).await;
+    enroll(&hub, &site).await;
+    let mut readings = subscriber(&hub, "s7/+").await;
+    for number in 1..32 {
+        let [sent, received] = [format!("r{number}"), format!("s7/r{number}")];
+        tokio::join!(
+            send(&site, &sent, "1"),
+            readings.acknowledge_next(&received)
+        );
+    }
+    expect_both_directions(&hub, &site).await;
+
+    let url = format!("weida://{}@{address}", hub.fingerprint);
+    let [first, extra] = ["r1", "extra"].map(|name| route(name).replace("HUB", &url));
+    site.reload_with(&first, &format!("{first}{extra}")).await;
+    send(&site, "extra", "2").await;
+    site.wait_for_page("/api/v1/routes/extra", "32 of them at one path", TIMEOUT)
+        .await;
+    site.reload_with(&first, "").await;
+    assert_eq!(readings.acknowledge_next("s7/extra").await, "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn full_queue_and_unknown_name_hold_up_no_other_site() {
     let (hub, address) = start_hub().await;
     let site = start_site(&hub, address, "").await;
