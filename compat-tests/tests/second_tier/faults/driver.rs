@@ -213,9 +213,12 @@ impl Driver {
         Ok(())
     }
 
+    #[expect(clippy::print_stdout, reason = "a long run shows its progress")]
     async fn inject_all(&mut self, mut faults: Vec<Fault>) -> TestResult {
         faults.shuffle(&mut self.rng);
-        for fault in faults {
+        let total = faults.len();
+        for (number, fault) in (1..).zip(faults) {
+            println!("fault {number} of {total}: {fault:?}");
             sleep(self.random_millis(100..1000)).await;
             self.inject(fault).await?;
             self.deployment.check_clients()?;
