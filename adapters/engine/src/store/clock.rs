@@ -31,8 +31,6 @@ const WRITE_PERIOD: Duration = Duration::from_secs(29);
 #[derive(Debug, Clone)]
 pub struct StoreClock {
     shared: Arc<Shared>,
-    /// Added to the timestamps of boot 0. See [`Self::with_legacy_offset`].
-    legacy_shift: i64,
 }
 
 #[derive(Debug)]
@@ -103,7 +101,6 @@ impl StoreClock {
     }
 
     fn new(last: Option<ClockReading>, system: SystemClocks) -> Self {
-        let last = last.map(ClockReading::upgrade);
         let saved_at = last.as_ref().map(ClockReading::timestamp);
         let reading = match last {
             Some(last) => last.resume(system),
@@ -118,22 +115,7 @@ impl StoreClock {
             stopped_at: stamp(boot, next_save.min(split(millis).1)),
             reading: watch::Sender::new(reading),
         });
-        Self {
-            shared,
-            legacy_shift: 0,
-        }
-    }
-
-    /// Returns the same clock for an adapter that had a clock of its own in an earlier release, so
-    /// that the rows of that release keep their age. The system clock was `offset` milliseconds
-    /// ahead of the adapter's, which is 0 for Unix times.
-    #[must_use]
-    pub fn with_legacy_offset(&self, offset: i64) -> Self {
-        let own = self.shared.reading.borrow().legacy_offset();
-        Self {
-            shared: Arc::clone(&self.shared),
-            legacy_shift: own.map_or(0, |own| offset.saturating_sub(own)),
-        }
+        Self { shared }
     }
 
     /// Reads the system clock, and returns its first step if it has just happened. Call this about
@@ -200,11 +182,7 @@ impl StoreClock {
 
     /// Returns the milliseconds of a timestamp on the scale of this boot.
     fn corrected(&self, timestamp: u64) -> i64 {
-        let millis = self.shared.reading.borrow().corrected(timestamp);
-        match split(timestamp) {
-            (0, _) => millis.saturating_add(self.legacy_shift),
-            _ => millis,
-        }
+        self.shared.reading.borrow().corrected(timestamp)
     }
 
     /// Returns when the clock started.

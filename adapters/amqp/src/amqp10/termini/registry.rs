@@ -144,8 +144,7 @@ impl TerminusRegistry {
     pub async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Arc<Self>, StoreError> {
         let registry = Self {
             storage: Arc::new(TerminusStore::new(store)),
-            // An earlier release stored Unix times.
-            clock: clock.with_legacy_offset(0),
+            clock,
             state: Mutex::default(),
             orphaned: watch::Sender::new(()),
         };

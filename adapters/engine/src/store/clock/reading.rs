@@ -182,23 +182,14 @@ pub struct ClockReading {
     at: u64,
     wall: u64,
     uptime: Option<Uptime>,
-    #[serde(default)]
     boot: u64,
     /// See [`Offsets::highest`].
-    #[serde(default)]
     highest: Vec<i64>,
     /// Whether the system clock has not stepped since the boot.
-    #[serde(default)]
     awaits_step: bool,
     /// The offsets before this boot, while its first step may still reveal a downtime.
-    #[serde(default)]
     before_boot: Option<Offsets>,
-    #[serde(default)]
     steps: Vec<FirstStep>,
-    /// The last offset of a release in which adapters had clocks of their own, if one has written
-    /// to this store. Boot 0 is then reserved for its timestamps.
-    #[serde(default)]
-    legacy_offset: Option<i64>,
 }
 
 impl ClockReading {
@@ -212,21 +203,7 @@ impl ClockReading {
             awaits_step: true,
             before_boot: None,
             steps: Vec::new(),
-            legacy_offset: None,
         }
-    }
-
-    /// Separates new timestamps from those of an earlier release, if it wrote this reading.
-    pub(super) fn upgrade(mut self) -> Self {
-        if self.highest.is_empty() {
-            self.legacy_offset = Some(self.offset());
-            self.boot = 1;
-        }
-        self
-    }
-
-    pub(super) const fn legacy_offset(&self) -> Option<i64> {
-        self.legacy_offset
     }
 
     /// Returns whether the system clock has stepped between this reading and a `later` one.
@@ -244,13 +221,10 @@ impl ClockReading {
     }
 
     fn offsets(&self) -> Offsets {
-        let mut offsets = Offsets {
+        Offsets {
             last: self.offset(),
             highest: self.highest.clone(),
-        };
-        // A reading of an earlier release has no `highest`.
-        offsets.add(self.offset());
-        offsets
+        }
     }
 
     /// Continues in a new process.

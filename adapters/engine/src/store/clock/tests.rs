@@ -182,35 +182,6 @@ async fn other_steps_age_nothing() {
     }
 }
 
-#[test]
-fn reading_of_an_earlier_release_is_continued() {
-    let row = serde_json::json!({ "at": 7, "wall": NOW, "uptime": null });
-    let row = record::encode(b"key", 1, &row);
-    let clock = StoreClock::boot_at(record::decode(b"key", 1, &row).ok(), NOW + HOUR);
-    assert_eq!(clock.age(7, clock.started_at()), Duration::from_hours(1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn rows_on_the_other_clocks_of_an_earlier_release_keep_their_age() {
-    // The routes' clock had started in 1970, or before the system clock was set back.
-    for at in [7, NOW + 30 * DAY] {
-        let mut site = Site::new();
-        let row = serde_json::json!({ "at": at, "wall": NOW, "uptime": site.uptime });
-        let row = record::encode(b"key", 1, &row);
-        site.clock = StoreClock::new(record::decode(b"key", 1, &row).ok(), site.system());
-        let new = site.stamp();
-        site.restart(HOUR);
-        site.reboot(HOUR, 0);
-        for offset in [0, ahead(DAY)] {
-            let clock = site.clock.with_legacy_offset(offset);
-            for row in [NOW.saturating_add_signed(-offset), new] {
-                assert_eq!(clock.age(row, Instant::now()), Duration::from_hours(2));
-            }
-        }
-        assert_eq!(site.age(at), 2 * HOUR);
-    }
-}
-
 /// Every boot gets the right time sooner or later. No row may ever look older than it is, and a
 /// right clock must show each row's true age.
 #[tokio::test(start_paused = true)]

@@ -98,11 +98,6 @@ pub fn retained(group: &str, topic: &[u8]) -> Bytes {
 /// Maximum number of topic bytes in a key.
 const TOPIC_BYTES: usize = 960;
 
-/// Returns the key of the row in which an earlier release kept the clock of its MQTT rows.
-pub(super) fn legacy_clock() -> Bytes {
-    Table::Meta.join(&[b"mqtt-last-seen"])
-}
-
 /// Returns a key without a row. Deleting it shows whether the store can write.
 pub(super) fn probe() -> Bytes {
     Table::Meta.join(&[b"mqtt-probe"])

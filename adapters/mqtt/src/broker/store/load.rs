@@ -17,8 +17,8 @@ use super::keys;
 use super::keys::Table;
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
-    FilterRow, LegacyClockRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    decode_row, encode_row,
+    FilterRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow, decode_row,
+    encode_row,
 };
 use super::writer::StoreWriter;
 use crate::broker::session::message::{ContentLocation, Message};
@@ -158,7 +158,6 @@ impl LoadedStore {
             missing_spares: Vec::new(),
             quarantined: 0,
         };
-        let clock = clock.with_legacy_offset(scanner.legacy_offset().await?);
         // Clients that were connected during a crash have no disconnect time.
         let mut sessions = scanner.sessions(clock.stopped_at()).await?;
         let mut copies = CopyLoader {
@@ -266,14 +265,6 @@ impl StoreScanner<'_> {
             found.extend(rows);
         }
         Ok(found)
-    }
-
-    /// Returns the offset of an earlier release's clock. Without its row, it used the system clock.
-    async fn legacy_offset(&self) -> Result<i64, StoreError> {
-        let key = keys::legacy_clock();
-        let record = self.store.get(key.clone()).await?;
-        let row = record.and_then(|record| decode_row::<LegacyClockRow>(&key, &record).ok());
-        Ok(row.map_or(0, |row| row.offset()))
     }
 
     /// Returns the rows of a table that has spare copies, and restores the missing rows from them.

@@ -312,22 +312,6 @@ pub struct WillRow<'a> {
     pub message: MessageRow<'a>,
 }
 
-/// The last reading of the clock that an earlier release had for its MQTT rows.
-#[derive(Debug, Deserialize)]
-pub(super) struct LegacyClockRow {
-    #[serde(rename = "t")]
-    at: u64,
-    #[serde(rename = "w")]
-    wall: u64,
-}
-
-impl LegacyClockRow {
-    /// Returns how far the system clock was ahead of that clock, in milliseconds.
-    pub(super) const fn offset(&self) -> i64 {
-        self.wall.wrapping_sub(self.at).cast_signed()
-    }
-}
-
 #[expect(
     clippy::trivially_copy_pass_by_ref,
     reason = "serde requires this signature"
