@@ -40,7 +40,7 @@ pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
 pub use self::cluster_table::{ClusterConfig, HostPort};
 pub(crate) use self::last_run::UnchangedTables;
-pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
+pub use self::limits::{MemoryLimits, check_series, summary};
 pub(crate) use self::load::load_for_reload;
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
@@ -82,8 +82,6 @@ pub struct Config {
     pub routes: Vec<RouteConfig>,
     /// The routes with `enabled = false`.
     pub disabled_routes: Vec<RouteConfig>,
-    /// The tenants that have limits.
-    pub tenants: Vec<Tenant>,
     /// The ACL rules in file order.
     pub acl: Vec<AclRule>,
     /// The sources of logins in file order.

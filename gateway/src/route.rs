@@ -31,7 +31,7 @@ use weida_engine::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
 };
 use weida_engine::engine::{
-    End, Overflow, Parts, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span, Status,
+    End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
 };
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
@@ -248,14 +248,9 @@ impl RouteFilter for RuleFilter {
 
 impl RouteHandle {
     /// Prepares a configuration of a route. Nothing changes until it is activated.
-    pub(crate) fn new(
-        config: RouteConfig,
-        shared: Arc<RouteShared>,
-        tenant_rate: Option<Arc<RateLimiter>>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(config: RouteConfig, shared: Arc<RouteShared>) -> Arc<Self> {
         let storage = shared.storage.as_deref();
         let mut settings = config.settings.clone();
-        settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
@@ -283,7 +278,7 @@ impl RouteHandle {
         persistence: Option<&Persistence>,
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, persistence);
-        let route = Self::new(config, shared, None);
+        let route = Self::new(config, shared);
         route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route

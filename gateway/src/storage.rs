@@ -10,7 +10,6 @@ mod load;
 pub mod log;
 mod moves;
 mod queue;
-mod quota;
 mod route_storage;
 mod route_store;
 mod row;

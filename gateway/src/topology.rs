@@ -117,7 +117,7 @@ impl Topology {
         state.set_peers(cx.process.shared());
         state.set_queues(cx.process.shared());
         let rejections = Arc::<GatewayState>::downgrade(&state);
-        let routes = RouteRegistry::new(config, cx.process, rejections, cx.persistence, cx.tracer);
+        let routes = RouteRegistry::new(cx.process, rejections, cx.persistence, cx.tracer);
         state.set_registry(&routes);
         let credentials = routes.process().shared::<Credentials>();
         routes.process().security.set_authenticator(credentials);

@@ -43,7 +43,7 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::rate::{Rate, RateLimiter};
+pub use self::rate::Rate;
 use self::request::RequestService;
 pub use self::settings::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, Overflow, ReportSettings, RequestSettings,

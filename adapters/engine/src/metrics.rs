@@ -173,8 +173,6 @@ metrics! {
     ROUTE_DIFFERENCE: Gauge "route_conservation_difference" ["route"]
         "Messages received but not accounted for; a persistent value other than 0 is a bug.";
     ROUTE_STATE: Gauge "route_state" ["route", "state"] "1 for the current state of the route.";
-    ROUTE_TENANT: Gauge "route_tenant" ["route", "tenant"]
-        "Always 1; the label identifies the route's tenant.";
     ROUTE_LATENCY: Histogram "route_latency_seconds" ["route"]
         "Time from receiving a message to its final outcome.";
     ROUTE_ATTEMPT: Histogram "route_attempt_seconds" ["route"] "Duration of each delivery attempt.";
@@ -228,7 +226,7 @@ metrics! {
     STORE_BATCH_MESSAGES: Histogram "store_batch_messages" [] "Writes committed per sync.";
     STORE_BYTES: Gauge "store_bytes" [] "Bytes in the store.";
     STORE_LIMIT_BYTES: Gauge "store_limit_bytes" ["kind", "name"]
-        "Size limit of the store, a tenant's quota, or a queue or dead-letter queue in use.";
+        "Size limit of the store, or of a queue or dead-letter queue in use.";
     STORE_FILL_RATIO: Gauge "store_fill_ratio" ["kind", "name"]
         "Used share of the nearest limit. Spools stop at 0.92 of the store; other kinds fill to 1.";
     STORE_FULL_IN: Gauge "store_full_in_seconds" ["kind", "name"]
@@ -443,7 +441,6 @@ mod tests {
              route_dead_letters_removed_total(route) route_oldest_age_seconds(route) \
              route_lag(route) route_missed_total(route) \
              route_conservation_difference(route) route_state(route,state) \
-             route_tenant(route,tenant) \
              route_latency_seconds(route) route_attempt_seconds(route) \
              route_refused_total(route,cause) route_redials_total(route) \
              route_reports_lost_total(route,cause)"

@@ -10,7 +10,7 @@
 //! | `verdict` | The result of a client's publish |
 //! | `replies` | Routed requests that wait for a client's reply |
 //! | [`store`] | Persistence of sessions and retained messages |
-//! | `quota` | The tenants' shares of a limit |
+//! | `quota` | A limit that all listeners share |
 //! | `sys` | The `$SYS` topics |
 
 pub(crate) mod acl;

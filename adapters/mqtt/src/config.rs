@@ -51,8 +51,6 @@ pub struct Config {
     pub acl: Vec<ParsedAclRule>,
     /// The limits that all listeners share.
     pub limits: Limits,
-    /// The name and `store_bytes` of each tenant that has the key.
-    pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// The limits that cannot be configured.
     pub fixed: FixedLimits,
     /// Whether the wills of sessions that end with their connection are stored too, so that another
@@ -130,10 +128,6 @@ impl Listener {
         let configured = self.common.handshake_timeout;
         // A microcontroller or a cellular modem can need many seconds for TLS.
         configured.map_or(Duration::from_secs(15), |time| time.get())
-    }
-
-    pub(crate) fn tenant(&self) -> Option<&str> {
-        self.common.tenant.as_deref()
     }
 }
 

@@ -1,5 +1,5 @@
 //! Connects routes to the sessions of a listener group or to an external broker. A *listener group*
-//! is the listeners with the same `mqtt.group` and tenant.
+//! is the listeners with the same `mqtt.group`.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

@@ -3,7 +3,6 @@
 mod reload;
 mod resend;
 mod state;
-mod tenants;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,7 +180,7 @@ impl ServerTask {
             drain,
         } = self;
         let sessions = &server.sessions;
-        let finishing = &server.tenants.finishing_tasks;
+        let finishing = &server.shared.finisher.tasks;
         let stop_writer = CancellationToken::new();
         let mut writer_task = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
@@ -294,7 +293,7 @@ impl ServerTask {
                 aborted = report.aborted_publishes,
                 "drain timed out with publishes in flight"
             );
-            server.tenants.abort_finishing.cancel();
+            server.shared.finisher.abort.cancel();
             finishing.wait().await;
         }
         while route_tasks.join_next().await.is_some() {}

@@ -62,7 +62,6 @@ impl Adapter for WeidaAdapter {
             "allow_plaintext_password",
             "max_sessions",
             "handshake_timeout",
-            "tenant",
         ];
         section.reject(&unsupported_keys, "a weida listener", out);
         if let Some(path) = &instance.options.acl_query_path

@@ -134,7 +134,6 @@ impl Callout {
             "client_id": login.client.client_id,
             "address": login.client.address.map(|address| address.to_canonical()),
             "listener": login.client.listener,
-            "tenant": login.tenant,
         });
         // The decision may depend on any of these fields.
         let body = body.to_string();

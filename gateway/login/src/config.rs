@@ -29,8 +29,6 @@ pub struct CredentialConfig {
     pub jwt: Option<JwtConfig>,
     /// A server that checks passwords, for `auth = ["http"]`.
     pub http: Option<CalloutConfig>,
-    /// The tenant whose listeners use this source. Without it, the listeners without a tenant do.
-    pub tenant: Option<String>,
 }
 
 /// An issuer of JSON Web Tokens. Set at most one of `jwks_url`, `key_file` and `secret`. Without

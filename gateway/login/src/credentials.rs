@@ -1,6 +1,6 @@
 //! The active sources of logins, and the choice between them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::error::LoadError;
 use crate::jwt::{self, Issuer};
 use crate::passwd::{Decoys, PasswordChecker, PasswordFile};
 
-/// The most verified tokens that are remembered for one tenant.
+/// The most verified tokens that are remembered.
 const MAX_CACHED_TOKENS: usize = 32_768;
 
 /// How long a verified token is remembered. Its expiry and its key are checked at each login.
@@ -37,14 +37,11 @@ const NO_KEYS: LoginError = LoginError::Unavailable("the key file of a token iss
 #[derive(Default)]
 pub struct Credentials {
     /// Identities refer to this, to check themselves against later configurations.
-    tenants: Arc<ArcSwap<Tenants>>,
+    sources: Arc<ArcSwap<Sources>>,
     passwords: PasswordChecker,
     signatures: Pacer,
     changed: Notify,
 }
-
-/// The sources of each tenant. Listeners without a tenant use the empty name.
-type Tenants = HashMap<String, Sources>;
 
 struct Sources {
     files: Vec<PasswordFile>,
@@ -59,7 +56,7 @@ struct Sources {
 }
 
 /// Credentials that have been read but are not active yet. Dropping this changes nothing.
-pub struct PreparedCredentials(Tenants);
+pub struct PreparedCredentials(Sources);
 
 impl Credentials {
     /// Reads the files of the next configuration. This blocks.
@@ -86,13 +83,9 @@ impl Credentials {
         configs: &[CredentialConfig],
         is_lenient: bool,
     ) -> Result<PreparedCredentials, LoadError> {
-        let active = self.tenants.load_full();
-        let none = Sources::default();
-        let mut tenants = Tenants::new();
+        let previous = self.sources.load_full();
+        let mut sources = Sources::default();
         for config in configs {
-            let tenant = config.tenant.clone().unwrap_or_default();
-            let previous = active.get(&tenant).unwrap_or(&none);
-            let sources = tenants.entry(tenant).or_default();
             if let Some(path) = &config.file {
                 match PasswordFile::read(path) {
                     Ok(file) => {
@@ -121,19 +114,19 @@ impl Credentials {
                 sources.callout = Some(kept.map_or_else(|| Callout::new(http).map(Arc::new), Ok)?);
             }
         }
-        Ok(PreparedCredentials(tenants))
+        Ok(PreparedCredentials(sources))
     }
 
     /// Activates prepared credentials. Call [`Security::recheck`] afterwards.
     pub fn commit(&self, prepared: PreparedCredentials) {
-        self.tenants.store(Arc::new(prepared.0));
+        self.sources.store(Arc::new(prepared.0));
         self.changed.notify_one();
     }
 
     /// Makes [`run`](Self::run) fetch the keys of all token issuers again.
     pub fn refresh_keys(&self) {
-        let tenants = self.tenants.load();
-        let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+        let sources = self.sources.load();
+        let issuers = sources.issuers.iter();
         issuers
             .filter_map(Issuer::jwks)
             .for_each(|jwks| jwks.mark_stale());
@@ -143,8 +136,8 @@ impl Credentials {
     /// description of the problem.
     #[must_use]
     pub fn key_problems(&self) -> BTreeMap<String, String> {
-        let tenants = self.tenants.load();
-        let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+        let sources = self.sources.load();
+        let issuers = sources.issuers.iter();
         issuers.filter_map(Issuer::problem).collect()
     }
 
@@ -152,8 +145,8 @@ impl Credentials {
     /// runs. When an issuer withdraws a key, `security` closes the connections that relied on it.
     pub async fn run(&self, security: &Security) -> Infallible {
         loop {
-            let tenants = self.tenants.load_full();
-            let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+            let sources = self.sources.load_full();
+            let issuers = sources.issuers.iter();
             let fetchers = issuers.map(|issuer| issuer.run(security));
             let mut fetchers = FuturesUnordered::from_iter(fetchers);
             tokio::select! {
@@ -163,35 +156,31 @@ impl Credentials {
         }
     }
 
-    /// Makes an identity valid for as long as the tenant's sources satisfy `is_accepted`.
+    /// Makes an identity valid for as long as the sources satisfy `is_accepted`.
     fn bind(
         &self,
         identity: Identity,
-        tenant: Option<&str>,
         is_accepted: impl Fn(&Sources) -> bool + Send + Sync + 'static,
     ) -> Identity {
-        let tenants = Arc::downgrade(&self.tenants);
-        let tenant = Box::<str>::from(tenant.unwrap_or_default());
+        let sources = Arc::downgrade(&self.sources);
         identity.with_check(move || {
-            let tenants = tenants.upgrade();
-            tenants.is_some_and(|tenants| tenants.load().get(&*tenant).is_some_and(&is_accepted))
+            let sources = sources.upgrade();
+            sources.is_some_and(|sources| is_accepted(&sources.load()))
         })
     }
 
-    fn password_identity(&self, tenant: Option<&str>, user: &str, hash: &str) -> Identity {
+    fn password_identity(&self, user: &str, hash: &str) -> Identity {
         let name = Box::<str>::from(user);
         let hash = Box::<str>::from(hash);
-        self.bind(Identity::user(user), tenant, move |sources| {
+        self.bind(Identity::user(user), move |sources| {
             sources.hash(&name) == Some(&hash)
         })
     }
 
     async fn verify_login(&self, login: &Login<'_>, guess: Guess) -> Result<Identity, LoginError> {
-        let tenants = self.tenants.load_full();
-        let sources = tenants.get(login.tenant.unwrap_or_default());
-        let sources = sources.ok_or(LoginError::WRONG_PASSWORD)?;
+        let sources = self.sources.load_full();
         if is_for_issuer(login) {
-            return match self.verify_token(sources, login).await {
+            return match self.verify_token(&sources, login).await {
                 Err(LoginError::Denied(_)) if sources.lacks_keys => Err(NO_KEYS),
                 verified => verified,
             };
@@ -212,7 +201,7 @@ impl Credentials {
             let identity = callout.verify(login, guess).await?;
             let url = callout.config.url.clone();
             let identity = identity.with_method(AuthMethod::Http);
-            return Ok(self.bind(identity, login.tenant, move |sources| {
+            return Ok(self.bind(identity, move |sources| {
                 let callout = sources.callout.as_ref();
                 callout.is_some_and(|callout| callout.config.url == url)
             }));
@@ -222,7 +211,7 @@ impl Credentials {
             (self.passwords).matches(login.user, hash, &sources.decoys, login.password, from);
         match (matches.await?, hash) {
             (true, Some(hash)) => Ok(self
-                .password_identity(login.tenant, login.user, hash)
+                .password_identity(login.user, hash)
                 .with_method(AuthMethod::Password)),
             _ => Err(LoginError::WRONG_PASSWORD),
         }
@@ -242,7 +231,7 @@ impl Credentials {
         let verify = Box::pin(jwt::verify(&sources.issuers, login.password));
         let (identity, issuance) = self.signatures.run(verify).await?;
         let identity = identity.with_method(AuthMethod::Jwt);
-        let identity = self.bind(identity, login.tenant, move |sources| {
+        let identity = self.bind(identity, move |sources| {
             let mut issuers = sources.issuers.iter();
             issuers.any(|issuer| issuer.accepts(&issuance))
         });
@@ -276,24 +265,22 @@ impl Authenticator for Credentials {
         // A bearer token has no user name, and a server may accept many passwords for one name.
         !login.user.is_empty()
             && has(AuthMethod::Password)
-            && (!has(AuthMethod::Http) || self.contains(login.tenant, login.user))
+            && (!has(AuthMethod::Http) || self.contains(login.user))
     }
 
     fn forget(&self, is_selected: &dyn Fn(&Identity, ClientInfo<'_>) -> bool) {
-        let tenants = self.tenants.load();
-        let callouts = tenants.values().flat_map(|sources| &sources.callout);
-        callouts.for_each(|callout| callout.forget(is_selected));
+        let sources = self.sources.load();
+        if let Some(callout) = &sources.callout {
+            callout.forget(is_selected);
+        }
     }
 
-    fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
-        let tenants = self.tenants.load();
-        let Some(sources) = tenants.get(tenant.unwrap_or_default()) else {
-            return ().scram(tenant, user);
-        };
+    fn scram(&self, user: &str) -> (Verifier, Option<Identity>) {
+        let sources = self.sources.load();
         if let Some(hash) = sources.hash(user)
             && let Some(verifier) = Verifier::parse(hash)
         {
-            let identity = self.password_identity(tenant, user, hash);
+            let identity = self.password_identity(user, hash);
             return (verifier, Some(identity.with_method(AuthMethod::Scram)));
         }
         let like = sources.decoy(user).and_then(Verifier::parse);
@@ -301,11 +288,10 @@ impl Authenticator for Credentials {
         (decoy, None)
     }
 
-    fn contains(&self, tenant: Option<&str>, user: &str) -> bool {
-        let tenants = self.tenants.load();
-        let sources = tenants.get(tenant.unwrap_or_default());
+    fn contains(&self, user: &str) -> bool {
+        let sources = self.sources.load();
         // The stored sessions of a user must outlast an unusable file.
-        sources.is_some_and(|sources| sources.lacks_passwords || sources.hash(user).is_some())
+        sources.lacks_passwords || sources.hash(user).is_some()
     }
 }
 

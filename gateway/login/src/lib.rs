@@ -1,7 +1,7 @@
 //! Password files, JSON Web Tokens and HTTP callouts for the listeners of the weida gateway.
 //!
 //! [`Credentials`] implements the [`Authenticator`](weida_engine::access::auth::Authenticator) that all
-//! listeners share. It checks a login against one of the tenant's [`CredentialConfig`]s:
+//! listeners share. It checks a login against one of the [`CredentialConfig`]s:
 //!
 //! | Method | Used if the listener has it, and | Principal |
 //! | --- | --- | --- |

@@ -11,10 +11,9 @@ use crate::config::{DEFAULT_FILE, load_text};
 use crate::registry::IMPORTERS;
 
 /// The order of the tables in the output. Tables with the same header keep their order.
-const HEADERS: [&str; 8] = [
+const HEADERS: [&str; 7] = [
     "[gateway]",
     "[limits]",
-    "[[tenant]]",
     "[[listener]]",
     "[[credential]]",
     "[[acl]]",

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const BAN_PAGE: usize = 32;
 
 /// The tables that decide what happens to clients and messages.
-const COMPARED_TABLES: [&str; 6] = ["acl", "broker", "credential", "listener", "route", "tenant"];
+const COMPARED_TABLES: [&str; 5] = ["acl", "broker", "credential", "listener", "route"];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -26,12 +26,11 @@ pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<Credenti
             continue;
         }
         credential.check(&section, out);
-        let has_callout =
-            |other: &CredentialConfig| other.http.is_some() && other.tenant == credential.tenant;
+        let has_callout = |other: &CredentialConfig| other.http.is_some();
         if has_callout(&credential) && credentials.iter().any(has_callout) {
             report!(out, error "E010" at section.key("http").without_excerpt(),
-                "these listeners already have an authentication server";
-                help: "remove one of the two, or set `tenant`");
+                "there is already an authentication server";
+                help: "remove one of the two");
         }
         credentials.push(credential);
     }
@@ -131,8 +130,7 @@ fn check_patterns(
             if let Some(name) = unknown_variable(pattern) {
                 report!(out, warning "W015" at location.clone(),
                     "`{{{name}}}` is not a variable, so it matches only that text";
-                    help: "write `{{user}}`, `{{client_id}}`, `{{tenant}}`, `{{peer}}` or \
-                           `{{claim.NAME}}`");
+                    help: "write `{{user}}`, `{{client_id}}`, `{{peer}}` or `{{claim.NAME}}`");
             }
             let check = |adapter: &&AnyAdapter| (adapter.check_acl_pattern)(pattern).err();
             let errors: Option<Vec<_>> = rule_adapters.iter().map(check).collect();

@@ -29,15 +29,7 @@ pub(super) const TABLES: [&str; 8] = [
     "cluster",
 ];
 /// The top-level arrays of tables.
-pub(super) const ARRAYS: [&str; 7] = [
-    "broker",
-    "route",
-    "listener",
-    "acl",
-    "credential",
-    "peer",
-    "tenant",
-];
+pub(super) const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "peer"];
 
 const FILE: &str = "last-config";
 

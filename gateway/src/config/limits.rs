@@ -1,18 +1,14 @@
-//! `[limits]` and `[[tenant]]`, and the limits that are derived from them or checked against them.
-
-use std::collections::HashSet;
-use std::sync::Arc;
+//! `[limits]`, and the limits that are derived from it or checked against it.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
 use weida_engine::adapter::{AnyInstance, AnySpec, RouteEnd};
 use weida_engine::config::{
-    Count, Diagnostics, GIB, KIB, Limits, MIB, PerSecond, Section, Size, format_size, parse_size,
+    Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, parse_size,
 };
 use weida_engine::report;
 
-use super::names::{check_reference, names, unique_name};
 use super::route::budget;
 use super::{Config, machine};
 
@@ -141,62 +137,15 @@ fn memory_thresholds(
     Some(MemoryLimits { high, max })
 }
 
-/// Limits that the listeners and routes of one tenant share.
-#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
-pub struct Tenant {
-    /// The tenant's name.
-    #[serde(skip)]
-    pub name: Arc<str>,
-    /// Maximum number of sessions across the tenant's listeners.
-    max_sessions: Option<Count<1, 1_000_000>>,
-    /// Maximum number of messages per second across the tenant's routes. Excess messages wait, or
-    /// are dropped on a fan-out route.
-    pub messages_per_second: Option<PerSecond<true>>,
-    /// Maximum size of the data that the tenant's routes keep in the store. Above it, their sources
-    /// are paused. The queues of its persistent sessions, and its retained messages, may each use
-    /// the same amount.
-    pub store_bytes: Option<Size<KIB, { 1024 * GIB }>>,
-    #[serde(skip)]
-    section: Section,
-}
-
-pub(super) fn tenants(root: &Section, out: &mut Diagnostics) -> Vec<Tenant> {
-    // Without any `[[tenant]]`, a tenant is only a label that needs no definition.
-    let sections = root.sections("tenant");
-    let known = names(root, "tenant");
-    if sections.is_empty() {
-        return Vec::new();
-    }
-    for table in ["listener", "credential", "route"] {
-        for section in root.sections(table) {
-            check_reference(&section, "tenant", &known, out);
-        }
-    }
-    let mut taken = HashSet::new();
-    let tenant = |section: &Section| {
-        let mut reader = section.reader();
-        reader.skip(&["name"]);
-        let tenant = reader.read::<Tenant>(out);
-        reader.finish(out);
-        let mut tenant = tenant?;
-        tenant.name = unique_name(section, "tenant", &mut taken, out)?.into();
-        tenant.section = section.clone();
-        Some(tenant)
-    };
-    sections.iter().filter_map(tenant).collect()
-}
-
-/// Sets `max_sessions` of each listener within the limits of the process and its tenant.
+/// Sets `max_sessions` of each listener within the limit of the process.
 ///
 /// A default is lowered to fit. A value from the file that does not fit is an error.
 pub(super) fn apply_session_limits(
     instances: &mut [AnyInstance],
     limits: &Limits,
-    tenants: &[Tenant],
     out: &mut Diagnostics,
 ) {
     let total = limits.max_sessions.get();
-    let mut listeners = Vec::new();
     for instance in instances {
         let location = instance.section.value("max_sessions");
         let default = instance.caps.default_max_sessions;
@@ -209,35 +158,7 @@ pub(super) fn apply_session_limits(
                 "this listener allows {sessions} sessions, but the process only {total}";
                 help: "set `max_sessions = {total}` here, or raise `max_sessions` in `[limits]`");
         }
-        listeners.push((listener, default.min(total)));
-    }
-    for tenant in tenants {
-        let Some(max) = tenant.max_sessions.map(Count::get) else {
-            continue;
-        };
-        let mut reserved = 0;
-        let mut defaults = Vec::new();
-        for (listener, default) in &mut listeners {
-            match listener.max_sessions {
-                _ if listener.tenant.as_deref() != Some(&tenant.name) => {}
-                Some(sessions) => reserved += sessions.get(),
-                None => defaults.push(default),
-            }
-        }
-        let needed = reserved + defaults.len();
-        if needed > max {
-            report!(out, error "E041" at tenant.section.value("max_sessions"),
-                "the listeners of `{}` need {needed} sessions, but it allows {max}", tenant.name;
-                help: "set `max_sessions = {needed}` here, or lower it on those listeners");
-            continue;
-        }
-        let share = (max - reserved) / defaults.len().max(1);
-        for default in defaults {
-            *default = share.min(*default);
-        }
-    }
-    for (listener, default) in listeners {
-        let default = Count::new(default as u64);
+        let default = Count::new(default.min(total) as u64);
         listener.max_sessions.get_or_insert(default);
     }
 }

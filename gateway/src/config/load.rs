@@ -262,9 +262,6 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     let machine_memory = machine::memory();
     let (limits, memory) = limits::read(&root, machine_memory, out);
     let credentials = acl::credentials(&root, out);
-    let tenants = limits::tenants(&root, out);
-    let store_bytes =
-        |tenant: &limits::Tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.get()));
     let settings = Arc::new(GatewaySettings {
         name: gateway.name.as_str().into(),
         drain_timeout,
@@ -275,14 +272,13 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         store_is_durable: store.engine != StoreEngine::Memory,
         // Replicas protect a cluster's store from the power failure of one machine.
         store_syncs: cluster_lease.is_some() || store.sync != SyncMode::Off,
-        tenant_store_bytes: tenants.iter().filter_map(store_bytes).collect(),
         identity: process::identity(&root, &gateway.data_dir, out),
         link: peers::link(&root, out),
         peers: peers::read(&root, out),
     });
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
-    limits::apply_session_limits(&mut instances, &settings.limits, &tenants, out);
+    limits::apply_session_limits(&mut instances, &settings.limits, out);
     let scope = route::RouteScope {
         root: &root,
         adapters: &input.adapters,
@@ -321,7 +317,6 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         components,
         routes,
         disabled_routes,
-        tenants,
         acl,
         credentials,
         store,

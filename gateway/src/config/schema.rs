@@ -11,7 +11,7 @@ use super::admin::AdminTable;
 #[cfg(feature = "cluster")]
 use super::cluster_table::ClusterConfig;
 use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
-use super::limits::{MemoryTable, Tenant};
+use super::limits::MemoryTable;
 use super::names::Named;
 use super::peers::PeerTable;
 use super::process::{GatewayTable, IdentityTable, StoreTable};
@@ -90,7 +90,6 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         table("link", false, ordered_schema::<LinkSettings>()),
         #[cfg(feature = "cluster")]
         table("cluster", false, ordered_schema::<ClusterConfig>()),
-        table("tenant", true, with_name_key(&ordered_schema::<Tenant>())),
     ]);
     tables
 }

@@ -37,7 +37,6 @@ const RESTART_KEYS: &[&str] = &[
     "admin.dashboard",
     "admin.key_file",
     "admin.socket",
-    "tenant.",
     "telemetry.log.format",
     "telemetry.audit.",
 ];

@@ -36,9 +36,9 @@ const MAX_FORECAST: Duration = Duration::from_hours(30 * 24);
 /// The usage of the store, or of a part of it that has its own limit.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct FillLevel {
-    /// `store`, `tenant_store`, `dead_letters` or `queue`. Spools and sessions count as `store`.
+    /// `store`, `dead_letters` or `queue`. Spools and sessions count as `store`.
     pub(crate) kind: String,
-    /// The tenant, the route or the queue's path. `store` for the store.
+    /// The route or the queue's path. `store` for the store.
     pub(crate) name: String,
     /// Bytes in use. For durable subscriptions, those of the fullest one.
     bytes: u64,
@@ -122,7 +122,6 @@ impl FillLevel {
 
     fn alarm_code(&self) -> AlarmCode {
         match &*self.kind {
-            "tenant_store" => AlarmCode::TenantStoreNearlyFull,
             "dead_letters" => AlarmCode::DeadLettersNearlyFull,
             "queue" => AlarmCode::QueueNearlyFull,
             _ => AlarmCode::StoreNearlyFull,
@@ -242,30 +241,20 @@ impl FillTrend {
 }
 
 impl GatewayState {
-    /// Returns the level of the store and of each tenant's quota, and those of the queues and
-    /// dead-letter queues that are not empty.
+    /// Returns the level of the store, and those of the queues and dead-letter queues that
+    /// are not empty.
     pub(crate) fn fill_levels(&self) -> Vec<FillLevel> {
         let registry = self.started_registry();
         let Some(persistence) = registry.as_ref().and_then(|routes| routes.persistence()) else {
             return Vec::new();
         };
         let mut levels = Vec::from_iter(persistence.store().space().map(FillLevel::of_store));
-        for (tenant, (bytes, max)) in persistence.quota_usage() {
-            let level = FillLevel::new("tenant_store", tenant, "store_bytes", bytes, max);
-            levels.push(level);
-        }
         for route in self.routes().iter() {
-            if let Some(limit) = route.storage().and_then(RouteStorage::reached_limit) {
-                let tenant = route.config().route.tenant.as_deref();
-                let is_limit = |level: &&mut FillLevel| match limit {
-                    StoreLimit::Size | StoreLimit::Disk => level.kind == "store",
-                    StoreLimit::Tenant => {
-                        level.kind == "tenant_store" && Some(&*level.name) == tenant
-                    }
-                };
-                if let Some(level) = levels.iter_mut().find(is_limit) {
-                    level.refuses_writes = true;
-                }
+            let reached_limit = route.storage().and_then(RouteStorage::reached_limit);
+            if reached_limit.is_some()
+                && let Some(level) = levels.iter_mut().find(|level| level.kind == "store")
+            {
+                level.refuses_writes = true;
             }
             if let Some(queue) = route.dead_letters()
                 && let (count @ 1.., bytes) = queue.counted_size()

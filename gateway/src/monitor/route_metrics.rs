@@ -188,10 +188,6 @@ impl RouteEncoder<'_> {
             let (current, _) = route.state(now);
             let read = |state: &RouteState| (state.as_str(), flag(*state == current));
             RouteState::ALL.iter().map(read).collect()
-        })?;
-        self.write_labelled(&metrics::ROUTE_TENANT, |route, _| {
-            let tenant = route.config().route.tenant.as_deref();
-            vec![(tenant.unwrap_or_default(), flag(true))]
         })
     }
 

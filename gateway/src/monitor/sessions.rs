@@ -28,8 +28,6 @@ pub struct SessionInfo {
     pub protocol: String,
     /// Listener that the client last connected to.
     pub listener: Option<String>,
-    /// Tenant that owns the listener.
-    pub tenant: Option<String>,
     /// Client ID as sent by the client. Not authenticated.
     pub unproved_id: String,
     /// Authenticated principal, or `anonymous`.
@@ -61,7 +59,6 @@ impl SessionInfo {
             number: base + session.number,
             protocol: protocol.to_owned(),
             listener: session.listener,
-            tenant: None,
             site: None,
             unproved_id: session.client_id,
             principal: session.principal,
@@ -141,9 +138,6 @@ impl GatewayState {
                 .and_then(|name| configured.listener(name))
             {
                 session.protocol = instance.adapter.protocol.to_owned();
-                session.tenant = instance
-                    .listener()
-                    .and_then(|listener| listener.tenant.clone());
             }
         }
         sessions

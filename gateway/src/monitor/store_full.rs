@@ -90,9 +90,6 @@ pub(super) const fn remedy(limit: StoreLimit) -> &'static str {
     match limit {
         StoreLimit::Size => "Let the backlog drain, or raise `store.max_bytes` and reload.",
         StoreLimit::Disk => "Free disk space. The store leaves `store.min_free_disk` unused.",
-        StoreLimit::Tenant => {
-            "Let the backlog drain, or raise the tenant's `store_bytes` and restart."
-        }
     }
 }
 

@@ -25,7 +25,6 @@ use weida_core::Filter;
 use weida_engine::adapter::{
     AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
 };
-use weida_engine::engine::{Rate, RateLimiter};
 use weida_engine::{
     Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
 };
@@ -53,8 +52,6 @@ pub(crate) struct RouteRegistry {
     rejections: Weak<dyn RejectionSink>,
     persistence: Option<Arc<Persistence>>,
     tracer: Arc<Tracer>,
-    /// The rate limiter that the routes of each tenant share.
-    tenant_rate_limiters: HashMap<Arc<str>, Arc<RateLimiter>>,
     /// The state of each route, until it is [released](Self::release_unused).
     known: Mutex<HashMap<RouteId, KnownRoute>>,
     active: ArcSwap<RouteSet>,
@@ -103,25 +100,17 @@ impl RouteSet {
 
 impl RouteRegistry {
     pub(crate) fn new(
-        config: &Config,
         process: Arc<Process>,
         rejections: Weak<dyn RejectionSink>,
         persistence: Option<Arc<Persistence>>,
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
-        let tenant_rate_limiters = config.tenants.iter().filter_map(|tenant| {
-            let per_second = tenant.messages_per_second?.get();
-            let burst = (per_second / 10.0).max(3.0) as u32;
-            let limiter = RateLimiter::new(Rate::new(per_second, burst)?);
-            Some((Arc::clone(&tenant.name), Arc::new(limiter)))
-        });
         Arc::new(Self {
             pauses: pauses::Pauses::new(Arc::clone(&process)),
             process,
             rejections,
             persistence,
             tracer,
-            tenant_rate_limiters: tenant_rate_limiters.collect(),
             known: Mutex::default(),
             active: ArcSwap::default(),
             removed: Mutex::default(),
@@ -187,11 +176,7 @@ impl RouteRegistry {
 
     fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
         let shared = self.shared(config.route.id.clone());
-        let tenant = config.route.tenant.as_ref();
-        let rate = tenant
-            .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
-            .cloned();
-        RouteHandle::new(config.clone(), shared, rate)
+        RouteHandle::new(config.clone(), shared)
     }
 
     /// Wraps `table` in the interface through which components access routes.
@@ -270,12 +255,9 @@ impl RouteRegistry {
         }
     }
 
-    /// Updates the parts of a route that depend on the other routes and on its tenant.
+    /// Updates the parts of a route that depend on the other routes.
     fn update_dependent_state(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
         let id = route.id();
-        if let Some(persistence) = &self.persistence {
-            persistence.set_tenant(id, route.config().route.tenant.as_ref());
-        }
         let dead_letter_route = if route.config().forwards_dead_letters {
             let dead_letter_id = RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}"));
             table.get(&dead_letter_id).map(|handle| &**handle)

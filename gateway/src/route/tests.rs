@@ -222,23 +222,6 @@ async fn full_disk_delays_acknowledgements_until_it_has_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_tenant_quota_blocks_only_that_tenant() {
-    let tenant: Arc<str> = "small".into();
-    let persistence = open_persistence(&FaultyStore::new())
-        .await
-        .with_quotas([(Arc::clone(&tenant), 3500)]);
-    let [mut limited, mut other] =
-        ["limited", "other"].map(|name| TestRoute::new(&persistence, name, SPILL));
-    persistence.set_tenant(limited.handle.id(), Some(&tenant));
-    assert_eq!(limited.send("t", 1..=5).await, 2);
-    assert_eq!(other.send("t", 1..=5).await, 0);
-    assert_eq!(
-        limited.complete_all(Outcome::Receipt).await,
-        [1, 2, 3, 4, 5]
-    );
-}
-
-#[tokio::test(start_paused = true)]
 async fn rejected_backlog_is_replayed_completely_and_in_order() {
     let disk = FaultyStore::new();
     let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);

@@ -17,7 +17,6 @@ use weida_engine::store::{Batch, StoreClock};
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage};
 use super::keys::Table;
-use super::quota::QuotaMember;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
 use crate::config::DeadLetterBounds;
@@ -88,12 +87,6 @@ pub struct StoredDeadLetter {
     pub headers: Vec<(String, String)>,
     /// The payload.
     pub payload: Bytes,
-}
-
-impl QuotaMember for DeadLetterQueue {
-    fn quota_bytes(&self) -> u64 {
-        self.size().1
-    }
 }
 
 impl DeadLetterQueue {
@@ -292,11 +285,10 @@ impl DeadLetterQueue {
         for (number, _) in &evicted {
             batch = batch.delete(Table::DeadLetter.key(self.store.hash, *number));
         }
-        let is_move = replaces.is_some();
         if let Some(key) = replaces {
             batch = batch.delete(key);
         }
-        let written = self.store.write_or_move(batch, is_move).await;
+        let written = self.store.write(batch).await;
         let unused = {
             let mut index = self.index.lock();
             self.writing.lock().remove(&number);

@@ -16,7 +16,6 @@ use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue, SharedRoom};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
-use super::quota::TenantQuota;
 use super::route_storage::RouteStorage;
 use super::route_store::{ScopedStore, StoreLimit};
 use super::row::{DeadLetterRow, MessageRow, decode_row};
@@ -35,8 +34,6 @@ pub struct Persistence {
     clock: StoreClock,
     is_durable: bool,
     store_failed: CancellationToken,
-    /// The quotas by tenant name.
-    quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
     routes: Mutex<RouteData>,
     dead_letter_room: Arc<SharedRoom>,
     moves: Arc<PendingMoves>,
@@ -52,7 +49,6 @@ struct RouteData {
     dead_letters: HashMap<RouteHash, Arc<DeadLetterQueue>>,
     /// One handle per route, shared by its spool and dead letters, so that both see a failed write.
     stores: HashMap<RouteHash, Arc<ScopedStore>>,
-    quotas: HashMap<RouteHash, Arc<TenantQuota>>,
 }
 
 /// The recovered data of one route.
@@ -108,7 +104,6 @@ impl Persistence {
             store,
             is_durable: true,
             store_failed: failed,
-            quotas: HashMap::new(),
             dead_letter_room: Arc::default(),
             routes: Mutex::new(RouteData {
                 recovered,
@@ -123,12 +118,6 @@ impl Persistence {
 
     pub(crate) const fn store(&self) -> &Arc<dyn Store> {
         &self.store
-    }
-
-    /// Returns the [usage](TenantQuota::usage) of each tenant's quota, sorted by tenant.
-    pub(crate) fn quota_usage(&self) -> BTreeMap<&str, (u64, u64)> {
-        let quotas = self.quotas.iter();
-        BTreeMap::from_iter(quotas.map(|(name, quota)| (&**name, quota.usage())))
     }
 
     /// Returns the queues that cannot store more, by the names of their spools.
@@ -165,43 +154,6 @@ impl Persistence {
     pub const fn with_durability(mut self, is_durable: bool) -> Self {
         self.is_durable = is_durable;
         self
-    }
-
-    /// Sets the quotas of tenants, in payload bytes.
-    #[must_use]
-    pub fn with_quotas(mut self, tenants: impl IntoIterator<Item = (Arc<str>, u64)>) -> Self {
-        let tenants = tenants.into_iter();
-        self.quotas = tenants
-            .map(|(name, max)| (name, TenantQuota::new(max)))
-            .collect();
-        self
-    }
-
-    /// Assigns a route and its stored data to a tenant's quota.
-    pub(crate) fn set_tenant(&self, route: &RouteId, tenant: Option<&Arc<str>>) {
-        let key = route_hash(route.as_str());
-        let quota = tenant.and_then(|name| self.quotas.get(name));
-        let mut routes = self.routes.lock();
-        let previous = routes.quotas.get(&key);
-        if previous.map(Arc::as_ptr) == quota.map(Arc::as_ptr) {
-            return;
-        }
-        if let Some(previous) = previous {
-            previous.remove_route(key);
-        }
-        self.route_store(&mut routes, route)
-            .set_quota(quota.cloned());
-        let Some(quota) = quota else {
-            routes.quotas.remove(&key);
-            return;
-        };
-        if let Some(spool) = routes.spools.get(&key) {
-            quota.add_member(key, spool);
-        }
-        if let Some(dead_letters) = routes.dead_letters.get(&key) {
-            quota.add_member(key, dead_letters);
-        }
-        routes.quotas.insert(key, Arc::clone(quota));
     }
 
     fn route_store(&self, routes: &mut RouteData, route: &RouteId) -> Arc<ScopedStore> {
@@ -244,9 +196,6 @@ impl Persistence {
             );
         }
         let spool = Spool::new(self.route_store(&mut routes, route), spool);
-        if let Some(quota) = routes.quotas.get(&key) {
-            quota.add_member(key, &spool);
-        }
         routes.spools.insert(key, Arc::clone(&spool));
         spool
     }
@@ -264,9 +213,6 @@ impl Persistence {
         });
         let room = self.is_durable.then(|| Arc::clone(&self.dead_letter_room));
         let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index, room);
-        if let Some(quota) = routes.quotas.get(&key) {
-            quota.add_member(key, &dead_letters);
-        }
         routes.dead_letters.insert(key, Arc::clone(&dead_letters));
         dead_letters
     }
@@ -282,7 +228,6 @@ impl Persistence {
         spools.retain(|_, spool| is_shared(spool) || spool.stored_bytes() > 0);
         dead_letters.retain(|_, queue| is_shared(queue) || queue.size().0 > 0);
         for (key, _) in routes.stores.extract_if(|_, store| !is_shared(store)) {
-            routes.quotas.remove(&key);
             if routes
                 .recovered
                 .get(&key)

@@ -55,10 +55,6 @@ impl QueueStorage for QueueStore {
         Some((space.bytes, super::shares::capacity(space)))
     }
 
-    fn set_tenant(&self, tenant: Option<&Arc<str>>) {
-        self.persistence.set_tenant(&self.name, tenant);
-    }
-
     fn set_orphaned(&self, contents: SpoolContents) {
         self.persistence.set_unopened(&self.name, contents);
     }
@@ -126,6 +122,6 @@ impl QueueStorage for QueueStore {
     }
 
     fn write_records(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>> {
-        Box::pin(self.spool.store.write_or_move(batch, true))
+        Box::pin(self.spool.store.write(batch))
     }
 }

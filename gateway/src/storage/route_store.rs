@@ -1,19 +1,17 @@
-//! A route's handle to the store, which adds tenant quotas, retries and failure tracking.
+//! A route's handle to the store, which adds retries and failure tracking.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
+use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
-use super::quota::TenantQuota;
 use super::shares::{capacity, open_room};
 
 /// Initial and maximum delay between retries of a store operation.
@@ -30,8 +28,6 @@ pub(crate) enum StoreLimit {
     Size,
     /// The route's share of the disk.
     Disk,
-    /// The `store_bytes` of the route's tenant.
-    Tenant,
 }
 
 /// A write that was refused for lack of space.
@@ -52,8 +48,6 @@ pub(crate) struct ScopedStore {
     pub(crate) route: RouteId,
     pub(crate) hash: RouteHash,
     refused: Mutex<Option<RefusedWrite>>,
-    /// The quota of the route's tenant.
-    quota: ArcSwapOption<TenantQuota>,
     /// Cancelled when the store closes, which shuts the process down.
     failed: CancellationToken,
 }
@@ -86,7 +80,6 @@ impl ScopedStore {
             clock,
             route,
             refused: Mutex::new(None),
-            quota: ArcSwapOption::empty(),
             failed,
         })
     }
@@ -96,13 +89,7 @@ impl ScopedStore {
         let mut slot = self.refused.lock();
         let refused = (*slot)?;
         // A route that keeps the refused messages in memory does not write again.
-        let room = match refused.limit {
-            StoreLimit::Size | StoreLimit::Disk => self.store.space().map_or(0, open_room),
-            StoreLimit::Tenant => self.quota.load().as_ref().map_or(u64::MAX, |quota| {
-                let (used, max_bytes) = quota.usage();
-                max_bytes.saturating_sub(used)
-            }),
-        };
+        let room = self.store.space().map_or(0, open_room);
         let has_room = !refused.is_latest || room >= refused.bytes;
         if has_room && refused.at.elapsed() >= MIN_FULL_DURATION {
             *slot = None;
@@ -136,21 +123,7 @@ impl ScopedStore {
     /// # Errors
     /// [`StoreError::Closed`] is permanent. Any other error can be retried.
     pub(crate) async fn write(&self, batch: Batch) -> Result<(), StoreError> {
-        self.write_or_move(batch, false).await
-    }
-
-    /// Like [`Self::write`]. `is_move` skips the quota check, for a batch that only moves data
-    /// between tables.
-    pub(crate) async fn write_or_move(
-        &self,
-        batch: Batch,
-        is_move: bool,
-    ) -> Result<(), StoreError> {
         let bytes = batch.bytes() as u64;
-        if !is_move && let Err(error) = self.admit(&batch) {
-            self.record_refusal(StoreLimit::Tenant, bytes);
-            return Err(error);
-        }
         let written = async { self.store.batch(batch).await?.await }.await;
         match &written {
             Err(StoreError::Full { .. }) => self.record_refusal(StoreLimit::Size, bytes),
@@ -171,26 +144,6 @@ impl ScopedStore {
             self.failed.cancel();
         }
         written
-    }
-
-    /// Sets the tenant quota that the route's writes count toward.
-    pub(crate) fn set_quota(&self, quota: Option<Arc<TenantQuota>>) {
-        self.quota.store(quota);
-    }
-
-    /// Checks the quota. A batch that only deletes is always admitted.
-    fn admit(&self, batch: &Batch) -> Result<(), StoreError> {
-        let quota = self.quota.load();
-        let grows = || {
-            batch
-                .writes()
-                .iter()
-                .any(|write| matches!(write, Write::Put(..)))
-        };
-        match &*quota {
-            Some(quota) if grows() => quota.admit(batch),
-            _ => Ok(()),
-        }
     }
 
     /// Writes a batch, retrying until it succeeds.

@@ -10,7 +10,6 @@ use weida_engine::store::Batch;
 use weida_engine::{Envelope, StoreError};
 
 use super::keys::Table;
-use super::quota::QuotaMember;
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row, encode_row};
@@ -47,14 +46,8 @@ pub(crate) struct Spool {
     store: Arc<ScopedStore>,
     /// The contents of the spool at startup.
     pub(super) recovered: SpoolContents,
-    /// The payload bytes that count toward the tenant's quota.
+    /// The payload bytes of the messages that are only in the spool.
     pub(super) bytes: AtomicU64,
-}
-
-impl QuotaMember for Spool {
-    fn quota_bytes(&self) -> u64 {
-        self.stored_bytes()
-    }
 }
 
 impl Spool {
@@ -256,7 +249,7 @@ impl RouteStorage {
             let key = Table::Spool.key(self.store.hash, number);
             batch = batch.put(key.clone(), encode_row(&key, &row));
         }
-        self.store.write_or_move(batch, true).await
+        self.store.write(batch).await
     }
 }
 

@@ -52,10 +52,7 @@ pub(crate) async fn load(
     let routes = Persistence::load_with(Arc::clone(&store), failed, start_clock)
         .await
         .map_err(to_error)?;
-    let tenants = config.tenants.iter();
-    let quotas =
-        tenants.filter_map(|tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.as_u64())));
-    let routes = routes.with_durability(is_durable).with_quotas(quotas);
+    let routes = routes.with_durability(is_durable);
     Ok(Storage {
         routes: Arc::new(routes),
         durable: is_durable.then_some(store),

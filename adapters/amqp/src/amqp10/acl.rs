@@ -114,15 +114,9 @@ pub(crate) struct Permissions(Arc<RwLock<acl::Permissions<AddressPattern>>>);
 
 impl Permissions {
     /// Adds up the rules that match a client.
-    pub(crate) fn resolve(
-        rules: &[AclRule],
-        listener: &str,
-        tenant: Option<&str>,
-        identity: &Identity,
-    ) -> Self {
+    pub(crate) fn resolve(rules: &[AclRule], listener: &str, identity: &Identity) -> Self {
         let client = AclClient {
             listener,
-            tenant,
             identity,
             client_id: None,
         };
@@ -185,7 +179,7 @@ mod tests {
     fn permissions(user: &str, keys: &str) -> Permissions {
         let table = testing::section(&format!("principals = ['user:*']\n{keys}"));
         let rule = table.parse(&mut Diagnostics::default()).unwrap();
-        Permissions::resolve(&[rule], "amqp", None, &Identity::user(user))
+        Permissions::resolve(&[rule], "amqp", &Identity::user(user))
     }
 
     #[test]
@@ -213,7 +207,7 @@ mod tests {
     #[test]
     fn deny_pattern_without_a_value_matches_any_value() {
         let keys = "subscribe = ['*']
-            deny_subscribe = ['/admin/{claim.x}/log', '/events topic={tenant}.secret']";
+            deny_subscribe = ['/admin/{claim.x}/log', '/events topic={claim.y}.secret']";
         let ann = permissions("ann", keys);
         assert!(!ann.allows("/admin/7/log", Role::Receiver));
         assert!(!ann.may_receive("/events", "a.secret") && ann.may_receive("/events", "a.b"));

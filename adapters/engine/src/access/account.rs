@@ -102,13 +102,10 @@ fn room_leaving(parts: usize, own: usize, used: usize, limit: usize, priority: P
     share.saturating_sub(own)
 }
 
-/// A login with its tenant. Each tenant has its own user names.
-type Key = (Option<Arc<str>>, Principal);
-
 /// The accounts of all logins of a process.
 #[derive(Debug, SmartDefault)]
 pub struct Accounts {
-    by_login: Mutex<HashMap<Key, Weak<Account>>>,
+    by_login: Mutex<HashMap<Principal, Weak<Account>>>,
     #[default(AtomicUsize::new(usize::MAX))]
     max_memory: AtomicUsize,
     /// The sum of [`Resource::Memory`].
@@ -127,18 +124,17 @@ impl Accounts {
     }
 
     /// Returns the account of a login. It exists for as long as a handle does.
-    pub fn get(self: &Arc<Self>, tenant: Option<Arc<str>>, login: &Principal) -> Arc<Account> {
-        let key = (tenant, login.clone());
+    pub fn get(self: &Arc<Self>, login: &Principal) -> Arc<Account> {
         let mut by_login = self.by_login.lock();
-        if let Some(account) = by_login.get(&key).and_then(Weak::upgrade) {
+        if let Some(account) = by_login.get(login).and_then(Weak::upgrade) {
             return account;
         }
         let account = Arc::new(Account {
             accounts: Arc::clone(self),
-            key: key.clone(),
+            login: login.clone(),
             held: Default::default(),
         });
-        by_login.insert(key, Arc::downgrade(&account));
+        by_login.insert(login.clone(), Arc::downgrade(&account));
         account
     }
 
@@ -180,7 +176,7 @@ impl Accounts {
 #[derive(Debug)]
 pub struct Account {
     accounts: Arc<Accounts>,
-    key: Key,
+    login: Principal,
     held: [AtomicUsize; Resource::COUNT],
 }
 
@@ -188,7 +184,7 @@ impl Account {
     /// Returns the login.
     #[must_use]
     pub const fn login(&self) -> &Principal {
-        &self.key.1
+        &self.login
     }
 
     /// Returns how much of `resource` the login holds.
@@ -317,8 +313,8 @@ impl Drop for Account {
         let mut by_login = self.accounts.by_login.lock();
         // The login may have a new account already.
         let is_dropped = |account: &Weak<Self>| account.strong_count() == 0;
-        if by_login.get(&self.key).is_some_and(is_dropped) {
-            by_login.remove(&self.key);
+        if by_login.get(&self.login).is_some_and(is_dropped) {
+            by_login.remove(&self.login);
         }
     }
 }
@@ -375,7 +371,7 @@ mod tests {
     fn each_login_gets_three_quarters_of_what_the_others_leave() {
         let accounts = Arc::<Accounts>::default();
         accounts.set_max_memory(64 * MIB);
-        let logins = ["a", "b", "c"].map(|name| accounts.get(None, &Principal::user(name)));
+        let logins = ["a", "b", "c"].map(|name| accounts.get(&Principal::user(name)));
         let held = logins.each_ref().map(|login| fill(login, Priority::Normal));
         assert_eq!(held, [48, 12, 3]);
         logins[1].resize(Resource::Memory, 12 * MIB, 0);
@@ -384,16 +380,15 @@ mod tests {
 
         accounts.set_max_memory(MIB);
         assert_eq!(fill(&logins[1], Priority::Normal), 1, "the minimum");
-        let same = accounts.get(None, &Principal::user("a"));
-        let other = accounts.get(Some("tenant".into()), &Principal::user("a"));
-        assert!(Arc::ptr_eq(&same, &logins[0]) && !Arc::ptr_eq(&other, &same));
-        drop((logins, same, other));
+        let same = accounts.get(&Principal::user("a"));
+        assert!(Arc::ptr_eq(&same, &logins[0]));
+        drop((logins, same));
         assert!(accounts.by_login.lock().is_empty());
     }
 
     #[test]
     fn shared_payloads_do_not_fill_an_account_while_the_store_has_room() {
-        let account = Arc::<Accounts>::default().get(None, &Principal::anonymous());
+        let account = Arc::<Accounts>::default().get(&Principal::anonymous());
         account.resize(Resource::Store, 0, 5000 * MIB);
         let room = |bytes| {
             let space = StoreSpace {

@@ -115,9 +115,6 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
     /// Returns the size of the whole store and the size that it can reach, in bytes, if known.
     fn store_usage(&self) -> Option<(u64, u64)>;
 
-    /// Counts the messages toward the quota of `tenant`.
-    fn set_tenant(&self, tenant: Option<&Arc<str>>);
-
     /// Sets the messages that are in the store without a running queue.
     fn set_orphaned(&self, contents: SpoolContents);
 
@@ -138,7 +135,7 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
         decode: &'a mut RecordDecoder<'a>,
     ) -> BoxFuture<'a, Result<usize, StoreError>>;
 
-    /// Writes and deletes records, regardless of the tenant's quota.
+    /// Writes and deletes records.
     fn write_records(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>>;
 }
 

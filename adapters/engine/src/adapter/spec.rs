@@ -79,8 +79,6 @@ pub struct GatewaySettings {
     pub store_is_durable: bool,
     /// Whether the store syncs its writes to disk.
     pub store_syncs: bool,
-    /// The name and `store_bytes` of each tenant that has the key.
-    pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// `[identity]`.
     pub identity: IdentitySettings,
     /// `[link]`.

@@ -110,8 +110,6 @@ pub struct ListenerConfig {
     pub max_message_bytes: Option<Size<KIB, GIB>>,
     /// How long a client may take to log in, including TLS. The default depends on the protocol.
     pub handshake_timeout: Option<Time<100, HOUR>>,
-    /// The tenant that owns the listener.
-    pub tenant: Option<String>,
 }
 
 /// A way for a client to authenticate.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A rate limit.
@@ -27,43 +26,33 @@ impl Rate {
 /// How late a permit may be used without lowering the rate. Timers are not exact.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
 
-/// A rate limit that several routes can share.
-///
-/// A route reserves one permit at a time, so routes that share a limiter get equal shares.
+/// The state of a rate limit.
 #[derive(Debug)]
-pub struct RateLimiter {
+pub(super) struct RateLimiter {
     interval: Duration,
     burst: Duration,
     /// When the next message would be sent at an even rate.
-    next: Mutex<Option<Instant>>,
+    next: Option<Instant>,
 }
-
-/// A limiter has state, so it equals only itself.
-impl PartialEq for RateLimiter {
-    fn eq(&self, other: &Self) -> bool {
-        std::ptr::eq(self, other)
-    }
-}
-
-impl Eq for RateLimiter {}
 
 impl RateLimiter {
     /// Creates a limiter that allows a full burst at once.
-    #[must_use]
-    pub fn new(rate: Rate) -> Self {
+    pub(super) fn new(rate: Rate) -> Self {
         let Rate { interval, burst } = rate;
         Self {
             interval,
             burst: interval.saturating_mul(burst.saturating_sub(1)),
-            next: Mutex::new(None),
+            next: None,
         }
     }
 
     /// Reserves a permit and returns when it may be used.
-    pub(super) fn reserve(&self, now: Instant) -> Instant {
-        let mut next = self.next.lock();
-        let scheduled_at = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
-        *next = Some(scheduled_at + self.interval);
+    pub(super) fn reserve(&mut self, now: Instant) -> Instant {
+        let scheduled_at = self
+            .next
+            .filter(|at| *at + TIMER_SLACK >= now)
+            .unwrap_or(now);
+        self.next = Some(scheduled_at + self.interval);
         now + scheduled_at
             .saturating_duration_since(now)
             .saturating_sub(self.burst)

@@ -55,8 +55,6 @@ pub struct Route {
     pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
     /// Computes the [columns](crate::adapter::SinkCaps::columns) of the sink, if it has any.
     pub column_evaluator: Option<Arc<dyn ColumnEvaluator>>,
-    /// The tenant that owns the route.
-    pub tenant: Option<Arc<str>>,
     /// How MQTT topics map to the names of the other protocol.
     pub topic_mapping: TopicMapping,
     /// Whether the sender's login and client ID travel as headers.
@@ -193,7 +191,6 @@ impl Route {
             name_evaluator: None,
             response_evaluator: None,
             column_evaluator: None,
-            tenant: None,
             topic_mapping: TopicMapping::Reversible,
             add_client_headers: false,
             retain: RetainPolicy::default(),
@@ -399,8 +396,7 @@ impl Route {
         let captures = Captures::new(&syntax, &filter, &name)
             .headers(&envelope.headers)
             .values(&envelope.name_values)
-            .user(envelope.login())
-            .tenant(self.tenant.as_deref());
+            .user(envelope.login());
         render(&captures)
     }
 

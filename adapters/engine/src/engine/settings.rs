@@ -1,13 +1,12 @@
 //! The settings of a route's engine. `docs/reference/configuration/route.md` describes their keys.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::rate::{Rate, RateLimiter};
+use super::rate::Rate;
 use crate::message::envelope::Envelope;
 
 /// The writes of a route whose source can wait for them get an eighth of the size of its buffer.
@@ -92,8 +91,6 @@ pub struct RouteSettings {
     pub max_attempts: u32,
     /// The route's rate limit.
     pub rate: Option<Rate>,
-    /// The rate limit that the route shares with its tenant's other routes.
-    pub tenant_rate: Option<Arc<RateLimiter>>,
     /// Deduplication by an ID that the sender chose.
     pub dedup: Option<DedupSettings>,
     /// Report by exception, for the messages that have a [`sample`](crate::Envelope::sample).
@@ -135,7 +132,6 @@ impl Default for RouteSettings {
             refuse_when_dead_letters_full: false,
             max_attempts: 16,
             rate: None,
-            tenant_rate: None,
             dedup: None,
             report: None,
             pass_through: false,

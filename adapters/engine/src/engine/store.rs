@@ -16,8 +16,8 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Describes the rows that were in the spool when the process started.
     fn recovered(&self) -> SpoolContents;
 
-    /// Reports the payload bytes of the messages that are only in the spool, so that the store can
-    /// enforce a quota.
+    /// Reports the payload bytes of the messages that are only in the spool, so that the store knows
+    /// whether the spool is empty.
     fn set_spooled_bytes(&self, bytes: u64) {
         let _: u64 = bytes;
     }

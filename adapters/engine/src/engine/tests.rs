@@ -739,24 +739,14 @@ async fn explicit_ordering_sends_one_at_a_time_to_a_sink_that_reorders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn routes_of_a_tenant_share_its_rate() {
-    let rate = Rate::new(10.0, 1).unwrap();
-    let shared = Arc::new(RateLimiter::new(rate));
+async fn rate_limit_spaces_the_messages() {
     let started = Instant::now();
-    let run = async |edit: &dyn Fn(&mut RouteSettings)| {
-        let mut route = Route::new(edit);
-        route.send("a", 0..20);
-        for _ in 0..20 {
-            assert_eq!(route.complete_next(Outcome::Accepted).await.len(), 1);
-        }
-        (started.elapsed().as_millis() + 500) / 1000
-    };
-    let route_limit = |settings: &mut RouteSettings| settings.rate = Some(rate);
-    let tenant = |settings: &mut RouteSettings| settings.tenant_rate = Some(Arc::clone(&shared));
-    assert_eq!(
-        tokio::join!(run(&route_limit), run(&tenant), run(&tenant)),
-        (2, 4, 4)
-    );
+    let mut route = Route::new(|settings| settings.rate = Rate::new(10.0, 1));
+    route.send("a", 0..20);
+    for _ in 0..20 {
+        assert_eq!(route.complete_next(Outcome::Accepted).await.len(), 1);
+    }
+    assert_eq!((started.elapsed().as_millis() + 500) / 1000, 2);
 }
 
 #[tokio::test(start_paused = true)]

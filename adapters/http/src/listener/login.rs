@@ -167,7 +167,6 @@ impl Connection {
                 let (user, password) = credentials.as_ref().ok_or(malformed)?;
                 let login = Login {
                     client: self.client_info(),
-                    tenant: config.tenant.as_deref(),
                     methods: &config.auth,
                     user,
                     password,
@@ -202,7 +201,6 @@ impl Connection {
             .register(identity, self.client_info(), close)?;
         let client = AclClient {
             listener: &listener.name,
-            tenant: settings.config.tenant.as_deref(),
             identity,
             client_id: None,
         };

@@ -170,7 +170,7 @@ mod tests {
         let listeners = [(); 2].map(|()| BodyMemory::new(64 * MIB, MIB));
         let now = Instant::now();
         let fill = |user| {
-            let account = accounts.get(None, &Principal::user(user));
+            let account = accounts.get(&Principal::user(user));
             Vec::from_iter(listeners.iter().cycle().map_while(|memory| {
                 let body = memory.reserve(&account, [192, 0, 2, 1].into());
                 body.grow(MIB, now).map(|()| body)
@@ -187,7 +187,7 @@ mod tests {
         let memory = BodyMemory::new(100, 25);
         let now = Instant::now();
         let upload = |user, now| {
-            let account = Arc::<Accounts>::default().get(None, &Principal::user(user));
+            let account = Arc::<Accounts>::default().get(&Principal::user(user));
             let body = memory.reserve(&account, [192, 0, 2, 1].into());
             body.grow(25, now).map(|()| body)
         };

@@ -194,8 +194,7 @@ impl ListenerState {
             return None;
         }
         let settings = self.settings();
-        let tenant = settings.config.tenant.as_deref().map(Arc::from);
-        let account = self.process.security.accounts().get(tenant, principal);
+        let account = self.process.security.accounts().get(principal);
         let memory = account.charge_connection(SESSION_BYTES)?;
         let limits = SessionLimits::new(
             max_sessions(&settings.config),

@@ -277,11 +277,9 @@ impl PreparedReload for PreparedConfig {
     }
 }
 
-/// Returns the loop-detection graph node of the listener's group. Groups of different tenants are
-/// separate nodes.
+/// Returns the loop-detection graph node of the listener's group.
 fn graph_node(listener: &Instance<MqttListener>) -> GraphNode {
-    let tenant = listener.common.tenant.as_deref().unwrap_or_default();
-    GraphNode::Local(format!("mqtt:{tenant}/{}", listener.options.mqtt.group))
+    GraphNode::Local(format!("mqtt:{}", listener.options.mqtt.group))
 }
 
 fn server_config(spec: &ComponentSpec<MqttListener>) -> Config {
@@ -310,7 +308,6 @@ fn server_config(spec: &ComponentSpec<MqttListener>) -> Config {
         egress: egress.collect(),
         acl: spec.acl.iter().map(ParsedAclRule::from).collect(),
         limits: spec.settings.limits.clone(),
-        tenant_store_bytes: spec.settings.tenant_store_bytes.clone(),
         fixed: FixedLimits::default(),
         stores_all_wills: spec.settings.cluster_lease.is_some(),
         drain_timeout: spec.settings.drain_timeout,

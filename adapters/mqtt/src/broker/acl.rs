@@ -74,14 +74,12 @@ impl Permissions {
     pub(crate) fn resolve(
         rules: &[ParsedAclRule],
         listener: &str,
-        tenant: Option<&str>,
         identity: &Identity,
         client_id: &Arc<str>,
         recent: &RecentRules,
     ) -> Result<Self, AccessDenied> {
         let client = AclClient {
             listener,
-            tenant,
             identity,
             client_id: Some(&**client_id),
         };
@@ -229,7 +227,7 @@ mod tests {
         };
         let identity = Identity::user(user);
         let recent = RecentRules::default();
-        Permissions::resolve(&[rule], "mqtt", None, &identity, &"c1".into(), &recent).unwrap()
+        Permissions::resolve(&[rule], "mqtt", &identity, &"c1".into(), &recent).unwrap()
     }
 
     fn topic(text: &str) -> TopicName {

@@ -71,7 +71,6 @@ pub(crate) fn login<'a>(
 ) -> Login<'a> {
     Login {
         client,
-        tenant: listener.tenant(),
         methods: &listener.common.auth,
         user,
         password,

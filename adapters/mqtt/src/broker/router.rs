@@ -1,5 +1,5 @@
 //! Subscriptions and message fan-out for one listener group. A *listener group* is the listeners
-//! with the same `mqtt.group` and tenant.
+//! with the same `mqtt.group`.
 //!
 //! A publish reads an immutable snapshot of the subscription trie, and a subscribe replaces the
 //! snapshot, so publishers never wait for subscription changes. Copies are pushed directly into the

@@ -1,6 +1,6 @@
 //! Publishes a listener group's statistics below `$SYS/gateway/`.
 //!
-//! A *listener group* is the listeners with the same `mqtt.group` and tenant. A listener's
+//! A *listener group* is the listeners with the same `mqtt.group`. A listener's
 //! `sys_topics` option enables the statistics. The values are retained, so new subscribers get them
 //! immediately. An ACL rule must name `$SYS` explicitly, because wildcards do not match it.
 

@@ -1,17 +1,14 @@
 //! Converts the listeners, with their password and ACL files.
 //!
-//! The listeners of one `mqtt.group` share their ACL rules, and those of one tenant share their
-//! users. If the files of any two listeners conflict, each listener therefore gets a group of its
-//! own, and routes connect the groups.
+//! The listeners of one `mqtt.group` share their ACL rules. If the ACL files of any two listeners
+//! conflict, each listener therefore gets a group of its own, and routes connect the groups.
 
 mod access;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
 
 use weida_engine::adapter::import::{Conversion, ImportError, Note, Table};
-use weida_engine::adapter::setup::toml_string;
 use weida_engine::config::{GIB, KIB, format_size};
 
 use self::access::{ListenerAccess, RuleSource};
@@ -32,8 +29,6 @@ const MAX_KEEP_ALIVE_SECONDS: u64 = 65_535;
 pub(super) struct Group {
     /// The names of the listeners. There is at least one.
     pub(super) listeners: Vec<String>,
-    pub(super) tenant: Option<String>,
-    password_file: Option<PathBuf>,
     rules: BTreeMap<Login, RuleSource>,
 }
 
@@ -47,11 +42,30 @@ pub(super) fn convert(
     let scopes = has_default.then_some(default).into_iter();
     let common = common_settings(&conf.global)?;
     let mut listeners = Vec::new();
+    let mut password_file = None;
     for scope in scopes.chain(&conf.listeners) {
-        match ListenerAccess::read(conf, scope, &mut out.notes)? {
-            Some(access) => listeners.push((scope, access)),
-            None => scope.accept_all(),
+        let Some(access) = ListenerAccess::read(conf, scope, &mut out.notes)? else {
+            scope.accept_all();
+            continue;
+        };
+        // With both files, the users of each would get the permissions of the other's listener.
+        if let Some(file) = &access.password_file
+            && file != password_file.get_or_insert_with(|| file.clone())
+        {
+            out.notes.push(scope.origin.note(
+                "this listener is left out, because it has another `password_file`, and all \
+                 listeners of a gateway share their users; merge the files, or import it into a \
+                 second gateway",
+            ));
+            scope.accept_all();
+            continue;
         }
+        listeners.push((scope, access));
+    }
+    if let Some(file) = password_file {
+        let mut credential = Table::default();
+        credential.text("file", file.display());
+        out.tables.push(("[[credential]]", credential));
     }
     let accesses = || listeners.iter().map(|(_, access)| access);
     let is_shared = accesses().all(|one| accesses().all(|other| one.agrees_with(other)));
@@ -76,7 +90,6 @@ pub(super) fn convert(
         let index = groups.len() - 1;
         let group = &mut groups[index];
         group.listeners.push(name);
-        group.password_file = group.password_file.take().or(access.password_file);
         let rules = access
             .logins
             .iter()
@@ -85,47 +98,15 @@ pub(super) fn convert(
         if index > 0 {
             table.text("mqtt.group", &group.listeners[0]);
             out.notes.push(scope.origin.note(
-                "the listeners' password or ACL files conflict, so this one has its own \
+                "the listeners' ACL files conflict, so this one has its own \
                  `mqtt.group`: routes carry the messages, but a session cannot move between \
                  groups",
             ));
         }
         out.tables.push(("[[listener]]", table));
     }
-    write_credentials(&mut groups, out);
     write_rules(conf, &groups, bridges, out)?;
     Ok(groups)
-}
-
-/// Writes each password file once. All but the first belong to a tenant.
-fn write_credentials(groups: &mut [Group], out: &mut Conversion) {
-    let mut tenants: BTreeMap<PathBuf, Option<String>> = BTreeMap::new();
-    for group in groups {
-        let Some(file) = &group.password_file else {
-            continue;
-        };
-        let new_tenant = (!tenants.is_empty()).then(|| group.listeners[0].clone());
-        let tenant = tenants.entry(file.clone()).or_insert_with(|| {
-            let mut credential = Table::default();
-            credential.text("file", file.display());
-            if let Some(name) = &new_tenant {
-                let tenant = Table::default().text("name", name).clone();
-                out.tables.push(("[[tenant]]", tenant));
-                credential.text("tenant", name);
-            }
-            out.tables.push(("[[credential]]", credential));
-            new_tenant
-        });
-        group.tenant.clone_from(tenant);
-        // Tenants exist only where each group has one listener.
-        let name = toml_string(&group.listeners[0]);
-        let mut tables = out.tables.iter_mut();
-        let listener = tables
-            .find(|(header, table)| *header == "[[listener]]" && table.get("name") == Some(&name));
-        if let Some(((_, table), tenant)) = listener.zip(tenant.as_ref()) {
-            table.text("tenant", tenant);
-        }
-    }
 }
 
 fn write_rules(

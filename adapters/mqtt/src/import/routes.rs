@@ -12,8 +12,8 @@ use super::listeners::Group;
 /// The source or destination of routes.
 #[derive(Debug, Clone, Copy)]
 enum End<'a> {
-    /// A group, and the name of one of its listeners.
-    Group(&'a Group, &'a str),
+    /// A group, by the name of one of its listeners.
+    Group(&'a str),
     Bridge(&'a Bridge),
 }
 
@@ -29,7 +29,7 @@ struct PlannedRoute {
 impl<'a> End<'a> {
     fn reference(self) -> (&'static str, &'a str) {
         match self {
-            Self::Group(_, listener) => ("listener", listener),
+            Self::Group(listener) => ("listener", listener),
             Self::Bridge(bridge) => ("broker", &bridge.name),
         }
     }
@@ -45,13 +45,6 @@ impl<'a> End<'a> {
             .map(Some)
             .collect()
     }
-
-    fn tenant(self) -> Option<&'a str> {
-        match self {
-            Self::Group(group, _) => group.tenant.as_deref(),
-            Self::Bridge(_) => None,
-        }
-    }
 }
 
 /// Writes all routes. `had_sessions` is whether Mosquitto kept its sessions across a restart.
@@ -63,8 +56,8 @@ pub(super) fn convert(
 ) {
     // A route reads only the clients of the listener that it names, but delivers to the group.
     let listeners = groups.iter().map(|group| {
-        let names = group.listeners.iter();
-        names.map(|name| End::Group(group, name)).collect()
+        let names = group.listeners.iter().map(String::as_str);
+        names.map(End::Group).collect()
     });
     let bridges = bridges.iter().map(|bridge| vec![End::Bridge(bridge)]);
     let nodes: Vec<Vec<End<'_>>> = listeners.chain(bridges).collect();
@@ -212,9 +205,6 @@ fn write(
                 )));
             }
         }
-    }
-    if from.tenant() != to.tenant() {
-        table.set("cross_tenant", true);
     }
     out.tables.push(("[[route]]", table));
 }

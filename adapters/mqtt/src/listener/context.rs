@@ -13,7 +13,7 @@ use weida_engine::metrics::MetricsScope;
 use weida_engine::{ComponentContext, Principal, SessionKey, SessionRef};
 use weida_net::ServerTls;
 
-use super::tenant::TenantShare;
+use super::shared_limits::SharedLimits;
 use crate::broker::acl::{AccessDenied, Permissions, RecentRules, ResponseTopics};
 use crate::broker::auth::{self, ClientAddr, ClientLogin};
 use crate::broker::router::Router;
@@ -46,7 +46,7 @@ pub(crate) struct ServerContext {
     pub(crate) sessions: Arc<SessionTable>,
     /// The stored queues whose session rows are lost, until their clients connect.
     pub(crate) ownerless: OwnerlessQueues,
-    pub(crate) tenant: Arc<TenantShare>,
+    pub(crate) shared: Arc<SharedLimits>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
     pub(crate) recent_rules: RecentRules,
@@ -91,11 +91,9 @@ impl ServerContext {
     pub(crate) fn permissions_of(&self, login: &ClientLogin) -> Result<Permissions, AccessDenied> {
         let identity = &login.identity;
         let client_id = &login.session_ref.client_id;
-        let tenant = self.config.tenant();
         let access = Permissions::resolve(
             &self.acl,
             &self.name,
-            tenant,
             identity,
             client_id,
             &self.recent_rules,
@@ -110,8 +108,7 @@ impl ServerContext {
     pub(super) fn knows(&self, methods: &[AuthMethod], identity: &Identity) -> bool {
         methods.contains(&match identity.principal().as_str().split_once(':') {
             Some(("user", user)) => {
-                let tenant = self.config.tenant();
-                return self.cx.security().may_exist(tenant, methods, user);
+                return self.cx.security().may_exist(methods, user);
             }
             Some(("uid", _)) => AuthMethod::UnixPeer,
             Some(_) => AuthMethod::ClientCert,
@@ -224,10 +221,9 @@ impl ServerContext {
     pub(crate) fn session_settings(&self, identity: &Identity) -> SessionSettings {
         SessionSettings {
             queue: self.queue_for(identity.principal()),
-            budget: self.tenant.budget(&auth::session_owner(identity)),
-            slots: Arc::clone(&self.tenant.slots),
+            budget: self.shared.budget(&auth::session_owner(identity)),
+            slots: Arc::clone(&self.shared.slots),
             principal_limits: self.principal_limits(),
-            store_quota: self.tenant.stored.clone(),
             metrics: Arc::clone(&self.metrics),
             router: Arc::<Router>::downgrade(&self.router),
             durable: self.persists_sessions(),

@@ -139,7 +139,7 @@ struct RevokedCounts {
 /// when they were stored.
 #[derive(Debug, Default)]
 struct FilterMemory {
-    by_login: HashMap<(Option<Arc<str>>, Principal), usize>,
+    by_login: HashMap<Principal, usize>,
     /// The number of subscriptions that stay in the store.
     unloaded: usize,
 }
@@ -148,10 +148,7 @@ impl FilterMemory {
     /// Returns whether the filters of one session fit. Nothing else counts, so they always do unless
     /// the limit was lowered.
     fn admit(&mut self, server: &ServerContext, session: &Session, filters: &[FilterRow]) -> bool {
-        let login = (
-            server.tenant.name.clone(),
-            session.account().login().clone(),
-        );
+        let login = session.account().login().clone();
         let own = self.by_login.entry(login).or_default();
         let costs = filters
             .iter()
@@ -280,7 +277,7 @@ impl ServerContext {
         let session = Arc::clone(owner.session());
         self.sessions.restore(
             Arc::clone(&session),
-            &self.tenant.slots,
+            &self.shared.slots,
             ends_at,
             will,
             clock,

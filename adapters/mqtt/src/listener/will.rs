@@ -30,7 +30,7 @@ impl WillPublisher for ListenerState {
     /// Publishes a delayed will through a new handler, because its connection no longer exists.
     fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish) {
         let server = self.current();
-        let finisher = &server.tenant.finisher;
+        let finisher = &server.shared.finisher;
         let mut handler = server.routes.open(owner);
         let certificate = owner.tls().map_or(Ok(()), |tls| tls.verify());
         if matches!(certificate, Ok(()) | Err(CertificateRejected::Expired)) {

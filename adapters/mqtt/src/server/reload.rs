@@ -86,7 +86,7 @@ impl PreparedConfig {
         let Ok(permit) = server.changes.reserve().await else {
             return;
         };
-        server.tenants.set_limits(&self.config);
+        server.shared.configure(&self.config);
         self.certificates.into_iter().for_each(PreparedTls::commit);
         let mut change = ReloadTasks {
             egress: self.egress,

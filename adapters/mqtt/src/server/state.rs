@@ -14,7 +14,6 @@ use weida_engine::{ComponentContext, ConnectionState, GatewayId, Principal, Rout
 use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
-use super::tenants::Tenants;
 use crate::broker::GroupHandle;
 use crate::broker::acl::RecentRules;
 use crate::broker::replies::PendingReplies;
@@ -26,7 +25,7 @@ use crate::config::{
     Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign, ShareStrategy,
 };
 use crate::listener::{
-    BoundListener, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits,
+    BoundListener, BoundSocket, ListenerState, ServerContext, SharedLimits, server_limits,
 };
 use crate::metrics::ListenerMetrics;
 use crate::routes::listener::{Egress, IngressRoutes, RouteSource};
@@ -41,10 +40,10 @@ pub(super) struct ServerState {
     gateway: GatewayId,
     pub(super) sessions: Arc<SessionTable>,
     ownerless: OwnerlessQueues,
-    pub(super) tenants: Tenants,
+    pub(super) shared: Arc<SharedLimits>,
     /// Whether there is a store.
     durable: bool,
-    groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
+    groups: Mutex<HashMap<String, ListenerGroup>>,
     /// The active listeners, in configuration order.
     listeners: Mutex<Vec<ListenerHandle>>,
     pub(super) changes: mpsc::Sender<ReloadTasks>,
@@ -87,10 +86,7 @@ pub(super) struct ReloadTasks {
     pub(super) egress: Vec<Egress>,
 }
 
-/// The name and tenant of a listener group.
-type GroupKey = (String, Option<String>);
-
-/// The state shared by the listeners of one group and tenant.
+/// The state shared by the listeners of one group.
 #[derive(Debug, Clone)]
 struct ListenerGroup {
     name: Arc<str>,
@@ -115,13 +111,12 @@ impl ServerState {
             gateway: cx.process.gateway_id,
             sessions: Arc::new(sessions),
             ownerless: Arc::default(),
-            tenants: Tenants::default(),
+            shared: SharedLimits::new(config, cx),
             durable: cx.process.store.is_some(),
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
         };
-        server.tenants.set_limits(config);
         (Arc::new(server), receiver)
     }
 
@@ -186,8 +181,7 @@ impl ServerState {
                 }
             };
             let queue = QueueLimits::new(&listener.options.mqtt, &config.fixed);
-            let tenant = self.tenants.share(config, listener, cx);
-            let group = self.group(listener, &tenant, queue, &metrics);
+            let group = self.group(listener, queue, &metrics);
             if let Some(key) =
                 previous.and_then(|previous| unreloadable_change(previous, listener, &group))
             {
@@ -206,10 +200,10 @@ impl ServerState {
             let same_group = |route: &EgressRoute| {
                 config
                     .listener(&route.listener)
-                    .is_some_and(|other| group_key(other) == group_key(listener))
+                    .is_some_and(|other| group_name(other) == group_name(listener))
             };
             let members = config.listeners.iter();
-            let members = members.filter(|other| group_key(other) == group_key(listener));
+            let members = members.filter(|other| group_name(other) == group_name(listener));
             contexts.push(ServerContext {
                 recent_rules: RecentRules::default(),
                 protocol_limits: Arc::new(server_limits(listener, &config.limits)),
@@ -221,7 +215,7 @@ impl ServerState {
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
                 ownerless: Arc::clone(&self.ownerless),
-                tenant,
+                shared: Arc::clone(&self.shared),
                 admission: previous.map_or_else(
                     || {
                         cx.security().admission(
@@ -265,23 +259,18 @@ impl ServerState {
     fn group(
         &self,
         listener: &Listener,
-        share: &TenantShare,
         queue: QueueLimits,
         metrics: &Arc<ListenerMetrics>,
     ) -> ListenerGroup {
         let mut groups = self.groups();
         let group = groups
-            .entry(group_key(listener))
-            .or_insert_with_key(|(group, tenant)| {
-                // Groups of different tenants are separate even if they have the same name.
-                let name: Arc<str> = match tenant {
-                    Some(tenant) => format!("{tenant}/{group}").into(),
-                    None => (**group).into(),
-                };
+            .entry(group_name(listener).to_owned())
+            .or_insert_with_key(|group| {
+                let name = Arc::<str>::from(&**group);
                 let journal = self.sessions.journal();
-                let budget = share.budget(&Principal::anonymous());
+                let budget = self.shared.budget(&Principal::anonymous());
                 let retained = RetainedMessages::new(
-                    Arc::clone(&share.retained),
+                    Arc::clone(&self.shared.retained),
                     Arc::clone(metrics),
                     Arc::clone(&name),
                     Arc::clone(journal),
@@ -310,7 +299,7 @@ impl ServerState {
         group.clone()
     }
 
-    fn groups(&self) -> MutexGuard<'_, HashMap<GroupKey, ListenerGroup>> {
+    fn groups(&self) -> MutexGuard<'_, HashMap<String, ListenerGroup>> {
         self.groups.lock()
     }
 
@@ -327,7 +316,7 @@ impl ServerState {
             let Some(listener) = config.listener(&route.listener) else {
                 continue;
             };
-            let Some(group) = self.groups().get(&group_key(listener)).cloned() else {
+            let Some(group) = self.groups().get(group_name(listener)).cloned() else {
                 continue;
             };
             let destination = self.destination(&group);
@@ -341,11 +330,8 @@ impl ServerState {
     }
 }
 
-fn group_key(listener: &Listener) -> GroupKey {
-    (
-        listener.options.mqtt.group.clone(),
-        listener.common.tenant.clone(),
-    )
+fn group_name(listener: &Listener) -> &str {
+    &listener.options.mqtt.group
 }
 
 /// Returns the first changed setting that cannot be reloaded because sessions depend on it.
@@ -354,9 +340,6 @@ fn unreloadable_change(
     listener: &Listener,
     group: &ListenerGroup,
 ) -> Option<&'static str> {
-    if previous.config.tenant() != listener.tenant() {
-        return Some("tenant");
-    }
     if previous.config.options.mqtt.group != listener.options.mqtt.group {
         return Some("mqtt.group");
     }

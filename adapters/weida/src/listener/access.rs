@@ -152,7 +152,7 @@ impl ListenerAccess {
         if !self.acl.has_permission(connection.peer()) {
             return Ok(None);
         }
-        let account = self.security.accounts().get(None, principal);
+        let account = self.security.accounts().get(principal);
         let memory = account.charge_connection(CONNECTION_BYTES);
         memory.map(Some).ok_or_else(|| Refusal {
             cause: RefusedCause::Limit,

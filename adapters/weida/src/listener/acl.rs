@@ -95,7 +95,6 @@ impl PeerPermissions {
         let resolve = |identity: Identity| {
             let client = AclClient {
                 listener,
-                tenant: None,
                 identity: &identity,
                 client_id: None,
             };

@@ -349,10 +349,6 @@ impl ActiveQueues {
             let Some(lease) = lease else { continue };
             let first = config.inlet.as_ref().unwrap_or(&config.routes[0].0);
             lease.queue.set_limits(config.limits());
-            lease
-                .store
-                .storage
-                .set_tenant(first.spec().route.tenant.as_ref());
             *lease.store.routes.lock() =
                 Vec::from_iter(config.routes.iter().map(|(route, _)| Arc::clone(route)));
             listed.push(Arc::downgrade(&lease) as Weak<dyn QueueControl>);

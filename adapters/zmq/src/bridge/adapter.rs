@@ -359,7 +359,6 @@ fn socket_settings<R: SocketRole>(
             Some(_) | None => 0,
         },
         acl: spec.acl.clone(),
-        tenant: instance.section.text("tenant").map(Into::into),
         limits: spec.settings.limits.clone(),
         drain_timeout: spec.settings.drain_timeout,
     })

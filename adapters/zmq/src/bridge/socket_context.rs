@@ -709,7 +709,6 @@ mod tests {
             max_message_bytes: 1024,
             burst_bytes: 0,
             acl: Vec::new(),
-            tenant: None,
             limits: Limits::default(),
             drain_timeout: Duration::ZERO,
         };

@@ -41,7 +41,7 @@ async fn server_receives_the_login_and_names_the_user() {
     assert!(head.starts_with("POST /auth?v=1 HTTP/1.1") && head.contains("Bearer t0ken"));
     let expected = json!({
         "user": "ann", "password": "secret", "client_id": "press", "address": "192.0.2.1",
-        "listener": "devices", "tenant": null,
+        "listener": "devices",
     });
     assert_eq!(serde_json::from_str::<Value>(body).unwrap(), expected);
 

@@ -54,7 +54,6 @@ impl LoginFixture {
                 address: Some([192, 0, 2, 1].into()),
                 client_id: Some("press"),
             },
-            tenant: None,
             methods: &self.methods,
             user,
             password: password.as_bytes(),

@@ -35,7 +35,7 @@ async fn only_a_known_user_with_the_right_password_logs_in() {
             assert_eq!(error, LoginError::WRONG_PASSWORD);
         }
     }
-    let scram = |user| gateway.security.scram(None, user);
+    let scram = |user| gateway.security.scram(user);
     assert!(scram("scram").1.is_some() && scram("argon").1.is_none());
     assert_eq!(scram("eve").0.salt, scram("eve").0.salt);
 }
@@ -55,10 +55,7 @@ async fn reload_revokes_only_removed_changed_and_moved_users() {
     assert!(accepted.eq([true, false, false]));
     gateway.log_in("changed", "secret").await.unwrap_err();
 
-    gateway.reload(&[CredentialConfig {
-        tenant: Some("other".into()),
-        ..config(&folder, &after)
-    }]);
+    gateway.reload(&[]);
     assert!(!identities[0].is_accepted());
     gateway.log_in("kept", "secret").await.unwrap_err();
 }

@@ -44,8 +44,6 @@ pub(crate) struct Edge {
     drop_rate: f64,
     /// Messages dropped in the last minute.
     lost_lately: u64,
-    /// Tenant that owns the route.
-    tenant: Option<String>,
     state: String,
 }
 
@@ -121,7 +119,6 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
             rate: rate.delivered,
             drop_rate: rate.dropped,
             lost_lately: state.monitor().dropped_last_minute(route.id()),
-            tenant: config.route.tenant.as_deref().map(str::to_owned),
             state: route.state(now).0.as_str().to_owned(),
         });
     }

@@ -45,13 +45,11 @@ fn check_credentials(
     let has_http = has(AuthMethod::Http);
     // The listener has users, so they come from a password file unless `auth` names another source.
     let has_file = has(AuthMethod::Password) || has(AuthMethod::Scram) || !(has_jwt || has_http);
-    let tenant = listener.tenant.as_deref();
-    let tenant_key = tenant.map_or_else(String::new, |name| format!("`tenant = {name:?}` and "));
     let mut require = |key: &str, problem: &str, example: &str| {
-        let serves = |table: &Section| table.has(key) && table.text("tenant") == tenant;
+        let serves = |table: &Section| table.has(key);
         if !root.sections("credential").iter().any(serves) {
             report!(out, error "E022" at instance.section.value("auth"), "this listener {problem}";
-                help: "add a `[[credential]]` table with {tenant_key}{example}");
+                help: "add a `[[credential]]` table with {example}");
         }
     };
     if has_file {

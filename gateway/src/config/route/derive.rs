@@ -223,8 +223,6 @@ impl<'a> RouteLoader<'a> {
                 bytes: Some(Size::new(4 * MIB)),
             },
             max_message_bytes: options.max_message_bytes,
-            tenant: route.route.tenant.as_deref().map(str::to_owned),
-            cross_tenant: options.cross_tenant,
             allow_cycle: options.allow_cycle,
             ..RouteOptions::default()
         };
@@ -269,7 +267,6 @@ impl<'a> RouteLoader<'a> {
         out: &mut Diagnostics,
     ) -> Option<(RouteConfig, RouteOptions)> {
         self.join_paths(name, &mut draft, writers);
-        let tenant = self.tenant(&draft, writers, out);
         let section = &draft.section;
         let options = &draft.options;
         let to = &draft.to;
@@ -284,9 +281,8 @@ impl<'a> RouteLoader<'a> {
                 "`topic_mapping` applies only if exactly one end separates topic levels with `/`";
                 help: "remove it");
         }
-        let mut template = |text: &str, syntax, location| {
-            parse_template(text, syntax, source, tenant.as_deref(), location, out)
-        };
+        let mut template =
+            |text: &str, syntax, location| parse_template(text, syntax, source, location, out);
         let ordering_key = options.ordering_key.as_ref();
         let ordering_key =
             ordering_key.and_then(|text| template(text, &WEIDA, section.value("ordering_key")));
@@ -364,7 +360,6 @@ impl<'a> RouteLoader<'a> {
             name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
             response_evaluator: expressions::compile_outcome(&draft, out),
             column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
-            tenant,
             topic_mapping: options.topic_mapping,
             add_client_headers: options.add_client_headers.unwrap_or_else(|| {
                 let is_from_client = |from: &AnyEnd| from.section.has("listener");
@@ -420,41 +415,6 @@ impl<'a> RouteLoader<'a> {
             alternatives: Vec::new(),
         };
         Some((config, draft.options))
-    }
-
-    /// Returns the route's `tenant`, or else the tenant of its listeners. Reports an error if the
-    /// route connects two tenants without `cross_tenant`, also through its path's `writers`.
-    fn tenant(
-        &self,
-        draft: &RouteDraft,
-        writers: &[&RouteConfig],
-        out: &mut Diagnostics,
-    ) -> Option<Arc<str>> {
-        let tenant_of_end = |end: &AnyEnd| {
-            let mut instances = self.scope.instances.iter();
-            let instance = instances
-                .find(|instance| instance.adapter == end.adapter && instance.name == end.instance);
-            instance?.listener()?.tenant.as_deref()
-        };
-        let ends = draft
-            .from
-            .iter()
-            .chain([&draft.to])
-            .filter_map(tenant_of_end);
-        let mut tenants = draft.options.tenant.as_deref().into_iter().chain(ends);
-        let first = tenants.next()?;
-        let of_writers = writers
-            .iter()
-            .filter_map(|writer| writer.route.tenant.as_deref());
-        if let Some(other) = tenants
-            .chain(of_writers)
-            .find(|other| *other != first && !draft.options.cross_tenant)
-        {
-            report!(out, error "E049" at draft.section.location(),
-                "this route connects the tenants `{first}` and `{other}`";
-                help: "add `cross_tenant = true` to the route if that is intended");
-        }
-        Some(first.into())
     }
 }
 
@@ -576,16 +536,9 @@ fn parse_template(
     text: &str,
     syntax: &TopicSyntax,
     source: &SourceCaps,
-    tenant: Option<&str>,
     location: Location,
     out: &mut Diagnostics,
 ) -> Option<Template> {
-    let mut expanded = text.to_owned();
-    if let Some(tenant) = tenant {
-        let mut encoded = String::new();
-        syntax.encode(tenant, &mut encoded);
-        expanded = text.replace("{tenant}", &encoded);
-    }
     let find_filter_mismatch = |template: &Template| {
         let check = |filter: &String| template.check_source(source.syntax, filter).err();
         if source.filters.is_empty() {
@@ -602,7 +555,7 @@ fn parse_template(
     let wildcard_help = wildcard_help
         .map(|text| format!("write {text:?}; a destination has placeholders instead of wildcards"));
     let correction = correct_template(text, syntax).map(|text| format!("write {text:?}"));
-    let (problem, help) = match Template::parse(&expanded, syntax) {
+    let (problem, help) = match Template::parse(text, syntax) {
         _ if text.is_empty() => (
             "it is empty".to_owned(),
             "remove the key to keep the source's topic",
@@ -617,13 +570,9 @@ fn parse_template(
         Err(error) => (
             error.to_string(),
             correction.as_deref().unwrap_or(
-                "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}`, \
-                 `{peer}`, `{meta.NAME}` and expressions such as `{json.id}`",
+                "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{peer}`, \
+                 `{meta.NAME}` and expressions such as `{json.id}`",
             ),
-        ),
-        Ok(template) if template.uses_tenant() => (
-            "the route has no tenant".to_owned(),
-            "remove `{tenant}`, or set the route's `tenant`",
         ),
         Ok(template) if template.uses_user() && !source.has_user_names => (
             "messages from this source carry no user name".to_owned(),

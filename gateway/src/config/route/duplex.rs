@@ -70,8 +70,6 @@ impl RouteLoader<'_> {
                 id: Some(id),
                 delivery: options.delivery,
                 max_message_bytes: options.max_message_bytes,
-                tenant: options.tenant.clone(),
-                cross_tenant: options.cross_tenant,
                 allow_cycle: options.allow_cycle,
                 ..RouteOptions::default()
             },

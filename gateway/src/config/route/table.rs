@@ -117,10 +117,6 @@ pub struct RouteOptions {
     pub max_hops: Count<1, 16>,
     /// Allows this route to be part of a cycle.
     pub allow_cycle: bool,
-    /// The tenant whose limits apply. The default is the tenant of the route's listener.
-    pub tenant: Option<String>,
-    /// Allows the route to connect two tenants.
-    pub cross_tenant: bool,
 }
 
 /// A route's report by exception. Other messages are acknowledged and count as filtered.

@@ -367,11 +367,6 @@ alarms! {
         "The store is 80% full, or half full and will fill within an hour. It clears below 75%.",
         "Let the backlog drain, or raise `store.max_bytes` and reload.",
     ),
-    TenantStoreNearlyFull = warning(
-        "tenant_store_nearly_full",
-        "The same, for a tenant's quota.",
-        "Let the backlog drain, or raise the tenant's `store_bytes` and restart.",
-    ),
     QueueNearlyFull = warning(
         "queue_nearly_full",
         "The same, for a queue.",

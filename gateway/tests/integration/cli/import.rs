@@ -229,15 +229,11 @@ fn listeners_share_a_group_unless_their_files_conflict() {
         route = [{ from.listener = 'mqtt-1' }, { from.listener = 'mqtt-2' }]",
     );
     convert("password_file one").assert_has(
-        "listener = [{ mqtt.group = false }, { mqtt.group = 'mqtt-2', tenant = false }]
+        "listener = [{ mqtt.group = false }, { mqtt.group = 'mqtt-2' }]
         acl = [
             { listener = 'mqtt-1', subscribe = ['a/{user}'] },
             { listener = 'mqtt-2', subscribe = ['#', '$SYS/#'] },
-        ]",
-    );
-    convert("password_file two\nacl_file acl").assert_has(
-        "listener = [{ tenant = false }, { mqtt.group = 'mqtt-2', tenant = 'mqtt-2' }]
-        credential = [{ tenant = false }, { tenant = 'mqtt-2' }]
+        ]
         route = [
             { to.listener = 'mqtt-2' },
             { to.broker = 'up' },
@@ -245,6 +241,9 @@ fn listeners_share_a_group_unless_their_files_conflict() {
             { to.broker = 'up' },
         ]",
     );
+    let other_users = convert("password_file two\nacl_file acl");
+    other_users.assert_has("listener = [{ name = 'mqtt-1' }]\ncredential = [{}]");
+    other_users.assert_notes(&["m.conf:5: this listener is left out"]);
 }
 
 #[test]

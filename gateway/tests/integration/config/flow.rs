@@ -1,4 +1,4 @@
-//! Tests of the configuration of ordering keys, tenants, topic mapping and memory limits.
+//! Tests of the configuration of ordering keys, topic mapping and memory limits.
 
 use weida_engine::engine::Ordering;
 
@@ -14,13 +14,11 @@ name = "a"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
-tenant = "plant"
 [[listener]]
 name = "b"
 protocol = "mqtt"
 bind = "127.0.0.1:1884"
 auth = ["anonymous"]
-tenant = "office"
 [[acl]]
 principals = ["anonymous"]
 publish = ["#"]
@@ -33,7 +31,7 @@ fn config_with_push_route(rest: &str) -> String {
 [[route]]
 name = "r"
 from = {{ listener = "a", topic = "plant/+/#" }}
-to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{rest}}" }}
+to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "plant.{{rest}}" }}
 {rest}
 "##
     )
@@ -64,73 +62,6 @@ fn ordering_key_uses_the_source_topic() {
 }
 
 #[test]
-fn route_between_tenants_needs_cross_tenant() {
-    let (config, _) = load_with(&config_with_push_route(""), &[]).unwrap();
-    assert_eq!(config.routes[0].route.tenant.as_deref(), Some("plant"));
-    assert_eq!(
-        codes(load_with(
-            &config_with_push_route("tenant = \"office\""),
-            &[]
-        )),
-        ["E049"]
-    );
-    let cross_tenant_codes = |rest: &str| {
-        let route = "[[route]]\nname = \"r\"\nfrom = { listener = \"a\", topic = \"x/#\" }\n\
-            to = { listener = \"b\" }\n";
-        codes(load_with(&format!("{BASE}{route}{rest}"), &[]))
-    };
-    assert_eq!(cross_tenant_codes(""), ["E049"]);
-    assert_eq!(cross_tenant_codes("cross_tenant = true"), [""; 0]);
-}
-
-#[test]
-fn dead_letters_stay_with_their_tenant() {
-    let with_dead_letter_listener = |listen: &str| {
-        config_with_push_route(&format!(
-            "dead_letter = {{ to = {{ listener = \"{listen}\", topic = \"dead/{{topic}}\" }} }}"
-        ))
-    };
-    let (config, _) = load_with(&with_dead_letter_listener("a"), &[]).unwrap();
-    let tenants: Vec<_> = config
-        .routes
-        .iter()
-        .map(|route| route.route.tenant.as_deref())
-        .collect();
-    assert_eq!(tenants, [Some("plant"); 2]);
-    assert_eq!(
-        codes(load_with(&with_dead_letter_listener("b"), &[])),
-        ["E049"]
-    );
-}
-
-#[test]
-fn listener_sessions_fit_the_limit_of_their_tenant() {
-    let with = |max_sessions: usize, listener: &str| {
-        let text = BASE.replace(
-            "tenant = \"plant\"\n",
-            &format!("tenant = \"plant\"\n{listener}"),
-        );
-        format!(
-            "{text}[[tenant]]\nname = \"plant\"\nmax_sessions = {max_sessions}\n[[tenant]]\n\
-             name = \"office\"\n"
-        )
-    };
-    let (config, _) = load_with(&with(50, ""), &[]).unwrap();
-    let sessions: Vec<_> = config
-        .listeners()
-        .map(|table| table.listener().unwrap().max_sessions.unwrap().get())
-        .collect();
-    assert_eq!(sessions[0], 50);
-    assert!(sessions[1] > 50);
-    assert_eq!(
-        codes(load_with(&with(50, "max_sessions = 60\n"), &[])),
-        ["E041"]
-    );
-    let unknown = with(50, "").replace("name = \"office\"\n", "name = \"offices\"\n");
-    assert_eq!(codes(load_with(&unknown, &[])), ["E030"]);
-}
-
-#[test]
 fn topic_mapping_needs_exactly_one_mqtt_end() {
     let names = "topic_mapping = \"nats-server\"";
     assert_eq!(
@@ -139,7 +70,7 @@ fn topic_mapping_needs_exactly_one_mqtt_end() {
     );
     let both = format!(
         "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listener = \"a\", topic = \"x/#\" }}\n\
-         to = {{ listener = \"b\" }}\ncross_tenant = true\n{names}\n"
+         to = {{ listener = \"b\" }}\n{names}\n"
     );
     assert_eq!(codes(load_with(&both, &[])), ["E031"]);
 }

@@ -132,10 +132,3 @@ fn disabled_route_is_no_reader() {
     let (config, _) = load_with(&text, &[]).expect("only a warning");
     assert_eq!(config.routes[0].route.delivery, AtMostOnce);
 }
-
-#[test]
-fn path_does_not_join_two_tenants() {
-    let text = with_routes(&[(A, WRITE), (READ, TO_B)]);
-    let text = text.replace("'r0'", "'r0'\ntenant = 'one'") + "tenant = 'other'";
-    assert!(codes(load_with(&text, &[])).contains(&"E049"));
-}

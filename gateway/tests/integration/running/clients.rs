@@ -242,13 +242,8 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
 }
 
 #[test]
-fn session_shows_its_tenant_and_messages_in_flight() {
-    let listener = MQTT.replacen(
-        "[[listener]]",
-        "[[tenant]]\nname = 't'\n[[listener]]\ntenant = 't'",
-        1,
-    );
-    let gateway = BlockingGateway::run(&listener);
+fn session_shows_its_messages_in_flight() {
+    let gateway = BlockingGateway::run(MQTT);
     let mut client = gateway.client("a");
     let session = || gateway.get("sessions")["items"][0].clone();
     wait_until(|| session()["silent_seconds"].as_u64() >= Some(1));
@@ -258,7 +253,6 @@ fn session_shows_its_tenant_and_messages_in_flight() {
     wait_until(|| session()["in_flight"] == 1);
     let now = session();
     assert!(now["silent_seconds"].as_u64() < now["for_seconds"].as_u64());
-    assert_eq!(now["tenant"], "t");
 }
 
 #[test]

@@ -74,7 +74,6 @@ pub(super) async fn authenticate(
             address: Some(address),
             client_id: None,
         },
-        tenant: common.tenant.as_deref(),
         methods: &common.auth,
         user,
         password,

@@ -46,10 +46,9 @@ pub(crate) struct ListenerShared {
 }
 
 impl ListenerShared {
-    /// Returns the account of a login of this listener's tenant.
+    /// Returns the account of a login.
     pub(crate) fn account(&self, login: &Principal) -> Arc<Account> {
-        let tenant = self.config.common.tenant.as_deref().map(Arc::from);
-        self.cx.security().accounts().get(tenant, login)
+        self.cx.security().accounts().get(login)
     }
 
     /// Counts a session, unless the listener or the principal is at its limit.
@@ -108,11 +107,7 @@ impl ListenerShared {
         let identity = match principal.strip_prefix("user:") {
             Some(user) => {
                 let common = &self.config.common;
-                if !self
-                    .cx
-                    .security()
-                    .may_exist(common.tenant.as_deref(), &common.auth, user)
-                {
+                if !self.cx.security().may_exist(&common.auth, user) {
                     return false;
                 }
                 // An ACL rule may depend on claims, which are not stored.
@@ -132,8 +127,7 @@ impl ListenerShared {
 
     /// Adds up the ACL rules that match a client.
     pub(crate) fn permissions(&self, identity: &Identity) -> Permissions {
-        let tenant = self.config.common.tenant.as_deref();
-        Permissions::resolve(&self.acl.borrow(), &self.config.name, tenant, identity)
+        Permissions::resolve(&self.acl.borrow(), &self.config.name, identity)
     }
 
     /// Returns whether `principal` may have durable links.

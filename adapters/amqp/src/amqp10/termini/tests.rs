@@ -58,7 +58,7 @@ impl Harness {
         let request = OpenRequest {
             key: LinkKey::new("amqp", &principal, "c", name, Role::Receiver),
             listener: "amqp",
-            account: Arc::<Accounts>::default().get(None, &principal),
+            account: Arc::<Accounts>::default().get(&principal),
             container_id: "c",
             name,
             address: "out",

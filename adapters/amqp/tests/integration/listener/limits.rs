@@ -150,7 +150,7 @@ async fn links_and_uploads_of_one_login_leave_memory_for_another() {
     accounts.set_max_memory(64 << 10);
     second.send_large(20, 12).await;
     assert!(second.wait_for_disconnect().await);
-    let account = accounts.get(None, &login);
+    let account = accounts.get(&login);
     harness.stop().await;
     assert_eq!(account.held(Resource::Memory), 0);
 }

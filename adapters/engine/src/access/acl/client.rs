@@ -7,8 +7,6 @@ use crate::access::auth::{Identity, PrincipalPattern};
 pub struct AclClient<'a> {
     /// The name of the listener.
     pub listener: &'a str,
-    /// The listener's tenant.
-    pub tenant: Option<&'a str>,
     /// The result of the client's login.
     pub identity: &'a Identity,
     /// The client ID, in a protocol that has one.

@@ -63,7 +63,7 @@ pub trait Pattern: Sized + Clone {
     }
 }
 
-/// A [`Pattern`] that may contain `{user}`, `{client_id}`, `{tenant}`, `{peer}` and `{claim.NAME}`.
+/// A [`Pattern`] that may contain `{user}`, `{client_id}`, `{peer}` and `{claim.NAME}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AclPattern<P>(Form<P>);
 
@@ -198,7 +198,6 @@ fn expand<'a>(
         let value = match name {
             "user" => client.identity.user_name(),
             "client_id" => client.client_id,
-            "tenant" => client.tenant,
             "peer" => client.identity.peer_name(),
             _ => (choice.iter())
                 .find(|(claim, _)| name.strip_prefix("claim.") == Some(*claim))
@@ -220,7 +219,7 @@ fn replace<'a, 'v>(text: &'a str, value: impl Fn(&str, &str, &str) -> &'v str) -
         };
         let claim = name.strip_prefix("claim.");
         let is_claim = claim.is_some_and(|claim| !claim.is_empty() && !claim.contains('{'));
-        if is_claim || matches!(name, "user" | "client_id" | "tenant" | "peer") {
+        if is_claim || matches!(name, "user" | "client_id" | "peer") {
             out.extend([&text[copied..start], value(name, &text[..start], after)]);
             copied = text.len() - after.len();
         }

@@ -18,7 +18,7 @@ pub struct AclRule {
     /// The listener that the rule applies to. The default is all of them.
     pub listener: Option<String>,
     /// Where they may publish: MQTT filters, AMQP addresses, ZeroMQ prefixes or weida paths.
-    /// A pattern may contain `{user}`, `{client_id}`, `{tenant}`, `{peer}` and `{claim.NAME}`.
+    /// A pattern may contain `{user}`, `{client_id}`, `{peer}` and `{claim.NAME}`.
     #[serde(default)]
     pub publish: Vec<String>,
     /// Where they may subscribe, in the same syntax.

@@ -40,7 +40,6 @@ impl StoredPublish<'_> {
         };
         let client = AclClient {
             listener: &session.listener,
-            tenant: self.route.tenant.as_deref(),
             identity: &identity,
             client_id: None,
         };

@@ -65,7 +65,6 @@ fn resolve(
     };
     let client = AclClient {
         listener: "own",
-        tenant: None,
         identity,
         client_id: Some(client_id),
     };
@@ -259,7 +258,6 @@ fn deny_rule(principal: &str, pattern: &str) -> AclRule {
 fn stored_claims(identity: &Identity, rule: AclRule) -> Arc<Claims> {
     let client = AclClient {
         listener: "own",
-        tenant: None,
         identity,
         client_id: None,
     };

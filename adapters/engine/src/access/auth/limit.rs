@@ -13,7 +13,7 @@ pub fn default_share(total: usize) -> usize {
 /// A limit at which a listener has refused a client. Its text names the key, for the alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum LimitReached {
-    /// The sessions of the listener, its tenant or the process.
+    /// The sessions of the listener or the process.
     #[error(
         "all sessions are in use (raise the listener's `max_sessions`, and if necessary \
          `limits.max_sessions` and the open-file limit)"

@@ -24,8 +24,6 @@ pub struct ClientInfo<'a> {
 pub struct Login<'a> {
     /// The connection.
     pub client: ClientInfo<'a>,
-    /// The listener's tenant.
-    pub tenant: Option<&'a str>,
     /// The listener's authentication methods.
     pub methods: &'a [AuthMethod],
     /// The user name that the client sent. It is empty if the client sent none.
@@ -105,10 +103,10 @@ pub trait Authenticator: Send + Sync + fmt::Debug {
 
     /// Returns a user's SCRAM verifier, and the identity that a valid proof gets. For an unknown
     /// user, returns a decoy and `None`.
-    fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>);
+    fn scram(&self, user: &str) -> (Verifier, Option<Identity>);
 
-    /// Returns whether the user is in one of the tenant's password files.
-    fn contains(&self, tenant: Option<&str>, user: &str) -> bool;
+    /// Returns whether the user is in one of the password files.
+    fn contains(&self, user: &str) -> bool;
 }
 
 /// No users.
@@ -121,11 +119,11 @@ impl Authenticator for () {
         Box::pin(std::future::ready(Err(LoginError::WRONG_PASSWORD)))
     }
 
-    fn scram(&self, _tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
+    fn scram(&self, user: &str) -> (Verifier, Option<Identity>) {
         (Verifier::decoy(&[0; 32], user, None), None)
     }
 
-    fn contains(&self, _tenant: Option<&str>, _user: &str) -> bool {
+    fn contains(&self, _user: &str) -> bool {
         false
     }
 }

@@ -224,16 +224,16 @@ impl Security {
     }
 
     /// See [`Authenticator::scram`].
-    pub fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
-        self.authenticator().scram(tenant, user)
+    pub fn scram(&self, user: &str) -> (Verifier, Option<Identity>) {
+        self.authenticator().scram(user)
     }
 
     /// Returns false if the user can certainly not log in with these methods. The users of tokens
     /// and callouts are not known in advance.
-    pub fn may_exist(&self, tenant: Option<&str>, methods: &[AuthMethod], user: &str) -> bool {
+    pub fn may_exist(&self, methods: &[AuthMethod], user: &str) -> bool {
         methods.iter().any(|method| match method {
             AuthMethod::Jwt | AuthMethod::Http => true,
-            AuthMethod::Password | AuthMethod::Scram => self.authenticator().contains(tenant, user),
+            AuthMethod::Password | AuthMethod::Scram => self.authenticator().contains(user),
             AuthMethod::ClientCert | AuthMethod::UnixPeer | AuthMethod::Anonymous => false,
         })
     }

@@ -13,7 +13,7 @@ use crate::BoxFuture;
 
 const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
-/// Users with plain passwords, for every tenant and method. Clones share one list.
+/// Users with plain passwords, for every method. Clones share one list.
 #[derive(Debug, Clone, Default)]
 pub struct Users(Arc<Mutex<HashMap<String, (String, Identity)>>>);
 
@@ -77,15 +77,15 @@ impl Authenticator for Users {
         }))
     }
 
-    fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
+    fn scram(&self, user: &str) -> (Verifier, Option<Identity>) {
         let known = self.get(user).and_then(|(password, identity)| {
             let verifier = Verifier::new(&password, vec![7; 16], SCRAM_ITERATIONS)?;
             Some((verifier, Some(identity)))
         });
-        known.unwrap_or_else(|| ().scram(tenant, user))
+        known.unwrap_or_else(|| ().scram(user))
     }
 
-    fn contains(&self, _tenant: Option<&str>, user: &str) -> bool {
+    fn contains(&self, user: &str) -> bool {
         self.0.lock().contains_key(user)
     }
 }

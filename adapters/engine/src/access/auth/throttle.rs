@@ -130,8 +130,7 @@ impl LoginThrottle {
     fn key(&self, login: &Login<'_>) -> u64 {
         let address = address_group(login.client.address);
         let listener = login.user.is_empty().then_some(login.client.listener);
-        self.hasher
-            .hash_one((address, login.tenant, login.user, listener))
+        self.hasher.hash_one((address, login.user, listener))
     }
 
     fn secret(&self, login: &Login<'_>) -> u64 {

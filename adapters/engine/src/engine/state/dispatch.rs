@@ -50,8 +50,7 @@ impl RouteCore {
                 break;
             }
             // The permit comes last, so that only a message that is sent uses one.
-            let tenant_rate = self.settings.tenant_rate.as_deref();
-            if !self.throttle.try_acquire(tenant_rate, now) {
+            if !self.throttle.try_acquire(now) {
                 // Waiting for the rate limit is not a stall of the destination.
                 self.clock.sink_active(now);
                 break;

@@ -38,7 +38,6 @@ const EXPRESSION_WORDS: [&str; 14] = [
 /// | `{meta.NAME}` | the first header of that name |
 /// | `{user}` | the authenticated user name |
 /// | `{peer}` | the `[[peer]]` name of the weida peer that sent the message |
-/// | `{tenant}` | the tenant of the session |
 /// | `{json.id}` … | the value of an expression, which the route computes |
 /// | `{levels(json.path)}` … | one segment for each part of that value between `/` |
 ///
@@ -146,8 +145,7 @@ impl Template {
                 | Part::Header(_)
                 | Part::Expression(_)
                 | Part::User
-                | Part::Peer
-                | Part::Tenant => 0,
+                | Part::Peer => 0,
             })
             .max()
             .unwrap_or(0)
@@ -192,12 +190,6 @@ impl Template {
             Part::Expression(text) => Some(&**text),
             _ => None,
         })
-    }
-
-    /// Returns whether the template uses `{tenant}`.
-    #[must_use]
-    pub fn uses_tenant(&self) -> bool {
-        self.parts().any(|part| matches!(part, Part::Tenant))
     }
 
     /// Returns whether every message gets the same name.
@@ -336,7 +328,7 @@ impl Template {
         match part {
             Part::Literal(_) | Part::Topic | Part::Rest => false,
             Part::Capture(_) => self.syntax.is_http_path,
-            Part::Header(_) | Part::Expression(_) | Part::User | Part::Peer | Part::Tenant => {
+            Part::Header(_) | Part::Expression(_) | Part::User | Part::Peer => {
                 !self.syntax.escape_empty
             }
         }
@@ -469,7 +461,6 @@ pub struct Captures<'a> {
     headers: Option<&'a Headers>,
     values: Option<&'a Headers>,
     user: Option<&'a str>,
-    tenant: Option<&'a str>,
     is_destination: bool,
 }
 
@@ -484,7 +475,6 @@ impl<'a> Captures<'a> {
             headers: None,
             values: None,
             user: None,
-            tenant: None,
             is_destination: false,
         }
     }
@@ -513,13 +503,6 @@ impl<'a> Captures<'a> {
     #[must_use]
     pub const fn user(mut self, user: Option<&'a str>) -> Self {
         self.user = user;
-        self
-    }
-
-    /// Adds the tenant.
-    #[must_use]
-    pub const fn tenant(mut self, tenant: Option<&'a str>) -> Self {
-        self.tenant = tenant;
         self
     }
 
@@ -663,7 +646,6 @@ enum Part {
     Expression(Box<str>),
     User,
     Peer,
-    Tenant,
 }
 
 impl Part {
@@ -689,7 +671,6 @@ impl Part {
                     .and_then(|headers| headers.get(PEER_NAME_HEADER));
                 out.push_str(name.ok_or_else(missing("peer"))?);
             }
-            Self::Tenant => out.push_str(captures.tenant.ok_or_else(missing("tenant"))?),
         }
         Ok(())
     }
@@ -758,7 +739,6 @@ impl Parser<'_> {
             "rest" => RawPart::MultiSegment("rest", Segment::Rest),
             "user" => RawPart::Value(Part::User),
             "peer" => RawPart::Value(Part::Peer),
-            "tenant" => RawPart::Value(Part::Tenant),
             _ => match word.strip_prefix("meta.") {
                 Some(name) if !name.is_empty() && !name.contains('{') => {
                     RawPart::Value(Part::Header(name.into()))

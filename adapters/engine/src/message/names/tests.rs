@@ -543,9 +543,9 @@ fn placeholder_values_are_escaped() {
     assert_eq!(render("p/{meta.star}").as_deref(), Ok("p/%23"));
     assert_eq!(render("p/{user}").as_deref(), Ok("p/ann%2F%2B"));
     assert_eq!(
-        render("p/{tenant}"),
+        render("p/{peer}"),
         Err(NameError::Missing {
-            placeholder: "tenant"
+            placeholder: "peer"
         })
     );
     assert_eq!(
@@ -653,10 +653,10 @@ fn template_reports_its_placeholders() {
         Template::identity(&WEIDA)
     );
     assert!(!Template::parse("x.{topic}", &WEIDA).unwrap().is_identity());
-    let template = Template::parse("{1}.{user}.{tenant}.{rest}", &WEIDA).unwrap();
-    assert!(template.uses_user() && template.uses_tenant());
+    let template = Template::parse("{1}.{user}.{rest}", &WEIDA).unwrap();
+    assert!(template.uses_user());
     assert!(!template.is_static());
-    assert_eq!(template.to_string(), "{1}.{user}.{tenant}.{rest}");
+    assert_eq!(template.to_string(), "{1}.{user}.{rest}");
 }
 
 #[test]

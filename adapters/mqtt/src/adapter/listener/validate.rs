@@ -193,10 +193,9 @@ pub(super) fn sink_features(
 /// Checks that the listeners of a group agree, because a session can move between them.
 pub(super) fn groups(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) {
     for (index, second) in spec.instances.iter().enumerate() {
-        let first = spec.instances[..index].iter().find(|first| {
-            first.options.mqtt.group == second.options.mqtt.group
-                && first.common.tenant == second.common.tenant
-        });
+        let first = spec.instances[..index]
+            .iter()
+            .find(|first| first.options.mqtt.group == second.options.mqtt.group);
         let Some(first) = first else { continue };
         let one = &first.name;
         let other = &second.name;

@@ -27,14 +27,13 @@ impl ScramLogin {
     /// Parses the client-first message and returns the server-first message.
     pub(crate) fn start(
         security: &Security,
-        listener: &Listener,
         client_first: &[u8],
     ) -> Result<(Self, String), LoginError> {
         let nonce = BASE64.encode(&rand::random::<[u8; 18]>());
         let mut identity = None;
         let started = Challenge::start(client_first, &nonce, |user| {
             let verifier;
-            (verifier, identity) = security.scram(listener.tenant(), user);
+            (verifier, identity) = security.scram(user);
             verifier
         });
         let (challenge, server_first) =

@@ -1,5 +1,5 @@
 //! The retained messages of one listener group. A *listener group* is the listeners with the same
-//! `mqtt.group` and tenant.
+//! `mqtt.group`.
 //!
 //! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
 //! the journal see the same order.
@@ -420,14 +420,11 @@ impl Drop for RetainedMessages {
     }
 }
 
-/// One tenant's limits on retained messages, shared by its listener groups.
+/// The limits on retained messages, shared by all listener groups.
 #[derive(Debug)]
 pub(crate) struct RetainedQuota {
     pub(crate) messages: Arc<Quota>,
     pub(crate) bytes: Arc<Quota>,
-    /// The tenant's `store_bytes`.
-    pub(crate) max_stored: usize,
-    pub(crate) tenant: Option<Arc<str>>,
     pub(crate) accounts: Arc<Accounts>,
 }
 
@@ -437,15 +434,13 @@ impl RetainedQuota {
         Arc::new(Self {
             messages: Quota::with_limit(max_messages),
             bytes: Quota::with_limit(max_bytes),
-            max_stored: usize::MAX,
-            tenant: None,
             accounts: Arc::default(),
         })
     }
 
     fn account(&self, publisher: &ClientLogin) -> Arc<Account> {
         let login = session_owner(&publisher.identity);
-        self.accounts.get(self.tenant.clone(), &login)
+        self.accounts.get(&login)
     }
 
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
@@ -459,8 +454,7 @@ impl RetainedQuota {
             return Err(RetainedQuotaExceeded);
         }
         let growth = new_bytes.saturating_sub(old_bytes);
-        let limit = self.bytes.limit().min(self.max_stored);
-        if growth > 0 && !self.bytes.add_if(growth, |used| used + growth <= limit) {
+        if !self.bytes.try_add(growth) {
             self.messages.sub(added);
             return Err(RetainedQuotaExceeded);
         }

@@ -51,14 +51,14 @@ pub(crate) const fn max_index_bytes(limit: usize) -> usize {
     limit / 2
 }
 
-/// The memory budget of one tenant, as one of its logins uses it.
+/// The memory budget, as one login uses it.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     pub(super) shared: Arc<SharedBudget>,
     account: Arc<Account>,
 }
 
-/// The memory budget that the sessions of one tenant share.
+/// The memory budget that all sessions share.
 #[derive(Debug)]
 pub(crate) struct SharedBudget {
     pub(super) quota: Arc<Quota>,
@@ -126,7 +126,7 @@ impl MemoryBudget {
     #[cfg(test)]
     pub(crate) fn new(max: usize) -> Arc<Self> {
         let accounts = Arc::<weida_engine::access::account::Accounts>::default();
-        let account = accounts.get(None, &weida_engine::Principal::anonymous());
+        let account = accounts.get(&weida_engine::Principal::anonymous());
         SharedBudget::new(Quota::with_limit(max), Pressure::default()).for_login(account)
     }
 
@@ -579,12 +579,12 @@ mod tests {
 
     /// Returns the budgets of two logins that share 4 MiB, and as much memory for sessions.
     fn two_logins() -> [Arc<MemoryBudget>; 2] {
-        let pool = Arc::<crate::broker::quota::QuotaPool>::default();
-        pool.set_limit(4096 * KIB, 1);
-        let shared = SharedBudget::new(pool.quota(), Pressure::default());
+        let quota = Arc::<Quota>::default();
+        quota.set_limit(4096 * KIB, true);
+        let shared = SharedBudget::new(quota, Pressure::default());
         let accounts = Arc::<weida_engine::access::account::Accounts>::default();
         accounts.set_max_memory(4096 * KIB);
-        let account = |name| accounts.get(None, &weida_engine::Principal::user(name));
+        let account = |name| accounts.get(&weida_engine::Principal::user(name));
         ["thief", "device"].map(|name| shared.for_login(account(name)))
     }
 

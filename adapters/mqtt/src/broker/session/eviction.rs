@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::table::SessionState;
-use super::{DisconnectRequest, Session, SessionSlots, SessionTable, TableKey};
+use super::{DisconnectRequest, Session, SessionTable, TableKey};
 
 /// The least time between two searches for revoked sessions. Any refused client can cause one.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,20 +61,16 @@ impl SessionTable {
         })
     }
 
-    /// Ends one anonymous session among `slots` for which `is_candidate` is true. Returns whether
+    /// Ends one anonymous session for which `is_candidate` is true. Returns whether
     /// there was one. A connected session frees its slot a moment later.
-    pub(crate) fn evict_anonymous(
-        &self,
-        slots: &Arc<SessionSlots>,
-        is_candidate: impl Fn(&Session) -> bool,
-    ) -> bool {
+    pub(crate) fn evict_anonymous(&self, is_candidate: impl Fn(&Session) -> bool) -> bool {
         for stripe in &self.stripes {
             let _batch = self.journal().atomic_batch();
             let mut stripe = stripe.lock();
             let found = stripe.iter().find(|(_, entry)| {
                 let is_closing = matches!(&entry.state, SessionState::Online(connection)
                     if connection.close_reason().is_some());
-                entry.slot.is_anonymous_in(slots) && !is_closing && is_candidate(&entry.session)
+                entry.slot.is_anonymous() && !is_closing && is_candidate(&entry.session)
             });
             let Some((key, entry)) = found else {
                 continue;

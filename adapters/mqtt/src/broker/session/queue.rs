@@ -25,7 +25,6 @@ use self::lazy_deque::LazyDeque;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::queue_reservation::QueueReservation;
 use super::{InFlightCopy, JournalToken, MessageCopy, Persister, TableKey};
-use crate::broker::quota::Quota;
 use crate::codec::{QoS, Version};
 use crate::config::{QueueFull, QueueLimits};
 use crate::metrics::ListenerMetrics;
@@ -122,8 +121,6 @@ pub(crate) struct OutboundQueue {
     blocked: LazyDeque<(MessageCopy, BlockedCopy)>,
     /// The queue's part of the memory budget.
     reservation: QueueReservation,
-    /// The tenant's quota that `unacked_bytes` counts against, if the queue is in the store.
-    store_quota: Option<Arc<Quota>>,
     receiver: Option<ReceiverLimits>,
     /// Whether the driver was woken and has not pulled yet.
     was_woken: bool,
@@ -178,7 +175,6 @@ impl OutboundQueue {
             unacked_bytes: 0,
             reported: (0, 0),
             blocked: LazyDeque::default(),
-            store_quota: None,
             receiver: None,
             was_woken: false,
             was_woken_urgently: false,
@@ -190,12 +186,6 @@ impl OutboundQueue {
             caught_up: None,
             is_lagging: false,
         }
-    }
-
-    /// Counts the copies against a tenant's quota in the store.
-    pub(super) fn with_store_quota(mut self, quota: Option<Arc<Quota>>) -> Self {
-        self.store_quota = quota;
-        self
     }
 
     pub(super) fn with_owner(mut self, owner: TableKey) -> Self {
@@ -213,13 +203,6 @@ impl OutboundQueue {
     fn count_overflow(&self, policy: QueueFull) {
         self.record_full();
         self.metrics.queue_dropped(policy).add(1);
-    }
-
-    /// Returns whether the tenant's quota forbids another copy. A client that makes progress is
-    /// exempt, because its copies do not stay in the store.
-    fn exceeds_store_quota(&self, bytes: usize) -> bool {
-        let exceeds = |quota: &Arc<Quota>| quota.used() + bytes > quota.limit();
-        self.store_quota.as_ref().is_some_and(exceeds) && !self.is_responsive()
     }
 
     /// Queues a copy or applies the overflow policy. The publisher can only block if it passes a
@@ -350,11 +333,6 @@ impl OutboundQueue {
     ) -> (EnqueueResult, JournalToken) {
         let bytes = copy.message.cost();
         let full = self.limits.full;
-        if self.exceeds_store_quota(bytes) {
-            // The overflow policy does not apply, because other sessions may occupy the space.
-            self.count_overflow(full);
-            return (reject(copy), JournalToken::COMMITTED);
-        }
         let max_bytes = self.unacked_bytes;
         loop {
             // A full account stays full until the store has deleted the rows, and other queues may
@@ -452,9 +430,6 @@ impl OutboundQueue {
         self.unacked += 1;
         self.unacked_bytes += bytes;
         self.update_stored_usage();
-        if let Some(quota) = &self.store_quota {
-            quota.add(bytes);
-        }
     }
 
     /// Updates the gauges. They are shared by all sessions, so updates are batched while a client
@@ -629,9 +604,6 @@ impl OutboundQueue {
         self.unacked -= 1;
         self.unacked_bytes -= bytes;
         self.update_stored_usage();
-        if let Some(quota) = &self.store_quota {
-            quota.sub(bytes);
-        }
     }
 }
 

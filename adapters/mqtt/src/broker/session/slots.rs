@@ -1,4 +1,4 @@
-//! Limits the sessions of one tenant, and of each of its principals.
+//! Limits the sessions of all listeners, and those of each principal.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
 use crate::broker::quota::Quota;
 
-/// The number of sessions of one tenant, online and offline.
+/// The number of sessions, online and offline.
 #[derive(Debug)]
 pub(crate) struct SessionSlots {
     quota: Arc<Quota>,
@@ -22,7 +22,7 @@ pub(crate) struct SessionSlots {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PrincipalLimits {
     pub(crate) at_listener: usize,
-    /// At all listeners of the tenant, which draw on one quota.
+    /// At all listeners, which draw on one quota.
     pub(crate) in_total: usize,
 }
 
@@ -54,7 +54,7 @@ impl SessionSlots {
         self.quota.used() >= self.quota.limit()
     }
 
-    /// Counts a session of `principal` at `listener`. With `force`, the tenant's limit is ignored.
+    /// Counts a session of `principal` at `listener`. With `force`, the total limit is ignored.
     pub(crate) fn acquire(
         self: &Arc<Self>,
         listener: &Arc<str>,
@@ -62,7 +62,7 @@ impl SessionSlots {
         max: PrincipalLimits,
         force: bool,
     ) -> Result<SessionSlot, LimitReached> {
-        // The quota limits the total, because it is shared with other tenants.
+        // The quota limits the total.
         let limits = |per_principal| SessionLimits {
             total: usize::MAX,
             per_principal,
@@ -87,9 +87,9 @@ impl SessionSlots {
 }
 
 impl SessionSlot {
-    /// Returns whether this is an anonymous session among `slots`.
-    pub(super) fn is_anonymous_in(&self, slots: &Arc<SessionSlots>) -> bool {
-        self.permit.principal().is_anonymous() && Arc::ptr_eq(&self.slots, slots)
+    /// Returns whether this is an anonymous session.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.permit.principal().is_anonymous()
     }
 }
 

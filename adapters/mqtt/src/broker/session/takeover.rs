@@ -20,7 +20,6 @@ use super::{
     ConnectionHandle, DisconnectRequest, JournalToken, MemoryBudget, OutboundQueue, Persister,
     PrincipalLimits, Session, SessionRouter, SessionSlot, SessionSlots, SessionTable, TableKey,
 };
-use crate::broker::quota::Quota;
 use crate::config::QueueLimits;
 use crate::metrics::ListenerMetrics;
 
@@ -62,8 +61,6 @@ pub(crate) struct SessionSettings {
     pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) slots: Arc<SessionSlots>,
     pub(crate) principal_limits: PrincipalLimits,
-    /// The tenant's limit on the queues in the store.
-    pub(crate) store_quota: Option<Arc<Quota>>,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) router: Weak<dyn SessionRouter>,
     /// Whether persistent sessions are written to the store.
@@ -369,8 +366,7 @@ impl SessionTable {
         Session::new(
             table_key.clone(),
             OutboundQueue::new(settings.queue, metrics, reservation, persister.clone())
-                .with_owner(table_key.clone())
-                .with_store_quota(queue_id.and_then(|_| settings.store_quota.clone())),
+                .with_owner(table_key.clone()),
             Some(Weak::clone(&settings.router)),
             Arc::clone(&self.deadlines),
             persister,

@@ -114,7 +114,6 @@ impl Fixture {
             settings: SessionSettings {
                 queue: QueueLimits::default(),
                 budget: MemoryBudget::new(1 << 30),
-                store_quota: None,
                 principal_limits: PrincipalLimits::NONE,
                 slots: SessionSlots::new(crate::broker::quota::Quota::with_limit(1)),
                 metrics: Arc::clone(&self.metrics),

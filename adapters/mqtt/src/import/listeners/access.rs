@@ -125,11 +125,7 @@ impl ListenerAccess {
     /// Returns whether one set of users and ACL rules can serve both listeners.
     pub(super) fn agrees_with(&self, other: &Self) -> bool {
         let shares_login = self.logins.iter().any(|login| other.logins.contains(login));
-        let files = self
-            .password_file
-            .as_ref()
-            .zip(other.password_file.as_ref());
-        (!shares_login || self.rules == other.rules) && files.is_none_or(|(one, two)| one == two)
+        !shares_login || self.rules == other.rules
     }
 
     /// Adds `auth` and `tls` to the listener's table. `is_local` is whether only this machine can

@@ -30,8 +30,7 @@ impl ConnectionDriver {
         let listener = &self.server.config;
         let (reason, auth_data) = match (auth.reason, self.reauth.take()) {
             (ReasonCode::ReAuthenticate, None) => {
-                let Ok((challenge, server_first)) = ScramLogin::start(security, listener, &data)
-                else {
+                let Ok((challenge, server_first)) = ScramLogin::start(security, &data) else {
                     return refused;
                 };
                 let deadline = self.now + RESPONSE_TIMEOUT;

@@ -96,7 +96,7 @@ impl Handshake<'_> {
         let old_will = server.sessions.charged_will_bytes(&table_key);
         let is_new = old_will.is_none();
         let has_permission = !access.is_empty();
-        let is_full = server.is_full() || server.tenant.slots.is_full();
+        let is_full = server.is_full() || server.shared.slots.is_full();
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
             server.admission.record_refusal(LimitReached::Sessions);
             return Err(Some(ConnectRejection::LIMIT));
@@ -195,10 +195,7 @@ impl Handshake<'_> {
             return true;
         }
         drop(batch);
-        !identity.principal().is_anonymous()
-            && server
-                .sessions
-                .evict_anonymous(&server.tenant.slots, frees_a_slot)
+        !identity.principal().is_anonymous() && server.sessions.evict_anonymous(frees_a_slot)
     }
 
     async fn authenticate(

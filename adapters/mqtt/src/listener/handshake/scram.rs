@@ -31,7 +31,7 @@ impl Handshake<'_> {
         let listener = &server.config;
         let reject = |error: LoginError| Some(ConnectRejection::from(error));
         let client_first = connect.properties.authentication_data.as_deref();
-        let started = ScramLogin::start(security, listener, client_first.unwrap_or_default());
+        let started = ScramLogin::start(security, client_first.unwrap_or_default());
         let (login, server_first) = started.map_err(reject)?;
         self.scram_user = Some(login.user().to_owned());
         let auth = self

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::context::ServerContext;
+use super::super::shared_limits::PublishFinisher;
 use super::super::stream::Stream;
-use super::super::tenant::PublishFinisher;
 use crate::broker::io::{WriteBuffer, close};
 use crate::broker::session::{ConnectionHandle, DisconnectRequest, SessionGuard};
 use crate::config::WillOnShutdown;
@@ -188,7 +188,7 @@ async fn clean_up(
     publish_event(&server, &connected, &stop, event);
     drop((connected.session_guard, connected.gauge));
     if let Some(acks) = acks {
-        Box::pin(finish(&server.tenant.finisher, handler, acks)).await;
+        Box::pin(finish(&server.shared.finisher, handler, acks)).await;
     }
     send_disconnect(stream, write, connection, close_reason).await;
 }

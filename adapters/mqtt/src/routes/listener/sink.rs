@@ -1,9 +1,9 @@
 //! The sink of a route that delivers to the clients of a listener.
 //!
-//! A message is published to the listener group (the listeners with the same `mqtt.group` and
-//! tenant) like a client's message, and each matching subscriber gets a copy in its queue. The
-//! message completes when no responsive subscriber still has to acknowledge it and its copies are
-//! in the session store. [`CopySummary::outcome`] gives the result.
+//! A message is published to the listener group (the listeners with the same `mqtt.group`) like a
+//! client's message, and each matching subscriber gets a copy in its queue. The message completes
+//! when no responsive subscriber still has to acknowledge it and its copies are in the session
+//! store. [`CopySummary::outcome`] gives the result.
 //!
 //! If a slow or stalled subscriber delays a message and there are other subscribers, the message is
 //! *overdue*: it is returned to the route as unavailable, to free its in-flight slot. That

@@ -273,7 +273,7 @@ async fn subscriptions_of_a_banned_login_give_way() {
 /// Returns how much of `resource` the user `ann` holds.
 fn held_by_ann(server: &TestServer, resource: Resource) -> usize {
     let accounts = server.security.accounts();
-    accounts.get(None, &Principal::user("ann")).held(resource)
+    accounts.get(&Principal::user("ann")).held(resource)
 }
 
 #[tokio::test]

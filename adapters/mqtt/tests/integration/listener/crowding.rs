@@ -1,4 +1,4 @@
-//! Strangers and other tenants must not use up what a client needs.
+//! Strangers must not use up what a client needs.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use weida_mqtt::metrics::CloseCause;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{
-    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, config, listener,
-    password_config, persistent_config, persistent_options,
+    Client, ConnectOptions, TestServer, advance_clock, allow, config, password_config,
+    persistent_config, persistent_options,
 };
 
 const LARGEST_BYTES: usize = 1920 << 10;
@@ -29,15 +29,6 @@ fn mixed_config() -> Config {
         allow("anonymous", &["#"], &["#"]),
         allow("user:bob", &[], &[]),
     ];
-    config
-}
-
-/// Returns a configuration with one anonymous listener for each of two tenants.
-fn tenant_config() -> Config {
-    let mut config = config();
-    config.listeners.push(listener("other", "127.0.0.1:0"));
-    config.listeners[0].common.tenant = Some("a".into());
-    config.listeners[1].common.tenant = Some("b".into());
     config
 }
 
@@ -246,87 +237,4 @@ async fn large_packet_does_not_wait_forever_for_the_memory_of_an_offline_session
     camera.assert_silent_for(Duration::from_millis(200)).await;
     advance_clock(Duration::from_secs(601)).await;
     assert_eq!(camera.wait_closed().await, Some(ReasonCode::QuotaExceeded));
-}
-
-#[tokio::test]
-async fn tenant_keeps_its_share_of_retained_messages() {
-    let mut few = tenant_config();
-    let mut small = tenant_config();
-    few.limits.max_retained = Count::new(8);
-    small.limits.max_retained_bytes = Size::new(8 * 1100);
-    for config in [few, small] {
-        let server = TestServer::with_config(config).await;
-        for (addr, share) in [(server.addrs[0], 6), (server.addrs[1], 2)] {
-            let mut client = Client::connect(addr, ConnectOptions::v5("c")).await;
-            let mut count = 0;
-            while client.retain(&format!("t/{count}"), &[0; 1000]).await == ReasonCode::Success {
-                count += 1;
-            }
-            assert_eq!(count, share);
-        }
-    }
-}
-
-#[tokio::test]
-async fn tenant_keeps_its_share_of_sessions() {
-    let mut config = tenant_config();
-    config.limits.max_sessions = Count::new(8);
-    config.listeners[0].common.auth = vec![AuthMethod::Password];
-    config.acl.push(allow("user:ann", &["#"], &[]));
-    let server = TestServer::with_config(config).await;
-    let mut clients = Vec::new();
-    for (addr, share) in [(server.addrs[1], 6), (server.addrs[0], 2)] {
-        for number in 0..=share {
-            let options = ConnectOptions::v5(&format!("c{number}")).login("ann", "ann");
-            let client = Client::try_connect(addr, options).await;
-            let is_accepted = client.connack_reason() == Some(ReasonCode::Success);
-            assert_eq!(is_accepted, number < share, "{number} of {share}");
-            clients.push(client);
-        }
-    }
-}
-
-#[tokio::test]
-async fn tenant_keeps_its_share_of_queue_memory() {
-    let mut config = tenant_config();
-    config.limits.max_held_bytes = Size::new(4 << 20);
-    let server = TestServer::with_config(config).await;
-    let mut writer = server.client("writer").await;
-    let mut slow = Vec::new();
-    for number in 0..30 {
-        let topic = format!("t/{number}");
-        let mut client = server.client(&topic).await;
-        client.subscribe(&topic, QoS::AtLeastOnce).await;
-        writer.publish_acked(&topic, &vec![0; 200 << 10]).await;
-        slow.push(client);
-    }
-    assert!(server.metrics.queue_messages.get() < 15);
-    let mut other = Client::connect(server.addrs[1], ConnectOptions::v5("other")).await;
-    let mut reader = Client::connect(server.addrs[1], ConnectOptions::v5("reader")).await;
-    reader.subscribe("t", QoS::AtLeastOnce).await;
-    other.publish_acked("t", &vec![0; 400 << 10]).await;
-    assert_eq!(reader.next_message().await.payload.len(), 400 << 10);
-}
-
-#[tokio::test]
-async fn store_quota_of_a_tenant_limits_its_queues_and_retained_messages() {
-    let mut config = tenant_config();
-    config.listeners[0].options.anonymous_sessions = true;
-    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
-    config.tenant_store_bytes = vec![("a".into(), 3500)];
-    let server = TestServer::with_disk(config, &Disk::new()).await;
-    let mut writer = server.client("writer").await;
-    // The second round shows that a session frees its part when it ends.
-    for _ in 0..2 {
-        let mut away = Client::connect(server.addr, ConnectOptions::v5("away").expiry(60)).await;
-        away.subscribe("t", QoS::AtLeastOnce).await;
-        drop(away);
-        server.wait_offline(1).await;
-        for _ in 0..5 {
-            writer.publish_acked("t", &[0; 1000]).await;
-        }
-        assert_eq!(server.metrics.queue_messages.get(), 3);
-    }
-    let code = writer.retain("large", &[0; 4000]).await;
-    assert_eq!(code, ReasonCode::QuotaExceeded);
 }

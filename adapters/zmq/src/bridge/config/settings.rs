@@ -40,8 +40,6 @@ pub struct SocketSettings {
     pub burst_bytes: usize,
     /// The ACL rules of a listener.
     pub acl: Vec<AclRule>,
-    /// The tenant of a listener.
-    pub tenant: Option<String>,
     /// The limits of the process.
     pub limits: Limits,
     /// How long a shutdown may wait for messages in flight.

@@ -67,15 +67,9 @@ pub(crate) struct Permissions(acl::Permissions<Prefix>);
 
 impl Permissions {
     /// Adds up the rules that match the peer of a listener.
-    pub(crate) fn resolve(
-        rules: &[AclRule],
-        listener: &str,
-        tenant: Option<&str>,
-        identity: &Identity,
-    ) -> Self {
+    pub(crate) fn resolve(rules: &[AclRule], listener: &str, identity: &Identity) -> Self {
         let client = AclClient {
             listener,
-            tenant,
             identity,
             client_id: None,
         };
@@ -131,7 +125,7 @@ mod tests {
     fn permissions(user: &str, keys: &str) -> Permissions {
         let table = testing::section(&format!("principals = ['user:*']\n{keys}"));
         let rule = table.parse(&mut Diagnostics::default()).unwrap();
-        Permissions::resolve(&[rule], "zmq", None, &Identity::user(user))
+        Permissions::resolve(&[rule], "zmq", &Identity::user(user))
     }
 
     #[test]

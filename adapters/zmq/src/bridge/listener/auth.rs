@@ -170,7 +170,6 @@ impl PeerAuthenticator {
             ) => {
                 let login = Login {
                     client: self.client(None),
-                    tenant: settings.tenant.as_deref(),
                     methods,
                     user: str::from_utf8(user).or(Err(LoginError::WRONG_PASSWORD))?,
                     password,
@@ -339,12 +338,7 @@ impl GatedConnection for PeerAuthenticator {
         if let Some(charge) = &mut *input {
             charge.set(reserved);
         } else if let Some(identity) = self.login.get().and_then(|login| login.identity.as_ref()) {
-            let tenant = self.gate.settings.tenant.as_deref().map(Arc::from);
-            let account = self
-                .gate
-                .security
-                .accounts()
-                .get(tenant, identity.principal());
+            let account = self.gate.security.accounts().get(identity.principal());
             if !account.admit_memory(reserved, Priority::Essential) {
                 return false;
             }

@@ -205,8 +205,7 @@ impl SocketGate {
     }
 
     pub(super) fn resolve(&self, acl: &[AclRule], identity: &Identity) -> Permissions {
-        let settings = &self.settings;
-        Permissions::resolve(acl, &settings.name, settings.tenant.as_deref(), identity)
+        Permissions::resolve(acl, &self.settings.name, identity)
     }
 
     /// Returns whether a peer with these permissions can make any use of the socket.

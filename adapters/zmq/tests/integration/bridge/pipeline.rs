@@ -80,7 +80,7 @@ async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
     let adapter = TestAdapter::start(config, &route_table).await;
     let accounts = adapter.security.accounts();
     accounts.set_max_memory(4 << 20);
-    let account = accounts.get(None, &Principal::anonymous());
+    let account = accounts.get(&Principal::anonymous());
     let mut peers = Vec::new();
     for _ in 0..8 {
         let mut peer = RawPeer::connect(&adapter.endpoint, "PUSH").await;
@@ -113,7 +113,7 @@ async fn large_incomplete_message_reserves_the_size_limit() {
     config.socket.max_message_bytes = LIMIT;
     let adapter = TestAdapter::start(config, &route_table).await;
     let accounts = adapter.security.accounts();
-    let account = accounts.get(None, &Principal::anonymous());
+    let account = accounts.get(&Principal::anonymous());
     let mut peer = RawPeer::connect(&adapter.endpoint, "PUSH").await;
     let head = [&[0x02][..], &(LIMIT as u64).to_be_bytes()].concat();
     peer.send(&[head, vec![0; LIMIT / 2]].concat()).await;

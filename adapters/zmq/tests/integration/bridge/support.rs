@@ -130,7 +130,6 @@ pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
             max_message_bytes: 1024 * 1024,
             burst_bytes: 0,
             acl: Vec::new(),
-            tenant: None,
             limits: Limits::default(),
             drain_timeout: TIMEOUT / 2,
         },

@@ -214,7 +214,7 @@ mod tests {
     fn stalled_clients_of_one_login_share_its_account() {
         let accounts = Arc::<Accounts>::default();
         accounts.set_max_memory(4 << 20);
-        let account = accounts.get(None, &Principal::user("ann"));
+        let account = accounts.get(&Principal::user("ann"));
         let clients = [(); 3].map(|()| ByteBudget::new(Arc::clone(&account)));
         let fill = |client: &ByteBudget| {
             let mut reserved = 0;

@@ -246,9 +246,6 @@ impl OutboundQueue {
         }
         self.client = ClientState::Ended;
         self.receiver = None;
-        if let Some(quota) = self.store_quota.take() {
-            quota.sub(self.unacked_bytes);
-        }
         self.unacked = 0;
         self.unacked_bytes = 0;
         self.qos0_bytes = 0;

@@ -47,9 +47,7 @@ impl OutboundQueue {
             let admitted = if qos0 {
                 may_exceed_limits || !congested || self.fits_qos0(cost)
             } else {
-                self.blocked.is_empty()
-                    && (follows_copy || !self.exceeds_store_quota(cost))
-                    && (follows_copy || may_exceed_limits || self.fits(cost))
+                self.blocked.is_empty() && (follows_copy || may_exceed_limits || self.fits(cost))
             };
             let reserved = if !admitted {
                 None

@@ -132,8 +132,7 @@ impl PubSink {
                 .principal
                 .clone()
                 .unwrap_or_else(Principal::anonymous);
-            let tenant = gate.settings.tenant.as_deref().map(Arc::from);
-            gate.security.accounts().get(tenant, &login)
+            gate.security.accounts().get(&login)
         });
         let changed = self.subscriptions.add(peer.connection, prefix)?;
         if changed && !self.sync_filters() {

@@ -386,7 +386,7 @@ mod tests {
             let mut table = SubscriptionTable::new(&limits, [&route("#", "{topic}")]);
             let granted = [(1, "thief"), (2, "device")].map(|(connection, name)| {
                 table.open(connection, || {
-                    accounts.get(None, &weida_engine::Principal::user(name))
+                    accounts.get(&weida_engine::Principal::user(name))
                 });
                 let add = |number: &u32| {
                     table
