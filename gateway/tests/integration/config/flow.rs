@@ -18,6 +18,7 @@ auth = ["anonymous"]
 name = "b"
 protocol = "mqtt"
 bind = "127.0.0.1:1884"
+mqtt.group = "office"
 auth = ["anonymous"]
 [[acl]]
 principals = ["anonymous"]
