@@ -13,6 +13,7 @@
 mod ack;
 mod counters;
 mod dedup;
+pub mod guarantee;
 mod rate;
 mod request;
 pub mod route;
@@ -43,6 +44,7 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
+pub use self::guarantee::UnroutableBasis;
 pub use self::rate::Rate;
 use self::request::RequestService;
 pub use self::settings::{

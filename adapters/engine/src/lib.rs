@@ -67,6 +67,7 @@ pub use adapter::route_table::{RouteTable, RouteTableError};
 pub use adapter::scope::{ShutdownSummary, TaskScope};
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use config::backoff::{Backoff, Reconnect};
+pub use engine::guarantee::{DeliveryPlan, Guarantee, Keeps};
 pub use engine::route::{
     AckOn, ColumnEvaluator, ColumnValue, DeliveryClass, LossDescription, NameEvaluator,
     NameRejected, Pattern, ResponseEvaluator, ResponseStatus, RetainPolicy, Route, TopicMapping,
@@ -77,8 +78,8 @@ pub use engine::{
 };
 pub use futures_core::future::BoxFuture;
 pub use message::envelope::{
-    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef, Trace,
-    Via, ViaError,
+    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef,
+    SourceKind, SourceMode, Trace, Via, ViaError,
 };
 pub use message::header_names::HeaderNames;
 pub use message::headers::{HeaderType, Headers, HeadersError};

@@ -80,7 +80,7 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
     };
     // At a broker, a route that spills has a session of its own.
     let is_separate = from.adapter.role == RoleKind::Broker
-        && (route.settings.spool.has_own_session || other.settings.spool.has_own_session);
+        && (route.settings.spool.spills || other.settings.spool.spills);
     let has_same_source =
         from.instance == other_from.instance && route.source.address == other.source.address;
     route.source.needs_prompt_acks && has_same_source && !is_separate

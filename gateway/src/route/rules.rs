@@ -21,7 +21,7 @@ use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_ver
 use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
-    ReservedNames, Route, RouteId, Template,
+    ReservedNames, Route, RouteId, SourceMode, Template,
 };
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
@@ -288,7 +288,7 @@ impl RouteRules {
     fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
         let topic = self.digest_names(envelope, &self.query_values);
         // A message that may be lost does not stand in for one that may not.
-        let class = [u8::from(envelope.at_most_once)];
+        let class = [u8::from(envelope.source_mode == SourceMode::Unacknowledged)];
         Sample {
             topic,
             subject: self.digest_subject(envelope).unwrap_or(topic),

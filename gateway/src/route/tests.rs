@@ -16,7 +16,7 @@ use weida_engine::adapter::{
     GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
-use weida_engine::{Adapter, ComponentContext};
+use weida_engine::{Adapter, ComponentContext, SourceMode};
 use weida_engine::{
     ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
     SourceHandle, Topic, WEIDA,
@@ -155,7 +155,7 @@ impl TestRoute {
             let topic = Topic::new(&WEIDA, topic);
             let payload = vec![number; 1000].into();
             let mut envelope = Envelope::new(topic, payload, Instant::now());
-            envelope.redeliverable = true;
+            envelope.source_mode = SourceMode::Redelivers;
             self.source.push(Some(number.into()), envelope);
             self.unacknowledged().await;
         }
@@ -317,7 +317,9 @@ async fn at_most_once_message_is_forgotten_after_a_minute_unless_it_is_retained(
     for (number, at_most_once, header) in [(1, true, "a"), (2, true, RETAINED), (3, false, "a")] {
         let topic = Topic::new(&WEIDA, "t");
         let mut envelope = Envelope::new(topic, vec![number].into(), Instant::now());
-        envelope.at_most_once = at_most_once;
+        if at_most_once {
+            envelope.source_mode = SourceMode::Unacknowledged;
+        }
         envelope.headers.push(header, "1").unwrap();
         route.source.push(None, envelope);
     }

@@ -10,7 +10,7 @@ use weida_engine::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture,
 };
 use weida_engine::store::StoreClock;
-use weida_engine::{DeadLetterInfo, Envelope, Outcome, StoreError};
+use weida_engine::{DeadLetterInfo, Envelope, Outcome, SourceKind, SourceMode, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::moves::PendingMoves;
@@ -102,7 +102,7 @@ impl RouteStorage {
                 attempts: dead_letter.attempts,
                 route: self.settings.load().name.as_str().into(),
             })),
-            redeliverable: true,
+            source_mode: SourceMode::Redelivers,
             received_at: Instant::now(),
             prior_age: Duration::ZERO,
             arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),
@@ -157,7 +157,9 @@ impl RouteStore for RouteStorage {
         let mut original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
         // A replay starts the timeout again.
         original.deliver_by = None;
-        original.is_live = false;
+        if original.source_kind == SourceKind::Live {
+            original.source_kind = SourceKind::AsPlanned;
+        }
         dead_letter.envelope = Arc::new(original);
         Box::pin(async move {
             let settings = self.settings.load_full();

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, TopicSyntax,
-    Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, SourceKind, SourceMode,
+    StoreError, Topic, TopicSyntax, Via,
 };
 
 use super::clock::provisional_mark;
@@ -69,7 +69,7 @@ pub(crate) struct MessageRow<'a> {
     via: Vec<[u8; 8]>,
     session: SenderRow<'a>,
     peer: Option<Cow<'a, str>>,
-    class: MessageClass,
+    source: SourceRow,
     id: (u64, u64),
     original: Original,
     name_values: Headers,
@@ -106,29 +106,36 @@ impl Lifetime {
     }
 }
 
-/// The guarantee of a stored message.
+/// What the source of a stored message has stated.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
-enum MessageClass {
+enum SourceRow {
     #[default]
-    Queued,
-    /// See [`Envelope::at_most_once`].
-    AtMostOnce,
-    /// See [`Envelope::is_live`].
+    AsPlanned,
+    Unacknowledged,
     Live,
-    /// See [`Envelope::waits_for_subscriber`].
-    WaitsForSubscriber,
+    Queue,
+    Log,
 }
 
-impl MessageClass {
+impl SourceRow {
     const fn of(envelope: &Envelope) -> Self {
-        if envelope.at_most_once {
-            Self::AtMostOnce
-        } else if envelope.waits_for_subscriber {
-            Self::WaitsForSubscriber
-        } else if envelope.is_live {
-            Self::Live
-        } else {
-            Self::Queued
+        match (envelope.source_mode, envelope.source_kind) {
+            (SourceMode::Unacknowledged, _) => Self::Unacknowledged,
+            (_, SourceKind::AsPlanned) => Self::AsPlanned,
+            (_, SourceKind::Live) => Self::Live,
+            (_, SourceKind::Queue) => Self::Queue,
+            (_, SourceKind::Log) => Self::Log,
+        }
+    }
+
+    /// A row remains until its message is delivered, so the store is a source that redelivers.
+    const fn facts(self) -> (SourceMode, SourceKind) {
+        match self {
+            Self::Unacknowledged => (SourceMode::Unacknowledged, SourceKind::AsPlanned),
+            Self::AsPlanned => (SourceMode::Redelivers, SourceKind::AsPlanned),
+            Self::Live => (SourceMode::Redelivers, SourceKind::Live),
+            Self::Queue => (SourceMode::Redelivers, SourceKind::Queue),
+            Self::Log => (SourceMode::Redelivers, SourceKind::Log),
         }
     }
 }
@@ -213,7 +220,7 @@ impl<'a> MessageRow<'a> {
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             session: SenderRow::new(envelope.session.as_deref()),
             peer: envelope.peer_text(),
-            class: MessageClass::of(envelope),
+            source: SourceRow::of(envelope),
             id: envelope.id.into_parts(),
             original: envelope.original.clone(),
             name_values: envelope.name_values.clone(),
@@ -263,6 +270,7 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn envelope(self, clock: &StoreClock) -> Option<Envelope> {
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
         let [expires_at, deliver_by] = self.lifetime.limits();
+        let (source_mode, source_kind) = self.source.facts();
         let mut envelope = Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
@@ -280,11 +288,8 @@ impl<'a> MessageRow<'a> {
             stored_peer_id: self.peer.map(Into::into),
             id: MessageId::from_parts(self.id.0, self.id.1),
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
-            at_most_once: self.class == MessageClass::AtMostOnce,
-            is_live: self.class == MessageClass::Live,
-            waits_for_subscriber: self.class == MessageClass::WaitsForSubscriber,
-            // The row remains until the message is delivered, so the store can redeliver it.
-            redeliverable: true,
+            source_mode,
+            source_kind,
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         };
         let age = clock.age(self.received_at, clock.started_at());
@@ -415,7 +420,7 @@ mod tests {
         }));
         before.name_values.push("json.site", "7").unwrap();
         before.is_part = true;
-        before.is_live = true;
+        before.source_kind = SourceKind::Live;
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
@@ -446,7 +451,7 @@ mod tests {
         assert_eq!(after.original, before.original);
         assert_eq!(after.name_values, before.name_values);
         assert_eq!(after.arrival, before.arrival);
-        assert!(after.is_part && after.is_live);
-        assert!(after.redeliverable);
+        assert!(after.is_part && after.source_kind == SourceKind::Live);
+        assert!(after.source_mode.redelivers());
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use weida_engine::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_engine::store::Batch;
-use weida_engine::{Envelope, StoreError};
+use weida_engine::{Envelope, SourceMode, StoreError};
 
 use super::keys::Table;
 use super::route_storage::RouteStorage;
@@ -72,7 +72,11 @@ impl Spool {
         rows: Vec<(u64, Arc<Envelope>)>,
     ) -> Result<(), StoreUnavailable> {
         let mut batch = Batch::new();
-        if rows.iter().all(|(_, envelope)| envelope.is_unacknowledged) {
+        // No sender waits for such messages.
+        if rows
+            .iter()
+            .all(|(_, envelope)| envelope.source_mode == SourceMode::Adopted)
+        {
             batch = batch.with_deferred_sync();
         }
         for (seq, envelope) in rows {

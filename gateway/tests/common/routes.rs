@@ -21,7 +21,7 @@ use weida_engine::adapter::Process;
 use weida_engine::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
 use weida_engine::{
     Completer, ConnectionState, Counters, DeliveryId, Envelope, GatewayId, Outcome, SessionRef,
-    SinkHandle, Topic,
+    SinkHandle, SourceMode, Topic,
 };
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::monitor::GatewayState;
@@ -384,7 +384,7 @@ impl TestDelivery {
 pub(crate) fn message(topic: &str, payload: impl Into<Bytes>) -> Envelope {
     let topic = Topic::new(&MQTT, topic.replace('.', "/"));
     let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
-    envelope.redeliverable = true;
+    envelope.source_mode = SourceMode::Redelivers;
     envelope.session = Some(Arc::new(SessionRef {
         adapter: "mqtt",
         listener: "mqtt".into(),

@@ -19,7 +19,7 @@ use crate::config::{
     Bind, BrokerConfig, Config, Diagnostics, IdentitySettings, Limits, LinkSettings,
     ListenerConfig, NamedPeer, Section,
 };
-use crate::engine::{RouteSettings, Unroutable};
+use crate::engine::{RouteSettings, Unroutable, UnroutableBasis};
 use crate::{AckOn, DeliveryClass, Level, Route, RouteId, Template, report};
 
 /// The suffix that is appended to a route's name, and to its peer's path, for the opposite
@@ -214,9 +214,6 @@ pub struct RouteSpec {
     pub loss: LossPolicy,
     /// Whether `check` reports a destination that cannot take messages of `max_message_bytes`.
     pub checks_message_size: bool,
-    /// Whether a message without a subscriber is unroutable even at a destination that would
-    /// otherwise count it as delivered.
-    pub checks_subscribers: bool,
     /// Whether a sink with its own flow control may exceed `max_in_flight`.
     pub allows_own_window: bool,
     /// The template of the ordering key.
@@ -245,7 +242,6 @@ impl RouteSpec {
             settings: RouteSettings::default(),
             loss: LossPolicy::Avoid,
             checks_message_size: false,
-            checks_subscribers: false,
             allows_own_window: true,
             ordering_key: None,
             headers: HeaderChanges::default(),
@@ -273,6 +269,13 @@ impl RouteSpec {
         self.loss == LossPolicy::Accept
     }
 
+    /// Returns whether a message without a subscriber is unroutable even at a destination that would
+    /// otherwise count it as delivered.
+    #[must_use]
+    pub fn checks_subscribers(&self) -> bool {
+        self.settings.unroutable_basis == UnroutableBasis::Configured
+    }
+
     /// Returns whether the route carries the dead letters of another route.
     #[must_use]
     pub const fn carries_dead_letters(&self) -> bool {
@@ -287,21 +290,18 @@ impl RouteSpec {
     pub fn source_route(&self) -> Route {
         let mut route = self.route.clone();
         if !self.source.acks.is_yes() {
-            // An at-least-once route keeps what it has received, but that is not the source's task.
-            route.delivery = DeliveryClass::AtMostOnce;
+            route.request_delivery = DeliveryClass::AtMostOnce;
         }
         let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
         let keeps_messages = redelivers && !self.accepts_loss();
-        route.one_way_delivery = if keeps_messages {
-            DeliveryClass::AtLeastOnce
+        // A route may keep what has arrived without an acknowledgement. That is not the source's task.
+        route.plan = if keeps_messages {
+            DeliveryClass::AtLeastOnce.into()
         } else {
-            DeliveryClass::AtMostOnce
+            DeliveryClass::AtMostOnce.into()
         };
-        if keeps_messages && !route.is_request {
-            route.delivery = DeliveryClass::AtLeastOnce;
-            if route.ack_on == AckOn::Sent {
-                route.ack_on = AckOn::Receipt;
-            }
+        if keeps_messages && !route.is_request && route.ack_on == AckOn::Sent {
+            route.ack_on = AckOn::Receipt;
         }
         route
     }

@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::guarantee::{DeliveryPlan, Guarantee};
 use crate::message::envelope::Envelope;
 use crate::message::headers::Headers;
 use crate::message::names::{
@@ -34,10 +35,10 @@ pub struct Route {
     pub name: RouteId,
     /// Whether the route carries requests, whose replies go back to the source.
     pub is_request: bool,
-    /// The delivery guarantee.
-    pub delivery: DeliveryClass,
-    /// The guarantee for the [one-way](Envelope::is_one_way) messages of a request route.
-    pub one_way_delivery: DeliveryClass,
+    /// The guarantees of one-way messages, which a request route carries too.
+    pub plan: DeliveryPlan,
+    /// Whether a request that may have been executed is sent again.
+    pub request_delivery: DeliveryClass,
     /// The level that the destination must reach before the source is acknowledged.
     pub ack_on: AckOn,
     /// The topic syntax of the source.
@@ -182,8 +183,8 @@ impl Route {
             name: id.clone(),
             id,
             is_request: false,
-            delivery: DeliveryClass::AtLeastOnce,
-            one_way_delivery: DeliveryClass::AtLeastOnce,
+            plan: DeliveryClass::AtLeastOnce.into(),
+            request_delivery: DeliveryClass::AtLeastOnce,
             ack_on: AckOn::Receipt,
             source_syntax: &WEIDA,
             filters: vec!["#".to_owned()],
@@ -201,14 +202,35 @@ impl Route {
         }
     }
 
-    /// Returns whether the route is at-least-once for a message that has no reply address, if
-    /// `is_one_way`, or else for one that has.
+    /// Returns the guarantee of the route's requests, or of its messages if it is one-way.
+    #[must_use]
+    pub const fn delivery(&self) -> DeliveryClass {
+        if self.is_request {
+            self.request_delivery
+        } else {
+            self.plan.class()
+        }
+    }
+
+    /// Returns the route with another [`delivery`](Self::delivery).
+    #[must_use]
+    pub fn with_delivery(mut self, delivery: DeliveryClass) -> Self {
+        if self.is_request {
+            self.request_delivery = delivery;
+        } else {
+            self.plan = delivery.into();
+        }
+        self
+    }
+
+    /// Returns whether a source keeps a message until the route releases it: one that has no reply
+    /// address, if `is_one_way`, or else one that has.
     #[must_use]
     pub fn is_at_least_once(&self, is_one_way: bool) -> bool {
-        let delivery = if self.is_request && is_one_way {
-            self.one_way_delivery
+        let delivery = if is_one_way {
+            self.plan.class()
         } else {
-            self.delivery
+            self.delivery()
         };
         delivery == DeliveryClass::AtLeastOnce
     }
@@ -219,11 +241,21 @@ impl Route {
         self.is_request && !envelope.is_one_way
     }
 
+    /// Returns the guarantee of a message.
+    #[must_use]
+    pub const fn guarantee(&self, envelope: &Envelope) -> Guarantee {
+        if self.expects_reply(envelope) {
+            Guarantee::Request
+        } else {
+            self.plan.guarantee(envelope.source_mode)
+        }
+    }
+
     /// Returns whether a sink may have a message sent again that may have arrived. For a request,
     /// only the engine decides that.
     #[must_use]
-    pub fn may_resend(&self, envelope: &Envelope) -> bool {
-        self.is_at_least_once(true) && !self.expects_reply(envelope) && !envelope.at_most_once
+    pub const fn may_resend(&self, envelope: &Envelope) -> bool {
+        self.guarantee(envelope).resends()
     }
 
     /// Renders a message's name at the destination.

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::guarantee::{DeliveryPlan, Guarantee, Keeps, UnroutableBasis};
 use super::rate::Rate;
 use crate::message::envelope::Envelope;
 
@@ -21,18 +22,11 @@ const AT_MOST_ONCE_LIFETIME: Duration = Duration::from_secs(60);
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteSettings {
-    /// The settings for requests. `None` for a one-way route. The guarantees below are those of
-    /// one-way messages, which a request route carries too.
+    /// The settings for requests. `None` for a one-way route. A request route carries one-way
+    /// messages too.
     pub requests: Option<RequestSettings>,
-    /// Whether a message that may have arrived is dropped instead of resent.
-    pub at_most_once: bool,
-    /// Whether an at-most-once route keeps and spools each message until it has been sent, like an
-    /// at-least-once route. This is set if the route is at-most-once only because its destination
-    /// has no confirmations.
-    pub keeps_until_sent: bool,
-    /// Whether a message that has arrived without an acknowledgement, as at QoS 0, is retried,
-    /// spooled and dead-lettered like any other.
-    pub keeps_received: bool,
+    /// The guarantees of one-way messages.
+    pub plan: DeliveryPlan,
     /// Whether messages wait safely at the source while the route takes none.
     pub source_is_queue: bool,
     /// The maximum number of messages in memory, besides those in flight.
@@ -80,6 +74,8 @@ pub struct RouteSettings {
     pub backoff: (Duration, Duration),
     /// The policy for a message that has no subscriber.
     pub on_unroutable: Unroutable,
+    /// Decides whether a message from another kind of source gets another policy.
+    pub unroutable_basis: UnroutableBasis,
     /// Whether the route's own ordering key contains the sending peer, as the default one does.
     pub has_keys_per_peer: bool,
     /// The destination of rejected messages.
@@ -103,9 +99,7 @@ impl Default for RouteSettings {
     fn default() -> Self {
         Self {
             requests: None,
-            at_most_once: false,
-            keeps_until_sent: false,
-            keeps_received: false,
+            plan: DeliveryPlan::AtLeastOnce(Keeps::Acknowledged),
             source_is_queue: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
@@ -127,6 +121,7 @@ impl Default for RouteSettings {
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
             on_unroutable: Unroutable::Retry,
+            unroutable_basis: UnroutableBasis::Subscribers,
             has_keys_per_peer: false,
             dead_letter: DeadLetterTarget::Discard,
             refuse_when_dead_letters_full: false,
@@ -150,19 +145,10 @@ impl RouteSettings {
         self.spool.write_bytes(self.buffer_bytes)
     }
 
-    pub(crate) const fn is_at_most_once(&self, envelope: &Envelope) -> bool {
-        self.at_most_once || envelope.at_most_once
-    }
-
-    /// Returns whether this message must not be sent twice, so that it is better lost in a restart
-    /// than spooled.
-    pub(crate) const fn is_expendable(&self, envelope: &Envelope) -> bool {
-        envelope.at_most_once || (self.at_most_once && !self.keeps_until_sent)
-    }
-
-    /// Returns whether the route spools late messages, but this one only to keep its key in order.
-    pub(crate) const fn passes_spool(&self, envelope: &Envelope) -> bool {
-        envelope.at_most_once && self.spool.takes_late() && !self.spool.takes_at_most_once
+    /// Returns the guarantee of a one-way message.
+    #[must_use]
+    pub const fn guarantee(&self, envelope: &Envelope) -> Guarantee {
+        self.plan.guarantee(envelope.source_mode)
     }
 
     /// Returns the end of the route's [`Lifetime`] for a message.
@@ -172,7 +158,8 @@ impl RouteSettings {
             Lifetime::Timeout(timeout) => timeout,
             Lifetime::ShortUnless(exempt) => {
                 let mut headers = envelope.headers.iter();
-                if !envelope.at_most_once || headers.any(|(name, _)| exempt.contains(&name)) {
+                let is_best_effort = self.guarantee(envelope) == Guarantee::BestEffort;
+                if !is_best_effort || headers.any(|(name, _)| exempt.contains(&name)) {
                     return None;
                 }
                 AT_MOST_ONCE_LIFETIME
@@ -187,12 +174,6 @@ impl RouteSettings {
     #[must_use]
     pub fn window_messages(&self) -> usize {
         (self.window_bytes / self.max_message_bytes.max(1)).max(1)
-    }
-
-    /// Returns whether a message may have arrived without an acknowledgement although it is not
-    /// marked as [at-most-once](crate::Envelope::at_most_once).
-    pub(crate) const fn has_unacknowledged_input(&self) -> bool {
-        self.at_most_once || self.keeps_received
     }
 }
 
@@ -227,14 +208,9 @@ pub struct SpoolPlan {
     /// Whether messages are spooled while the route is paused or halted, because the source cannot
     /// keep them.
     pub while_stopped: bool,
-    /// Whether late at-most-once messages are spooled too.
-    pub takes_at_most_once: bool,
-    /// Whether a spooled message waits for a subscriber, even if a live one would not.
-    pub waits_for_subscriber: bool,
-    /// Whether a whole buffer of messages may wait for a write, because the source cannot.
-    pub absorbs_bursts: bool,
-    /// Whether the source should not share its session at a broker with other routes.
-    pub has_own_session: bool,
+    /// Whether the file says `overflow = "spill"`. Then every late message is spooled and waits for
+    /// a subscriber, a whole buffer may wait for a write, and the source has a session of its own.
+    pub spills: bool,
 }
 
 impl SpoolPlan {
@@ -242,10 +218,7 @@ impl SpoolPlan {
     pub const TO_UNBLOCK: Self = Self {
         when: Spooling::ToUnblock,
         while_stopped: false,
-        takes_at_most_once: false,
-        waits_for_subscriber: false,
-        absorbs_bursts: false,
-        has_own_session: false,
+        spills: false,
     };
 
     /// The default for a source that needs prompt acknowledgements.
@@ -257,10 +230,7 @@ impl SpoolPlan {
 
     /// The plan for `overflow = "spill"` at such a source.
     pub const SPILL: Self = Self {
-        takes_at_most_once: true,
-        waits_for_subscriber: true,
-        absorbs_bursts: true,
-        has_own_session: true,
+        spills: true,
         ..Self::DEFAULT
     };
 
@@ -270,10 +240,16 @@ impl SpoolPlan {
         !matches!(self.when, Spooling::ToUnblock)
     }
 
+    /// Returns whether late messages are spooled, but one with this guarantee only to keep its key in
+    /// order.
+    pub(crate) const fn lets_pass(self, guarantee: Guarantee) -> bool {
+        matches!(guarantee, Guarantee::BestEffort) && self.takes_late() && !self.spills
+    }
+
     /// Returns the most bytes that wait to be written to the spool of a route with this buffer.
     #[must_use]
     pub fn write_bytes(self, buffer_bytes: usize) -> usize {
-        if self.absorbs_bursts {
+        if self.spills {
             buffer_bytes
         } else {
             (buffer_bytes / OCCASIONAL_SPOOL_DIVISOR).min(MAX_OCCASIONAL_SPOOL_BYTES)

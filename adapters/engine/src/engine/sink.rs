@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::counters::Counters;
 use crate::engine::{ConnectionState, End, RouteEnds};
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::remedy;
 
@@ -323,7 +323,9 @@ impl Completer {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) -> Outcome {
-        envelope.redeliverable = true;
+        if envelope.source_mode != SourceMode::Unacknowledged {
+            envelope.source_mode = SourceMode::Redelivers;
+        }
         let mut source = self.ends.replay_source();
         source.reject(Some(0), envelope, cause, reason);
         let mut acks = Vec::new();

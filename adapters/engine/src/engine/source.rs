@@ -101,8 +101,12 @@ impl SourceHandle {
         self.push_allocated(tag, Arc::new(envelope));
     }
 
-    fn push_allocated(&mut self, tag: Option<AckTag>, envelope: Arc<Envelope>) {
+    fn push_allocated(&mut self, tag: Option<AckTag>, mut envelope: Arc<Envelope>) {
         self.prepare();
+        if self.splitter.is_some() {
+            // The parts get the mode of the whole, whatever tag the splitter gives them.
+            self.classify(tag, &mut envelope);
+        }
         if let Some(splitter) = &mut self.splitter {
             return splitter.push(tag, Arc::unwrap_or_clone(envelope));
         }
@@ -260,7 +264,7 @@ impl SourceHandle {
         self.suspended
     }
 
-    /// Takes back the redeliverable messages that are not in flight, and reports them as
+    /// Takes back the messages that the source redelivers, unless they are in flight, and reports them as
     /// [`Requeue`](super::AckAction::Requeue).
     /// Those in flight finish, but are not retried.
     pub fn recall(&mut self) {
@@ -412,6 +416,26 @@ impl SourceHandle {
         active.filter.1.as_deref()
     }
 
+    /// Returns whether a message is a request, and adopts it if the route's plan says so.
+    #[inline]
+    fn classify(&self, tag: Option<AckTag>, envelope: &mut Arc<Envelope>) -> bool {
+        let settings = self.settings();
+        if settings.requests.is_some() {
+            if !envelope.is_one_way && !self.options.replay {
+                return true;
+            }
+            // No requester waits for a replayed message.
+            Arc::make_mut(envelope).is_one_way = true;
+        }
+        let mode = settings
+            .plan
+            .on_arrival(envelope.source_mode, tag.is_some());
+        if mode != envelope.source_mode {
+            Arc::make_mut(envelope).source_mode = mode;
+        }
+        false
+    }
+
     /// Starts the message's span, and runs the route's filter if it `applies`. Both happen in the
     /// caller's task and outside the route's lock.
     #[inline(always)]
@@ -421,19 +445,7 @@ impl SourceHandle {
         mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
-        let has_requests = self.settings().requests.is_some();
-        // No requester waits for a replayed message.
-        if has_requests && self.options.replay {
-            Arc::make_mut(&mut envelope).is_one_way = true;
-        }
-        let is_request = has_requests && !envelope.is_one_way;
-        // A part is acknowledged through its original.
-        let is_unacknowledged = envelope.at_most_once || (tag.is_none() && !envelope.is_part);
-        if is_unacknowledged && !is_request && self.settings().keeps_received {
-            let envelope = Arc::make_mut(&mut envelope);
-            envelope.at_most_once = false;
-            envelope.is_unacknowledged = true;
-        }
+        let is_request = self.classify(tag, &mut envelope);
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let Some(filter) = &active.filter.1 else {

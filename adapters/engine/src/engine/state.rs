@@ -73,11 +73,12 @@ use self::turns::{Rank, Turns};
 use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
+use super::guarantee::Guarantee;
 use super::settings::{RouteSettings, SpoolPlan};
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
 use crate::metrics::{LatencyCounts, LatencyRecorder};
@@ -225,14 +226,22 @@ pub(crate) struct PendingMessage {
 }
 
 impl PendingMessage {
+    fn guarantee(&self, settings: &RouteSettings) -> Guarantee {
+        if self.is_request {
+            Guarantee::Request
+        } else {
+            settings.guarantee(&self.envelope)
+        }
+    }
+
     /// Returns whether the route has to keep a message that its sender has not kept.
     fn is_only_copy(&self, settings: &RouteSettings) -> bool {
-        // The splitter tags parts for its own use.
-        let may_be_unacknowledged =
-            self.tag.is_none() || (self.envelope.is_part && settings.keeps_received);
-        may_be_unacknowledged
-            && !self.envelope.redeliverable
-            && !settings.is_expendable(&self.envelope)
+        let has_no_sender = match self.envelope.source_mode {
+            SourceMode::Redelivers => false,
+            SourceMode::Waits => self.tag.is_none(),
+            SourceMode::Unacknowledged | SourceMode::Adopted => true,
+        };
+        has_no_sender && self.guarantee(settings).is_kept()
     }
 
     #[inline]
@@ -268,8 +277,7 @@ struct Entry {
     sender: Sender,
     /// See [`turns`]. 0 until the entry is queued.
     turn: u64,
-    /// Whether this is one attempt of a request, which is neither retried nor spooled.
-    is_request: bool,
+    guarantee: Guarantee,
     /// Whether the message has passed the backlog.
     is_passing: bool,
     size: usize,
@@ -312,6 +320,15 @@ struct Entry {
 }
 
 impl Entry {
+    /// Returns whether this is one attempt of a request, which is neither retried nor spooled.
+    const fn is_request(&self) -> bool {
+        matches!(self.guarantee, Guarantee::Request)
+    }
+
+    fn redelivers(&self) -> bool {
+        self.envelope.source_mode.redelivers()
+    }
+
     fn record(&mut self, event: SpanEvent<'_>) {
         if let Some(span) = &mut self.span {
             span.record(event);
@@ -450,10 +467,15 @@ impl RouteCore {
             // The new destination would execute a request without replying.
             for index in self
                 .entries
-                .select(|entry| entry.is_request && entry.state == State::Queued)
+                .select(|entry| entry.is_request() && entry.state == State::Queued)
             {
                 self.dequeue(index, now);
                 self.finish(index, Outcome::Unavailable, now);
+            }
+        }
+        for (_, entry) in self.entries.iter_mut() {
+            if !entry.is_request() {
+                entry.guarantee = self.settings.guarantee(&entry.envelope);
             }
         }
         self.correct_times(|_| {});
@@ -507,7 +529,7 @@ impl RouteCore {
         self.may_expire |= !self.entries.is_empty();
         for (_, entry) in self.entries.iter_mut() {
             correct(Arc::make_mut(&mut entry.envelope));
-            if !entry.is_request && !entry.has_timed_out {
+            if !entry.is_request() && !entry.has_timed_out {
                 entry.timeout_at = self.settings.timeout_at(&entry.envelope);
             }
         }
@@ -524,7 +546,7 @@ impl RouteCore {
         let is_passing = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
-                && (entry.source.is_some() || self.settings.is_at_most_once(&entry.envelope))
+                && (entry.source.is_some() || !entry.guarantee.resends())
         };
         let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
         let backlogs = self.sources.blocked().map(|source| source.backlog.len());
@@ -636,6 +658,7 @@ impl RouteCore {
         seq: u64,
         now: Instant,
     ) -> usize {
+        let guarantee = message.guarantee(&self.settings);
         let source = source.zip(message.tag);
         if let Some((id, _)) = source {
             self.sources.add_entry(id);
@@ -655,7 +678,7 @@ impl RouteCore {
             key: key_of(&envelope, &self.settings),
             sender: message.sender,
             turn: 0,
-            is_request: message.is_request,
+            guarantee,
             is_passing: false,
             envelope,
             seq,

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::adapter::memory::MemoryRouteStore;
 use crate::metrics::RouteState;
-use crate::{Ack, AckAction, DropCause, Refusal, Topic, WEIDA};
+use crate::{Ack, AckAction, DeliveryPlan, DropCause, Keeps, Refusal, SourceMode, Topic, WEIDA};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ fn message(topic: &str, number: u8) -> Envelope {
         vec![number].into(),
         Instant::now(),
     );
-    envelope.redeliverable = true;
+    envelope.source_mode = SourceMode::Redelivers;
     envelope
 }
 
@@ -309,7 +309,7 @@ async fn poison_message_is_isolated_and_dead_lettered() {
 
 #[tokio::test(start_paused = true)]
 async fn at_most_once_message_is_not_resent_after_it_may_have_arrived() {
-    let mut route = Route::new(|settings| settings.at_most_once = true);
+    let mut route = Route::new(|settings| settings.plan = DeliveryPlan::AtMostOnce);
     route.send("a", [1]);
     assert_eq!(route.complete_next(Outcome::Unavailable).await, [1]);
     assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1]);
@@ -658,8 +658,10 @@ async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
 
 #[tokio::test(start_paused = true)]
 async fn spooled_at_most_once_message_is_deleted_from_the_spool_before_it_is_sent() {
-    let mut route =
-        Route::new(|settings| (settings.overflow, settings.at_most_once) = (Overflow::Spill, true));
+    let mut route = Route::new(|settings| {
+        settings.overflow = Overflow::Spill;
+        settings.plan = DeliveryPlan::AtMostOnce;
+    });
     route.sink.set_state(disconnected());
     route.send("a", 1..=2);
     route.acks().await;
@@ -677,7 +679,7 @@ async fn shutdown_spools_messages_that_are_not_redeliverable() {
     route.source.push(
         None,
         Envelope {
-            redeliverable: false,
+            source_mode: SourceMode::Waits,
             ..message("b", 2)
         },
     );
@@ -794,7 +796,9 @@ async fn route_returns_its_messages_and_restarts_after_a_panic() {
 fn request_route(idempotent: bool) -> Route {
     Route::new(|settings| {
         settings.max_in_flight = 1;
-        settings.at_most_once = !idempotent;
+        if !idempotent {
+            settings.plan = DeliveryPlan::AtMostOnce;
+        }
         settings.requests = Some(RequestSettings {
             timeout: SECOND * 10,
             idempotent,

@@ -5,6 +5,7 @@ mod claims;
 mod original;
 mod sample;
 mod session_row;
+mod source;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,6 +22,7 @@ pub use self::claims::{Claims, ClaimsRow};
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
+pub use self::source::{SourceKind, SourceMode};
 use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
@@ -66,20 +68,10 @@ pub struct Envelope {
     pub via: Via,
     /// Dead-letter details, if the message is being sent to a dead-letter destination.
     pub dead_letter: Option<Box<DeadLetterInfo>>,
-    /// Whether the sender asked for at-most-once delivery, as with MQTT QoS 0. Such a message is
-    /// never resent or dead-lettered, whatever the route guarantees for others.
-    pub at_most_once: bool,
-    /// Whether the message arrived without an acknowledgement on a route that keeps such messages.
-    /// No sender waits for it, so it need not be synced at once.
-    pub is_unacknowledged: bool,
-    /// Whether the message was spooled only to relieve its source. If it has no subscriber, it is
-    /// treated like one that has just arrived.
-    pub is_live: bool,
-    /// Whether the message has come from a queue through a path. Like any message of a queue, it
-    /// then waits if the destination has no subscriber for it.
-    pub waits_for_subscriber: bool,
-    /// Whether the source redelivers the message until it is acknowledged.
-    pub redeliverable: bool,
+    /// What the source does until the route has released the message.
+    pub source_mode: SourceMode,
+    /// The kind of source, where the route's plan does not know it.
+    pub source_kind: SourceKind,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
     pub accepts_several_replies: bool,
     /// Whether the message is on a request route although its sender expects no reply. A sink sends
@@ -118,11 +110,8 @@ impl Envelope {
             stored_peer_id: None,
             via: Via::new(),
             dead_letter: None,
-            at_most_once: false,
-            is_unacknowledged: false,
-            is_live: false,
-            waits_for_subscriber: false,
-            redeliverable: false,
+            source_mode: SourceMode::Waits,
+            source_kind: SourceKind::AsPlanned,
             accepts_several_replies: false,
             is_one_way: false,
             is_part: false,

@@ -9,7 +9,9 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_engine::message::form;
-use weida_engine::{Ack, Envelope, HeaderNames, HeadersError, Outcome, Route, SourceHandle};
+use weida_engine::{
+    Ack, Envelope, HeaderNames, HeadersError, Outcome, Route, SourceHandle, SourceMode,
+};
 
 use self::response::Response;
 use self::signature::SignatureVerifier;
@@ -93,7 +95,7 @@ impl RouteSource {
     /// Returns the response, and whether the route filtered the message.
     async fn publish(&self, routes: &[&Self], envelope: &Envelope) -> (Response, bool) {
         let mut envelope = envelope.clone();
-        envelope.redeliverable = !self.route.is_request;
+        envelope.source_mode = SourceMode::redelivers_if(!self.route.is_request);
         if envelope
             .headers
             .iter()

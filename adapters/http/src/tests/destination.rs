@@ -1,7 +1,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use http::{HeaderMap, StatusCode};
-use weida_engine::{Adapter, DropCause, Outcome, RequestFailure};
+use weida_engine::{Adapter, DropCause, Outcome, RequestFailure, SourceMode};
 use weida_testkit::{eventually, free_address, skip_time};
 
 use super::server::{Webhook, message};
@@ -284,7 +284,7 @@ async fn hanging_server_causes_retries_and_no_dead_letter() {
 async fn at_most_once_message_is_not_sent_again_after_a_timeout() {
     let mut hook = Webhook::start("").await;
     let mut first = message("t", "1");
-    first.at_most_once = true;
+    first.source_mode = SourceMode::Unacknowledged;
     hook.send_all([first, message("t", "2")]).await;
     let _unanswered = hook.expect("1").await;
     skip_time(Duration::from_secs(30)).await;

@@ -14,7 +14,9 @@ use weida_engine::message::identity::{Spelling, identity_headers};
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
-use weida_engine::{Envelope, HeaderType, HeadersError, Topic, TopicSyntax, Trace, Via, WEIDA};
+use weida_engine::{
+    Envelope, HeaderType, HeadersError, SourceMode, Topic, TopicSyntax, Trace, Via, WEIDA,
+};
 
 use crate::client::{ConsumerRecord, Record};
 use crate::topic::KAFKA;
@@ -51,7 +53,7 @@ pub(super) fn to_envelope(
     let payload = Bytes::copy_from_slice(record.value.as_deref().unwrap_or_default());
     let topic = Topic::new(&KAFKA, Arc::clone(&record.topic));
     let mut envelope = Envelope::new(topic, payload, now);
-    envelope.redeliverable = true;
+    envelope.source_mode = SourceMode::Redelivers;
     envelope.ordering_key = Some(match &record.key {
         Some(key) => Bytes::copy_from_slice(key),
         None => format!("{}-{}", record.topic, record.partition).into(),

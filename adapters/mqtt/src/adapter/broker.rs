@@ -312,9 +312,9 @@ fn broker(instance: &Instance<MqttBroker>) -> Broker {
 fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     let sources = spec.sources.iter().map(|source| BrokerSource {
         route: source.spec.source_route(),
-        spills: source.spec.settings.spool.has_own_session
+        spills: source.spec.settings.spool.spills
             && spec.settings.store_is_durable
-            && source.spec.source_route().delivery == DeliveryClass::AtLeastOnce,
+            && source.spec.source_route().delivery() == DeliveryClass::AtLeastOnce,
         needs_sink_session: needs_sink_session(&source.spec, spec),
         reads_sinks: reads_sinks(&source.spec, spec),
         filters: widest(&filter::parse_all(
@@ -330,7 +330,7 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
         to: sink.config.clone(),
         // A broker may have consumers that are not subscribers, such as a rule engine, so by
         // default its PUBACK is a delivery.
-        needs_subscriber: sink.spec.checks_subscribers && !sink.spec.carries_dead_letters(),
+        needs_subscriber: sink.spec.checks_subscribers() && !sink.spec.carries_dead_letters(),
     });
     let mut broker = broker(spec.instance());
     // The bridge bit affects only subscriptions, and withholds the messages of a pipeline.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida_engine::{
     Ack, AckAction, DropCause, Envelope, HeadersError, Resent, ResyncRequests, RetainPolicy,
-    RouteId, SourceHandle, Topic,
+    RouteId, SourceHandle, SourceMode, Topic,
 };
 
 use crate::broker::auth::ClientLogin;
@@ -201,7 +201,7 @@ fn to_envelope(
     };
     let filled = mapped.fill(&mut envelope);
     envelope.expires_at = message.expires_at();
-    envelope.redeliverable = true;
+    envelope.source_mode = SourceMode::Redelivers;
     if is_routed(&properties) {
         Resent::ToOrigin.mark(&mut envelope);
     } else {

@@ -118,9 +118,9 @@ pub(crate) fn filters(texts: &[&str]) -> Vec<AclFilter> {
 fn route(id: &str, ack_on: AckOn) -> Route {
     Route {
         is_request: ack_on == AckOn::Reply,
-        delivery: match ack_on {
-            AckOn::Sent => DeliveryClass::AtMostOnce,
-            _ => DeliveryClass::AtLeastOnce,
+        plan: match ack_on {
+            AckOn::Sent => DeliveryClass::AtMostOnce.into(),
+            _ => DeliveryClass::AtLeastOnce.into(),
         },
         ack_on,
         timeout: Some(Duration::from_secs(2)),

@@ -58,7 +58,7 @@ pub(crate) fn sink(
         to: endpoint.config.target(spec.route.is_request),
         allow_headers: headers.iter().map(String::as_str).collect(),
         needs_subscriber: spec.settings.on_unroutable != Unroutable::Filter
-            && (spec.checks_subscribers || !spec.accepts_loss())
+            && (spec.checks_subscribers() || !spec.accepts_loss())
             && !spec.route.is_request
             && !spec.carries_dead_letters(),
         is_ordered: spec.settings.ordering != Ordering::None,

@@ -28,7 +28,6 @@ fn route(id: &str, pattern: Pattern) -> Route {
     };
     Route {
         is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
-        delivery: DeliveryClass::AtMostOnce,
         ack_on: match pattern {
             Pattern::Request | Pattern::Reply => AckOn::Reply,
             _ => AckOn::Receipt,
@@ -36,6 +35,7 @@ fn route(id: &str, pattern: Pattern) -> Route {
         timeout: Some(Duration::from_secs(60)),
         ..Route::new(RouteId::new(id), Template::identity(&syntax))
     }
+    .with_delivery(DeliveryClass::AtMostOnce)
 }
 
 fn subject_source(id: &str, pattern: Pattern) -> TestEndpoint {
@@ -158,7 +158,7 @@ async fn burst_waits_for_the_spool_of_a_route_that_spills() {
     let settings = RouteSettings {
         overflow: Overflow::Spill,
         spool: weida_engine::engine::SpoolPlan::SPILL,
-        keeps_received: true,
+        plan: weida_engine::DeliveryPlan::AtLeastOnce(weida_engine::Keeps::All),
         buffer_bytes: 10_000,
         window_bytes: 10_000,
         ..RouteSettings::default()

@@ -53,7 +53,7 @@ pub(crate) struct TestEndpoint {
 impl TestEndpoint {
     pub(crate) fn new(route: Route, table: Table) -> Self {
         let mut spec = RouteSpec::new(route, SourceCaps::new(&NATS), SinkCaps::new(&NATS));
-        if spec.route.delivery == DeliveryClass::AtMostOnce {
+        if spec.route.delivery() == DeliveryClass::AtMostOnce {
             spec.loss = LossPolicy::Accept;
         }
         spec.max_pending_replies = 4096;

@@ -303,12 +303,12 @@ fn route(id: &str, pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> 
     };
     Route {
         is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
-        delivery,
         ack_on,
         max_message_bytes: 4 << 20,
         timeout: Some(Duration::from_secs(5)),
         ..Route::new(RouteId::new(id), Template::identity(&syntax))
     }
+    .with_delivery(delivery)
 }
 
 /// Returns a route that reads a subject.

@@ -72,7 +72,7 @@ async fn shutdown_does_not_return_at_most_once_messages_in_flight(version: Versi
     let stuck = route_table.add_ingress("in", Outcome::Receipt);
     stuck.hold();
     let mut source = stream_source("in", orders());
-    source.spec.route.delivery = DeliveryClass::AtMostOnce;
+    source.spec.route = source.spec.route.with_delivery(DeliveryClass::AtMostOnce);
     source.spec.loss = weida_engine::adapter::LossPolicy::Accept;
     let drain_timeout = Duration::from_millis(100);
     let broker = broker_config(&server);

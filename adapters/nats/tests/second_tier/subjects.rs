@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use weida_engine::adapter::memory::IngressProbe;
 use weida_engine::metrics::BROKER_CONNECTS;
-use weida_engine::{ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, WEIDA};
+use weida_engine::{
+    ConnectionState, DropCause, MemoryRouteTable, Outcome, Refusal, SourceMode, WEIDA,
+};
 use weida_nats::metrics::RESERVED_META_REMOVED;
 use weida_testkit::eventually;
 
@@ -54,7 +56,7 @@ async fn messages_of_a_subject_arrive_in_order(version: Version) {
                 (&*message.payload, message.topic.as_str()),
                 (format!("{number:0256}").as_bytes(), "tele.x")
             );
-            assert!(message.at_most_once);
+            assert_eq!(message.source_mode, SourceMode::Unacknowledged);
         }
     }
     assert_eq!(fixture.route_table.counters("in").dropped.total(), 0);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::PollSemaphore;
 use weida::codes;
 use weida_broker::ReadError;
-use weida_engine::{Ack, AckAction, Envelope, Level, Outcome};
+use weida_engine::{Ack, AckAction, Envelope, Level, Outcome, SourceMode};
 
 use super::frame::{CHUNK_BYTES, Frame, RefusalCode, Verdict};
 use super::inbox::{Arrived, Inbox};
@@ -307,7 +307,7 @@ impl LinkReceiver {
         if confirm != Confirm::Reply {
             envelope.deliver_by = arrived.deadline;
         }
-        envelope.redeliverable = confirm == Confirm::Outcome;
+        envelope.source_mode = SourceMode::redelivers_if(confirm == Confirm::Outcome);
         envelope.accepts_several_replies &= confirm == Confirm::Reply;
         // An anonymous peer is an ordinary client, whose times are not trusted.
         if peer.is_some() {

@@ -420,7 +420,7 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         topic_encoding: end.config.topic_encoding,
         topic_separator: end.config.topic_separator,
         blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss(),
-        feeds_wait: end.spec.checks_subscribers,
+        feeds_wait: end.spec.checks_subscribers(),
         max_pending: end.spec.max_pending_replies,
     });
     SocketRoutes {

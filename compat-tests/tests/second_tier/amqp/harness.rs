@@ -51,12 +51,12 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     };
     Route {
         is_request: ack_on == AckOn::Reply,
-        delivery,
         ack_on,
         source_syntax: &AMQP,
         timeout: Some(Duration::from_secs(5)),
         ..Route::new(RouteId::new(id), Template::identity(&AMQP))
     }
+    .with_delivery(delivery)
 }
 
 /// Parses the protocol's keys of a `from` or `to` table.

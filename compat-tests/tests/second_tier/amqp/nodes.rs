@@ -553,7 +553,7 @@ async fn route_without_acknowledgements_sends_presettled() {
     let out = route_table.add_egress("out", 16);
     let arrived = route_table.add_ingress("in", Outcome::Receipt);
     let mut sink = sink("out", "loose");
-    sink.route.delivery = DeliveryClass::AtMostOnce;
+    sink.route = sink.route.with_delivery(DeliveryClass::AtMostOnce);
     sink.route.ack_on = AckOn::Sent;
     let connector = NodeHarness::start(
         broker_config(&url),

@@ -121,12 +121,12 @@ fn route(id: &str, qos: u8) -> Route {
         _ => (DeliveryClass::AtLeastOnce, AckOn::Receipt),
     };
     Route {
-        delivery,
         ack_on,
         retain: RetainPolicy::AsPublished,
         max_message_bytes: 1 << 20,
         ..Route::new(id.into(), Template::parse("{topic}", &MQTT).unwrap())
     }
+    .with_delivery(delivery)
 }
 
 pub(crate) fn source(id: &str, filter: &str, qos: u8) -> BrokerSource {

@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 use weida_engine::message::form::attach_query;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
-use weida_engine::{Envelope, Principal, SessionRef, Topic};
+use weida_engine::{Envelope, Principal, SessionRef, SourceMode, Topic};
 
 use super::routes::find;
 use super::tap::explain_wait;
@@ -133,7 +133,7 @@ impl PublishRequest {
         let topic = Topic::new(syntax, topic);
         let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
         // The caller keeps the message, so one that the route never admits is not a loss.
-        envelope.redeliverable = true;
+        envelope.source_mode = SourceMode::Redelivers;
         if self.content_type.as_ref().map_or(0, String::len) > MAX_CONTENT_TYPE_BYTES {
             let detail = format!("the content type exceeds {MAX_CONTENT_TYPE_BYTES} bytes");
             return Err(Problem::malformed(detail));

@@ -144,7 +144,7 @@ impl RouteView {
             definition: config.definition(),
             direction: config.direction().to_owned(),
             pattern: config.pattern().to_string(),
-            delivery: route.delivery.to_string(),
+            delivery: route.delivery().to_string(),
             ack_on: route.ack_on.to_string(),
             state: "disabled".to_owned(),
             loss: route.losses.iter().map(ToString::to_string).collect(),
@@ -164,7 +164,7 @@ impl RouteView {
         let delivery = if route.engine().is_source_volatile() {
             weida_engine::DeliveryClass::AtMostOnce
         } else {
-            route.config().route.delivery
+            route.config().route.delivery()
         };
         let reason = status.reason.as_ref();
         let remedy = reason.and_then(|reason| remedy_of(reason, route.name().as_str()));

@@ -74,14 +74,14 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     let may_spool = settings.spool.takes_late();
     if let Some(note) = spec.source.outage_note
         && !may_spool
-        && spec.route.delivery == DeliveryClass::AtLeastOnce
+        && spec.route.delivery() == DeliveryClass::AtLeastOnce
     {
         return note.to_owned();
     }
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block if settings.spool.takes_late() && settings.keeps_received => {
+        Overflow::Block if settings.spool.takes_late() && settings.plan.keeps_all() => {
             return spool();
         }
         Overflow::Block if settings.spool.takes_late() => {
@@ -117,7 +117,7 @@ fn is_in_memory(path: &Path) -> bool {
 /// Describes the delivery guarantee and the ordering of a route.
 fn guarantee(config: &RouteConfig) -> String {
     let spec = &config.spec;
-    let delivery = match spec.route.delivery {
+    let delivery = match spec.route.delivery() {
         DeliveryClass::AtMostOnce => format!(
             "at-most-once ({})",
             config.delivery_limit.unwrap_or("as configured")
@@ -145,7 +145,7 @@ fn guarantee(config: &RouteConfig) -> String {
     let mut losses = spec.route.losses.iter();
     let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));
     let note = shown.map_or_else(String::new, |loss| format!("; {}", loss.detail));
-    let is_subscribed = spec.source_route().delivery == DeliveryClass::AtLeastOnce;
+    let is_subscribed = spec.source_route().delivery() == DeliveryClass::AtLeastOnce;
     let subscription = match spec.source.subscription_note {
         Some(note) if is_subscribed && !spec.route.is_request => format!("; {note}"),
         _ => String::new(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use weida_engine::adapter::{AnyEnd, NativeDeadLetters, OwnPath, Rejections, SinkCaps, SourceCaps};
 use weida_engine::config::{Diagnostics, Section};
-use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable};
-use weida_engine::{AckOn, DeliveryClass, Level, LossDescription, report};
+use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable, UnroutableBasis};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Level, LossDescription, report};
 
 use super::{DeadLetterTo, RouteOptions};
 
@@ -48,7 +48,7 @@ impl RouteDraft {
 
     /// Returns whether the file or the destination asks to keep messages, which then includes those
     /// that have arrived without an acknowledgement.
-    pub(super) fn keeps_received(&self) -> bool {
+    fn keeps_received(&self) -> bool {
         let options = &self.options;
         let dead_letter_to = options.dead_letter.to.map(|configured| configured.0);
         let wants_dead_letters = match dead_letter_to {
@@ -83,6 +83,23 @@ impl RouteDraft {
             (Some(configured), _) => configured,
             (None, Some(_)) => DeliveryClass::AtMostOnce,
             (None, None) => DeliveryClass::AtLeastOnce,
+        }
+    }
+
+    /// Returns the guarantees of a one-way route.
+    pub(super) fn plan(&self) -> DeliveryPlan {
+        let keeps = if self.keeps_received() {
+            Keeps::All
+        } else {
+            Keeps::Acknowledged
+        };
+        let source_waits = self.source.is_queue || self.source.acks.is_yes();
+        if self.is_reliable() {
+            DeliveryPlan::AtLeastOnce(keeps)
+        } else if keeps == Keeps::All || (source_waits && !self.accepts_loss()) {
+            DeliveryPlan::UntilSent(keeps)
+        } else {
+            DeliveryPlan::AtMostOnce
         }
     }
 
@@ -198,6 +215,14 @@ impl RouteDraft {
             && !self.accepts_loss()
             // Only the consumer can reach this level.
             && self.ack_on() != AckOn::Processed
+    }
+
+    pub(super) const fn unroutable_basis(&self) -> UnroutableBasis {
+        if self.options.on_unroutable.is_some() {
+            UnroutableBasis::Configured
+        } else {
+            UnroutableBasis::Subscribers
+        }
     }
 
     pub(super) fn on_unroutable(&self) -> Unroutable {

@@ -48,11 +48,11 @@ pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
             .delivery_limit
             .unwrap_or("its writers are at-most-once"),
     );
-    if !any(|writer| writer.settings.keeps_until_sent) {
+    if !any(|writer| writer.route.plan.best().is_kept()) {
         source.acks = limit;
         source.backpressure = any(|writer| writer.source.backpressure);
         source.fan_out = all(|writer| writer.source.fan_out);
-    } else if all(|writer| writer.route.delivery == DeliveryClass::AtMostOnce) {
+    } else if all(|writer| writer.route.delivery() == DeliveryClass::AtMostOnce) {
         source.redelivers = limit;
     }
     source.is_queue = all(|writer| writer.source.is_queue && !writer.source.is_temporary);
@@ -111,7 +111,7 @@ pub(crate) fn outer_guarantees<'a>(
     all: &'a [RouteConfig],
 ) -> Vec<(&'a RouteConfig, Option<&'static str>)> {
     let limit = |route: &RouteConfig| {
-        let is_limited = route.route.delivery == DeliveryClass::AtMostOnce;
+        let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce;
         is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
     };
     let is_outer = |route: &RouteConfig| route.source.own_path.is_none();

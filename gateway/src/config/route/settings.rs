@@ -27,13 +27,11 @@ impl RouteDraft {
     pub(super) fn settings(&self, route: &Route, store_is_durable: bool) -> RouteSettings {
         let options = &self.options;
         let one_way = self.one_way();
-        let at_most_once = route.one_way_delivery == DeliveryClass::AtMostOnce;
-        let idempotent = options.idempotent && route.delivery == DeliveryClass::AtLeastOnce;
+        let idempotent = options.idempotent && route.delivery() == DeliveryClass::AtLeastOnce;
         let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
         let has_attempt_timeout = attempt_timeout.is_some()
             || self.sink.times_out_request_attempts && !self.source.unbounded_peer_latency;
         let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
-        let source_keeps_unacked = self.source.is_queue || self.source.acks.is_yes();
         let request_timeout = if route.is_request {
             route.timeout
         } else {
@@ -47,12 +45,8 @@ impl RouteDraft {
                 attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
                 keeps_rejected: self.dead_letter_to() != DeadLetterTo::Discard,
             }),
-            at_most_once,
-            keeps_received: one_way.keeps_received(),
+            plan: route.plan,
             source_is_queue: self.source.is_queue,
-            keeps_until_sent: !at_most_once
-                || one_way.keeps_received()
-                || source_keeps_unacked && !self.accepts_loss(),
             buffer_messages: options
                 .buffer
                 .messages
@@ -92,6 +86,7 @@ impl RouteDraft {
                 .as_ref()
                 .is_some_and(|key| key.contains("{peer}")),
             on_unroutable: one_way.on_unroutable(),
+            unroutable_basis: self.unroutable_basis(),
             dead_letter: match one_way.dead_letter_to() {
                 DeadLetterTo::Store | DeadLetterTo::Route => DeadLetterTarget::Store,
                 DeadLetterTo::Stop => DeadLetterTarget::Stop,

@@ -530,7 +530,7 @@ fn mesh_feeders(
 ) -> Vec<MeshFeeder> {
     let keeps_topics =
         |route: &Route| route.topic.is_identity() && route.topic_mapping == TopicMapping::default();
-    let is_reliable = |other: &RouteConfig| other.route.delivery == DeliveryClass::AtLeastOnce;
+    let is_reliable = |other: &RouteConfig| other.route.delivery() == DeliveryClass::AtLeastOnce;
     let is_reverse = |other: &RouteConfig| {
         other.source.node.is_same_node(&config.sink.node)
             && other.sink.node.is_same_node(&config.source.node)

@@ -2,8 +2,8 @@
 
 use tokio::time::{Instant, timeout};
 use weida_engine::{
-    ConnectionState, DropCause, Envelope, Original, Outcome, REMOVED_FILTER, ReservedNames, Topic,
-    WEIDA,
+    ConnectionState, DropCause, Envelope, Original, Outcome, REMOVED_FILTER, ReservedNames,
+    SourceMode, Topic, WEIDA,
 };
 
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
@@ -15,7 +15,7 @@ pub(super) fn message(payload: &str) -> Envelope {
         payload.to_owned().into(),
         Instant::now(),
     );
-    envelope.redeliverable = true;
+    envelope.source_mode = SourceMode::Redelivers;
     envelope
 }
 

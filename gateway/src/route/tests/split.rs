@@ -1,7 +1,9 @@
 //! Tests of routes that split messages.
 
 use tokio::time::timeout;
-use weida_engine::{AckAction, ConnectionState, Delivery, DropCause, GatewayId, Outcome, Via};
+use weida_engine::{
+    AckAction, ConnectionState, Delivery, DropCause, GatewayId, Outcome, SourceMode, Via,
+};
 
 use super::expressions::message;
 use super::{REJECTED, SECOND, SPILL, TestRoute};
@@ -142,8 +144,7 @@ async fn parts_that_a_source_leaves_behind_are_delivered_or_counted() {
     let mut source = route.source.fork();
     for count in [100, 1, 1] {
         let mut envelope = message(&numbers(count));
-        envelope.redeliverable = false;
-        envelope.at_most_once = true;
+        envelope.source_mode = SourceMode::Unacknowledged;
         source.push(None, envelope);
     }
     assert_eq!(source.shed(2), 1);

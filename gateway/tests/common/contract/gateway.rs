@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_engine::metrics::RouteState;
-use weida_engine::{Counters, Envelope, SourceHandle, Topic};
+use weida_engine::{Counters, Envelope, SourceHandle, SourceMode, Topic};
 use weida_gateway::config::{self, ConfigInput};
 use weida_gateway::monitor::{Command, GatewayState, ReloadResult};
 use weida_gateway::process::{self, ExitReport};
@@ -149,7 +149,7 @@ impl InProcessGateway {
         for &payload in payloads {
             let topic = Topic::new(&MQTT, &payload[..1]);
             let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
-            envelope.redeliverable = true;
+            envelope.source_mode = SourceMode::Redelivers;
             self.source.push(Some(0), envelope);
         }
         // One poll admits them. The checks read the route's counters instead of the acknowledgements.

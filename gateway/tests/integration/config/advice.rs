@@ -46,7 +46,10 @@ fn twelve_lines_are_a_complete_bridge() {
         12
     );
     let config = assert_valid(check(&example_bridge()));
-    assert_eq!(config.routes[0].route.delivery.to_string(), "at-least-once");
+    assert_eq!(
+        config.routes[0].route.delivery().to_string(),
+        "at-least-once"
+    );
 }
 
 #[test]

@@ -311,8 +311,8 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
         } else {
             &end_of_route(&component::<Amqp10Broker>(&config).sources, "more").spec
         };
-        assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
-        assert_eq!(route.source_route().delivery, expected, "{from} {more}");
+        assert_eq!(route.route.delivery(), DeliveryClass::AtMostOnce);
+        assert_eq!(route.source_route().delivery(), expected, "{from} {more}");
     }
 }
 
@@ -444,7 +444,7 @@ fn queue_alone_is_a_lossless_destination() {
     ));
     let route = &component::<Amqp091Broker>(&config).sinks[0].spec.route;
     assert_eq!(
-        (route.delivery, route.topic.as_str()),
+        (route.delivery(), route.topic.as_str()),
         (DeliveryClass::AtLeastOnce, "q")
     );
 

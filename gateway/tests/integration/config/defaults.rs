@@ -2,7 +2,7 @@
 
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
 use weida_engine::engine::{DeadLetterTarget, Overflow, SpoolPlan, Spooling, Unroutable};
-use weida_engine::{AckOn, DeliveryClass};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps};
 use weida_gateway::config::{RouteConfig, summary};
 
 use crate::common::config::{codes, load_with};
@@ -82,7 +82,7 @@ fn only_routes_from_mqtt_spool_by_default() {
     for from in [MQTT, CLIENTS] {
         for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
             assert!(spools(from, to, ""), "{from} to {to}");
-            assert!(!route(from, to, "").settings.keeps_received);
+            assert!(!route(from, to, "").settings.plan.keeps_all());
         }
         for keys in [
             "overflow = 'block'",
@@ -113,7 +113,7 @@ fn spooled_message_of_an_mqtt_client_evicts_like_one_of_a_broker() {
 #[test]
 fn queue_is_not_drained_by_an_implicit_at_most_once_route() {
     let route = route(QUEUE, "broker = 'nats'", "");
-    assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
+    assert_eq!(route.route.delivery(), DeliveryClass::AtMostOnce);
     assert_eq!(route.route.ack_on, AckOn::Receipt);
     assert_eq!(route.route.timeout, None);
     assert_eq!(route.settings.overflow, Overflow::Block);
@@ -196,8 +196,8 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
         ("overflow = 'spill'\ndelivery = 'at-most-once'", false),
     ] {
         let settings = route(SUBJECT, TO_EXCHANGE, keys).settings.clone();
-        assert_eq!(settings.keeps_received, is_kept, "{keys}");
-        assert_eq!(settings.at_most_once, !is_kept, "{keys}");
+        assert_eq!(settings.plan.keeps_all(), is_kept, "{keys}");
+        assert_eq!(settings.plan.best().resends(), is_kept, "{keys}");
     }
 }
 
@@ -205,8 +205,8 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
 fn request_route_can_spill_its_one_way_messages() {
     let to = "weida = 'weida://hub:7443/in', pattern = 'request'";
     let config = route(SUBJECT, to, "overflow = 'spill'");
-    assert_eq!(config.route.delivery, DeliveryClass::AtMostOnce);
-    assert!(config.settings.keeps_received && config.settings.spool.takes_late());
+    assert_eq!(config.route.delivery(), DeliveryClass::AtMostOnce);
+    assert!(config.settings.plan.keeps_all() && config.settings.spool.takes_late());
 }
 
 #[test]
@@ -305,5 +305,5 @@ fn route_to_a_zeromq_push_socket_can_spill() {
         .settings
         .clone();
     assert_eq!(settings.overflow, Overflow::Spill);
-    assert!(settings.keeps_received && settings.keeps_until_sent);
+    assert!(settings.plan == DeliveryPlan::UntilSent(Keeps::All));
 }

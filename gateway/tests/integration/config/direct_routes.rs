@@ -168,7 +168,7 @@ fn at_least_once_needs_support_from_the_destination() {
                 let route = &config.routes[0].route;
                 assert!(is_valid, "{from} to {to}");
                 assert_eq!(
-                    (route.delivery, route.ack_on),
+                    (route.delivery(), route.ack_on),
                     (DeliveryClass::AtLeastOnce, AckOn::Receipt)
                 );
             }

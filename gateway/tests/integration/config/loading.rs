@@ -35,7 +35,7 @@ fn smallest_file_gets_every_default() {
         ("ingress", Pattern::Publish)
     );
     assert_eq!(
-        (route.route.delivery, route.route.ack_on),
+        (route.route.delivery(), route.route.ack_on),
         (DeliveryClass::AtMostOnce, AckOn::Sent)
     );
     assert_eq!(route.route.timeout, Some(Duration::from_secs(10)));

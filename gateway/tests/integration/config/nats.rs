@@ -77,7 +77,7 @@ fn nats_keys_of_version_0_2_load() {
     let (config, warnings) = loaded.unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
     assert_eq!(codes(Err(warnings)), [""; 0]);
     let jobs = &config.routes[0];
-    assert_eq!(jobs.route.delivery, DeliveryClass::AtLeastOnce);
+    assert_eq!(jobs.route.delivery(), DeliveryClass::AtLeastOnce);
     assert_eq!(jobs.route.filters, ["jobs.new"]);
     let from: &SourceConfig = jobs.from.as_ref().unwrap().config().unwrap();
     assert_eq!(from.provision, Some(Provision::Ensure));
@@ -137,7 +137,7 @@ fn only_nats_streams_and_buckets_give_at_least_once_by_default() {
     for keys in ["subject = 'a.*'", "bucket = 'B'"] {
         assert_eq!(codes(source(keys, reliable)), NONE, "{keys}");
         assert_eq!(
-            assert_valid(source(keys, "")).routes[0].route.delivery,
+            assert_valid(source(keys, "")).routes[0].route.delivery(),
             DeliveryClass::AtMostOnce
         );
     }

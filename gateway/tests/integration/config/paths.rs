@@ -55,7 +55,7 @@ fn reader_has_the_plan_of_a_direct_route_but_spools() {
         ];
         let config = assert_valid(load_with(&with_routes(&routes), &[]));
         let [reader, direct] = [0, 3].map(|index| &config.routes[index].settings);
-        assert_eq!(reader.at_most_once, direct.at_most_once, "{source}");
+        assert_eq!(reader.plan, direct.plan, "{source}");
         assert_eq!(reader.on_unroutable, direct.on_unroutable, "{source}");
         assert_eq!(reader.overflow, direct.overflow, "{source}");
         assert_eq!(reader.dead_letter, direct.dead_letter, "{source}");
@@ -67,7 +67,7 @@ fn reader_has_the_plan_of_a_direct_route_but_spools() {
 fn reader_of_several_sources_has_the_strongest_guarantee() {
     let routes = [(SUBJECT, WRITE), (QUEUE, WRITE), (READ, TO_B)];
     let config = assert_valid(load_with(&with_routes(&routes), &[]));
-    let classes = Vec::from_iter(config.routes.iter().map(|route| route.route.delivery));
+    let classes = Vec::from_iter(config.routes.iter().map(|route| route.route.delivery()));
     assert_eq!(classes, [AtMostOnce, AtLeastOnce, AtLeastOnce]);
     assert_eq!(config.routes[2].settings.on_unroutable, Unroutable::Filter);
 }
@@ -130,5 +130,5 @@ fn mistakes_at_a_path_are_reported() {
 fn disabled_route_is_no_reader() {
     let text = with_routes(&[(A, WRITE), (READ, TO_B)]) + "enabled = false";
     let (config, _) = load_with(&text, &[]).expect("only a warning");
-    assert_eq!(config.routes[0].route.delivery, AtMostOnce);
+    assert_eq!(config.routes[0].route.delivery(), AtMostOnce);
 }

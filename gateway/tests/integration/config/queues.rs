@@ -37,7 +37,7 @@ fn routes_through_a_queue_are_at_least_once_and_keep_dead_letters() {
     ];
     let config = assert_valid(load_with(&with_routes(&routes), &[]));
     for route in &config.routes[1..] {
-        assert_eq!(route.route.delivery, DeliveryClass::AtLeastOnce);
+        assert_eq!(route.route.delivery(), DeliveryClass::AtLeastOnce);
     }
     let config = assert_valid(load_with(&with_routes(&[("weida = 'HUB'", QUEUE)]), &[]));
     assert_eq!(

@@ -9,7 +9,7 @@ use weida_engine::message::form::attach_query;
 use weida_engine::message::identity::PRINCIPAL_HEADER;
 use weida_engine::message::names::syntax::MQTT;
 use weida_engine::metrics::RouteState;
-use weida_engine::{DropCause, Envelope, Outcome, Refusal, Resent, Topic};
+use weida_engine::{DropCause, Envelope, Outcome, Refusal, Resent, SourceMode, Topic};
 use weida_testkit::wait_for;
 
 use crate::common::routes::{ANY_PEER, Peer, TestSink, TestTopology, message, with_timeout};
@@ -166,14 +166,14 @@ async fn stalled_reader_costs_only_its_own_at_most_once_messages() {
     let (gateway, mut one, _other) =
         with_two_readers("buffer.messages = 10\nmax_in_flight = 1").await;
     let at_most_once = |number| Envelope {
-        at_most_once: true,
+        source_mode: SourceMode::Unacknowledged,
         ..numbered(number)
     };
     let sent = gateway.offer("devices", (0..COUNT).map(at_most_once));
     for number in 0..COUNT {
         let copy = one.accept().await;
         assert_eq!(copy.payload, number.to_string());
-        assert!(copy.at_most_once);
+        assert_eq!(copy.source_mode, SourceMode::Unacknowledged);
     }
     sent.await;
     let dropped = gateway.counters("other").dropped;

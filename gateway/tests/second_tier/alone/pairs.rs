@@ -92,7 +92,7 @@ fn documented_guarantees_match_the_loader() {
             assert_eq!(mqtt[column.unwrap()], actual, "{from}, {to}");
             let minimal = format!("{ENDS}from = {source}\nto = {destination}\n");
             let (config, _) = load_with(&minimal, &[]).unwrap();
-            let default = config.routes[0].route.delivery.to_string();
+            let default = config.routes[0].route.delivery().to_string();
             assert_eq!(documented, default.replace('-', " "), "{from}, {to}");
             seen += 1;
         }

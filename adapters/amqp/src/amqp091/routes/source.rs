@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
-    SessionRef, SourceHandle, Topic, Untrusted,
+    SessionRef, SourceHandle, SourceMode, Topic, Untrusted,
 };
 
 pub(crate) use self::history::HistoryRow;
@@ -457,7 +457,7 @@ impl QueueConsumer {
     }
 
     fn is_at_most_once(&self) -> bool {
-        self.config.route.delivery == DeliveryClass::AtMostOnce
+        self.config.route.delivery() == DeliveryClass::AtMostOnce
     }
 
     /// Returns whether the source should stop consuming and return its messages to the queue.
@@ -504,8 +504,11 @@ impl QueueConsumer {
         let is_bound = bound.map(drop);
         let mut envelope = Envelope::new(self.last_topic.clone(), message.payload.clone(), now);
         let is_one_way = message.properties.reply_to.is_none();
-        envelope.at_most_once = !self.config.route.is_at_least_once(is_one_way);
-        envelope.redeliverable = !envelope.at_most_once;
+        envelope.source_mode = if self.config.route.is_at_least_once(is_one_way) {
+            SourceMode::Redelivers
+        } else {
+            SourceMode::Unacknowledged
+        };
         envelope.session = Some(Arc::clone(&self.origin));
         let mut filled = self.fill_envelope(message, &mut envelope);
         if let Some(Body::TooLarge(bytes)) = body {

@@ -270,7 +270,7 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
         to.allow_headers.extend(names.cloned());
         NodeSink {
             route: end.spec.sink_route(),
-            needs_subscriber: end.spec.checks_subscribers
+            needs_subscriber: end.spec.checks_subscribers()
                 && end.spec.settings.on_unroutable != Unroutable::Drop,
             address: to.address.as_deref().unwrap_or_default().into(),
             to,

@@ -161,7 +161,7 @@ impl NodeSource {
     }
 
     pub(crate) fn is_at_most_once(&self) -> bool {
-        self.route.delivery == DeliveryClass::AtMostOnce
+        self.route.delivery() == DeliveryClass::AtMostOnce
     }
 
     /// Returns whether a topic should collect messages while the route is disconnected. No

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_engine::metrics::Counter;
 use weida_engine::{
-    AckTag, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef, SourceHandle, Topic,
+    AckTag, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef, SourceHandle,
+    SourceMode, Topic,
 };
 
 use super::mapping::{PropertyMapper, ReplyTo};
@@ -56,12 +57,15 @@ impl Intake<'_> {
         now: Instant,
     ) -> ConvertedMessage {
         let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
-        envelope.at_most_once = delivery.settled;
         let is_one_way = message
             .as_ref()
             .is_ok_and(|message| message.properties.reply_to.is_none());
         envelope.is_one_way = self.route.is_request && is_one_way;
-        envelope.redeliverable = self.route.is_at_least_once(is_one_way) && !delivery.settled;
+        envelope.source_mode = if delivery.settled {
+            SourceMode::Unacknowledged
+        } else {
+            SourceMode::redelivers_if(self.route.is_at_least_once(is_one_way))
+        };
         envelope.session = Some(Arc::clone(self.session));
 
         let converted = match &message {

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 use weida_engine::message::envelope::{ClaimsRow, SessionRow};
 use weida_engine::store::{KeyRange, StoreClock, Table, key_hash, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, Trace, Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, SourceMode, StoreError, Topic,
+    Trace, Via,
 };
 
 use crate::amqp10::codec::Role;
@@ -251,7 +252,7 @@ impl MessageRow {
                 .map(|session| Arc::new(session.into_session(self.claims))),
             stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
-            redeliverable: true,
+            source_mode: SourceMode::Redelivers,
             ..Envelope::new(topic, self.payload, now)
         })
     }

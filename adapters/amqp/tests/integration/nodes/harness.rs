@@ -37,10 +37,10 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     };
     Route {
         is_request: matches!(pattern, Pattern::Request | Pattern::Reply),
-        delivery,
         ack_on,
         ..Route::new(RouteId::new(id), Template::identity(&AMQP))
     }
+    .with_delivery(delivery)
 }
 
 pub(crate) fn envelope(topic: &str, payload: &str) -> Envelope {

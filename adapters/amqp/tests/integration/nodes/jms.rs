@@ -72,7 +72,7 @@ async fn explicit_guarantee_needs_a_durable_subscription() {
 #[tokio::test]
 async fn route_that_accepts_loss_leaves_no_subscription_behind() {
     let mut config = source(Pattern::Push);
-    config.route.delivery = DeliveryClass::AtMostOnce;
+    config.route = config.route.with_delivery(DeliveryClass::AtMostOnce);
     let (broker, _harness) = start(config).await;
     accept(&broker, |source| assert_eq!(source.durable, 0)).await;
 }

@@ -253,7 +253,7 @@ async fn undelivered_replies_apply_backpressure() {
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let mut config = source(Pattern::Request);
     config.from.credit = Count::new(2);
-    config.route.delivery = DeliveryClass::AtMostOnce;
+    config.route = config.route.with_delivery(DeliveryClass::AtMostOnce);
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let mut sent = 0;
     let mut reply_links = Vec::new();

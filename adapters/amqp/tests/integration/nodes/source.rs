@@ -215,7 +215,7 @@ async fn at_most_once_route_accepts_immediately() {
     let probe = route_table.add_ingress("in", Outcome::Indeterminate);
     probe.hold();
     let mut config = source(Pattern::Push);
-    config.route.delivery = DeliveryClass::AtMostOnce;
+    config.route = config.route.with_delivery(DeliveryClass::AtMostOnce);
     config.route.ack_on = AckOn::Sent;
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let id = peer.send(link, &message("a", "1")).await;

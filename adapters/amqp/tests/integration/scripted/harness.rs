@@ -161,7 +161,7 @@ impl Harness {
         let mut config = Endpoints::default();
         let probe = route_table.add_egress("r", 1);
         let route = Route {
-            delivery: DeliveryClass::AtMostOnce,
+            request_delivery: DeliveryClass::AtMostOnce,
             ack_on: AckOn::Reply,
             is_request: true,
             ..route()

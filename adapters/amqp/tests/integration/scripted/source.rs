@@ -228,7 +228,7 @@ async fn oversized_message_is_dead_lettered_before_it_is_acknowledged() {
 #[tokio::test]
 async fn at_most_once_message_is_acknowledged_on_arrival_and_survives_a_pause() {
     let (mut harness, mut sink) =
-        Harness::with_source(|source| source.route.delivery = DeliveryClass::AtMostOnce).await;
+        Harness::with_source(|source| source.route.plan = DeliveryClass::AtMostOnce.into()).await;
     let mut peer = harness.next_peer().await;
     let route = harness.route_table.route("r");
     route.set_memory_limit(Some(0));

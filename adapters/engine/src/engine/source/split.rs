@@ -20,7 +20,7 @@ use crate::engine::Parts;
 use crate::engine::ack::{Ack, AckAction, AckTag};
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::state::{OutcomeClass, classify};
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// The most parts that are in the second handle's backlog.
@@ -111,7 +111,7 @@ impl WaitingMessage {
             self.steps += steps_on_thread(handle).wrapping_sub(steps_before);
             self.part_bytes += part.envelope.payload.len();
             if stores_failures
-                && !part.envelope.at_most_once
+                && part.envelope.source_mode != SourceMode::Unacknowledged
                 && let Some((outcome, reason)) = part.verdict.as_deref()
                 && let OutcomeClass::Rejected(cause) = classify(outcome)
             {
@@ -193,7 +193,7 @@ impl Splitter {
     pub(super) fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
         let settings = self.handle.settings();
         let stores_failures = settings.dead_letter == DeadLetterTarget::Store;
-        let is_tracked = tag.is_some() || (settings.keeps_received && stores_failures);
+        let is_tracked = tag.is_some() || (settings.plan.keeps_all() && stores_failures);
         if tag.is_some() {
             self.outstanding += 1;
         }
@@ -350,10 +350,10 @@ impl Splitter {
     /// Like [`SourceHandle::shed`].
     pub(super) fn shed(&mut self, keep: usize) -> usize {
         let shed_parts = if keep == 0 { self.handle.shed(0) } else { 0 };
-        let at_most_once = self.handle.settings().has_unacknowledged_input();
+        let plan = self.handle.settings().plan;
         let mut seen = self.backlog() - self.waiting.len();
         let is_excess = |message: &WaitingMessage| {
-            let may_drop = !message.is_reported && (at_most_once || message.envelope.at_most_once);
+            let may_drop = !message.is_reported && plan.may_shed(message.envelope.source_mode);
             seen += usize::from(may_drop);
             may_drop && seen > keep
         };
@@ -364,7 +364,7 @@ impl Splitter {
     pub(super) fn recall(&mut self) {
         self.handle.recall();
         self.remove(
-            |message| message.envelope.redeliverable,
+            |message| message.envelope.source_mode.redelivers(),
             &Outcome::Unavailable,
         );
     }
@@ -380,13 +380,14 @@ impl Splitter {
         let mut cx = Context::from_waker(Waker::noop());
         loop {
             let _: Poll<()> = self.poll_acks(&mut cx, &mut Vec::new(), true);
-            let would_be_lost = |message: &WaitingMessage| !message.envelope.redeliverable;
+            let would_be_lost =
+                |message: &WaitingMessage| !message.envelope.source_mode.redelivers();
             if !self.can_feed() || !self.waiting.iter().any(would_be_lost) {
                 break;
             }
         }
         let lost = Outcome::Dropped(DropCause::QueueFull);
-        self.remove(|message| !message.envelope.redeliverable, &lost);
+        self.remove(|message| !message.envelope.source_mode.redelivers(), &lost);
     }
 }
 

@@ -12,7 +12,9 @@ use super::{
     SourceOptions, State, classify,
 };
 use crate::engine::ack::{Ack, AckAction};
+use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::Overflow;
+use crate::message::envelope::SourceMode;
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 use crate::metrics::RetryCause;
 
@@ -30,6 +32,19 @@ pub(super) enum Admission {
     Pass,
     /// Finish it at once.
     Finish(Outcome),
+    /// Queue it if dropping the oldest messages makes room for this size.
+    Displace(usize),
+}
+
+/// The next one-way message of a backlog, and the room that the route has for it.
+#[derive(Clone, Copy)]
+pub(super) struct Applicant<'a> {
+    pub(super) message: &'a PendingMessage,
+    pub(super) options: SourceOptions,
+    size: usize,
+    exceeds_share: bool,
+    /// Whether memory can take the message without it overtaking a row.
+    pub(super) can_queue: bool,
 }
 
 impl RouteCore {
@@ -56,7 +71,7 @@ impl RouteCore {
             Phase::Draining | Phase::Closed => DropCause::Shutdown,
         });
         for message in source.backlog {
-            if !message.envelope.redeliverable {
+            if !message.envelope.source_mode.redelivers() {
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
             }
         }
@@ -83,11 +98,10 @@ impl RouteCore {
         // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are spooled
         // too, to keep their order.
         let must_spool = self.is_stopped()
-            && self.settings.keeps_received
             && !self.settings.source_is_queue
             && batch
                 .iter()
-                .any(|message| message.is_only_copy(&self.settings));
+                .any(|message| message.envelope.source_mode == SourceMode::Adopted);
         self.sources.set_must_spool(id, must_spool);
         self.sources.append(id, batch);
         self.sources.prioritize(id);
@@ -121,13 +135,14 @@ impl RouteCore {
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
     /// limit, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
-        let is_unacknowledged = self.settings.has_unacknowledged_input();
+        let plan = self.settings.plan;
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
+            let mode = message.envelope.source_mode;
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
-                Some(_) => message.is_request && message.envelope.at_most_once,
-                None => is_unacknowledged || message.envelope.at_most_once,
+                Some(_) => message.is_request && mode == SourceMode::Unacknowledged,
+                None => plan.may_shed(mode),
             };
             if !may_drop {
                 return false;
@@ -156,7 +171,7 @@ impl RouteCore {
         self.sources.append(id, batch);
 
         let is_recalled = |entry: &Entry| {
-            entry.envelope.redeliverable && entry.source.is_some_and(|(source, _)| source == id)
+            entry.redelivers() && entry.source.is_some_and(|(source, _)| source == id)
         };
         let probes = self.probes();
         for index in self.entries.select(is_recalled) {
@@ -176,7 +191,7 @@ impl RouteCore {
             }
         }
         let is_redeliverable =
-            |message: &PendingMessage| has_copies || message.envelope.redeliverable;
+            |message: &PendingMessage| has_copies || message.envelope.source_mode.redelivers();
         for message in self.sources.remove_from_backlog(id, is_redeliverable) {
             self.sources
                 .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
@@ -204,7 +219,11 @@ impl RouteCore {
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
         let mut passed = 0;
         while passed < self.sources.blocked().len() {
-            let admission = self.next_admission(now);
+            let admission = match self.next_admission(now) {
+                Admission::Displace(size) if self.drop_oldest(size, now) => Admission::Queue,
+                Admission::Displace(_) => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
+                admission => admission,
+            };
             if matches!(admission, Admission::PassTurn) {
                 self.sources.pass_turn();
                 passed += 1;
@@ -221,8 +240,8 @@ impl RouteCore {
         }
     }
 
-    /// Decides on the next message of the backlogs. This may drop older messages to make room.
-    fn next_admission(&mut self, now: Instant) -> Admission {
+    /// Decides on the next message of the backlogs.
+    fn next_admission(&self, now: Instant) -> Admission {
         let Some((message, options)) = self.sources.peek() else {
             return Admission::Wait;
         };
@@ -238,69 +257,127 @@ impl RouteCore {
             return Admission::Wait;
         }
         let is_held = self.holds_back(options);
-        if message.is_request {
-            return self.admit_request(message, is_held);
-        }
-        if is_held && !self.must_not_wait(message, options) {
-            return Admission::Wait;
-        }
         let size = message.size + ENTRY_OVERHEAD;
-        if message.verdict.is_some() {
-            // A message whose outcome is already decided needs memory only while its dead letter is
-            // written.
-            let fits = options.replay || self.buffered_bytes() + size <= self.settings.buffer_bytes;
-            let max_writes = if fits { self.settings.max_in_flight } else { 1 };
-            if self.dead_letters.len() >= max_writes.max(1) {
-                return Admission::Wait;
-            }
-            return Admission::Queue;
-        }
-
-        // A message that is queued in memory would overtake the unread rows.
-        let is_spool_drained = self.spool.is_drained();
         let exceeds_share = self.exceeds_share(message.sender);
-        let can_queue = is_spool_drained && !is_held && !exceeds_share && self.has_capacity(size);
-        let reason = self.reason_on_arrival(message, options, can_queue, now);
-        let passes_spool = self.settings.passes_spool(&message.envelope);
-        let follows_key = passes_spool
-            && !is_spool_drained
-            && self
-                .spool
-                .may_have_key(key_of(&message.envelope, &self.settings));
-        // The other sites would wait for each row of a site's waiting key. So that message is queued,
-        // and written at the next tick.
-        if let Some(reason) = reason.or_else(|| follows_key.then_some(SpoolReason::Late))
-            && (!message.sender.is_site() || reason != SpoolReason::BlocksOthers || follows_key)
-        {
-            if !self
-                .spool
-                .has_capacity(size, self.settings.spool_write_bytes())
-            {
-                return Admission::Wait;
-            }
-            if self.crowding_sites.contains(&message.sender) {
-                return Admission::PassTurn;
-            }
-            return Admission::Spill(reason);
+        let has_room = !exceeds_share && self.has_capacity(size);
+        let applicant = Applicant {
+            message,
+            options,
+            size,
+            exceeds_share,
+            can_queue: has_room && !is_held && self.spool.is_drained(),
+        };
+        match message.guarantee(&self.settings) {
+            Guarantee::Request => self.admit_request(message, is_held),
+            _ if is_held && !self.must_not_wait(message, options) => Admission::Wait,
+            _ if message.verdict.is_some() => self.admit_decided(applicant),
+            Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(applicant, now),
+            Guarantee::AtMostOnce => self.admit_at_most_once(applicant, now),
+            Guarantee::BestEffort => self.admit_best_effort(applicant, now),
         }
-        if passes_spool && !can_queue {
-            return self.admit_at_most_once(message, exceeds_share, now);
-        }
-        if exceeds_share && (options.replay || self.settings.overflow == Overflow::Block) {
-            return Admission::PassTurn;
-        }
-        if can_queue {
-            return Admission::Queue;
-        }
-        if is_held || options.replay {
+    }
+
+    /// Decides on a message whose outcome is known. It needs memory only for its dead letter.
+    fn admit_decided(&self, applicant: Applicant<'_>) -> Admission {
+        let bytes = self.buffered_bytes() + applicant.size;
+        let fits = applicant.options.replay || bytes <= self.settings.buffer_bytes;
+        let max_writes = if fits { self.settings.max_in_flight } else { 1 };
+        if self.dead_letters.len() >= max_writes.max(1) {
             return Admission::Wait;
         }
+        Admission::Queue
+    }
+
+    /// Decides on a message that must outlast a crash.
+    fn admit_kept(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
+        let Applicant {
+            message, options, ..
+        } = applicant;
+        // Any other policy is applied instead of waiting.
+        let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
+        let spools_late = self.settings.spool.takes_late()
+            || (would_wait && self.must_not_wait(message, options));
+        let reason = self.reason_on_arrival(applicant, spools_late, now);
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.
-        if !is_spool_drained && !self.settings.is_expendable(&message.envelope) {
+        let may_overflow = self.spool.is_drained();
+        self.spill_for(reason, applicant)
+            .unwrap_or_else(|| self.queue_or_overflow(applicant, may_overflow))
+    }
+
+    /// Decides on a message that a crash may lose. It is spooled only if the plan says so.
+    fn admit_at_most_once(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
+        let reason = self.reason_on_arrival(applicant, self.settings.spool.takes_late(), now);
+        self.spill_for(reason, applicant)
+            .unwrap_or_else(|| self.queue_or_overflow(applicant, true))
+    }
+
+    /// Decides on a message whose sender accepts a loss. Where the route spools by default, it goes
+    /// to disk only behind a row of its key.
+    fn admit_best_effort(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
+        if !self.settings.spool.lets_pass(Guarantee::BestEffort) {
+            return self.admit_at_most_once(applicant, now);
+        }
+        let reason = self.reason_on_arrival(applicant, false, now);
+        let key = || key_of(&applicant.message.envelope, &self.settings);
+        if !self.spool.is_drained() && self.spool.may_have_key(key()) {
+            return self.spill_if_room(reason.unwrap_or(SpoolReason::Late), applicant);
+        }
+        match self.spill_for(reason, applicant) {
+            Some(admission) => admission,
+            None if applicant.can_queue => Admission::Queue,
+            None => self.pass_backlog(applicant, now),
+        }
+    }
+
+    /// Returns `None` unless the message goes to the spool for `reason`.
+    fn spill_for(
+        &self,
+        reason: Option<SpoolReason>,
+        applicant: Applicant<'_>,
+    ) -> Option<Admission> {
+        match reason? {
+            // The other sites would wait for each row of a site's waiting key. So that message is
+            // queued, and written at the next tick.
+            SpoolReason::BlocksOthers if applicant.message.sender.is_site() => None,
+            reason @ (SpoolReason::BlocksOthers | SpoolReason::Late) => {
+                Some(self.spill_if_room(reason, applicant))
+            }
+        }
+    }
+
+    fn spill_if_room(&self, reason: SpoolReason, applicant: Applicant<'_>) -> Admission {
+        let max_bytes = self.settings.spool_write_bytes();
+        if !self.spool.has_capacity(applicant.size, max_bytes) {
             return Admission::Wait;
         }
-        self.apply_overflow(size, exceeds_share, now)
+        if self.crowding_sites.contains(&applicant.message.sender) {
+            return Admission::PassTurn;
+        }
+        Admission::Spill(reason)
+    }
+
+    /// Queues a message in order, or else applies the `overflow` policy if it `may_overflow`.
+    fn queue_or_overflow(&self, applicant: Applicant<'_>, may_overflow: bool) -> Admission {
+        let options = applicant.options;
+        let overflow = self.settings.overflow;
+        if applicant.exceeds_share && (options.replay || overflow == Overflow::Block) {
+            return Admission::PassTurn;
+        }
+        if applicant.can_queue {
+            return Admission::Queue;
+        }
+        if self.holds_back(options) || options.replay || !may_overflow {
+            return Admission::Wait;
+        }
+        match overflow {
+            Overflow::Block | Overflow::Spill => Admission::Wait,
+            // An at-most-once message does not wait for the spool.
+            _ if !applicant.exceeds_share && self.has_capacity(applicant.size) => Admission::Queue,
+            Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
+            Overflow::DropOldest => Admission::Displace(applicant.size),
+            Overflow::DropNewest => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
+        }
     }
 
     /// Decides on a request. It passes the spool, and has slots of its own.
@@ -331,20 +408,15 @@ impl RouteCore {
         }
     }
 
-    /// Decides on an at-most-once message that cannot be queued, on a route that spools the others.
+    /// Decides on a best-effort message that cannot be queued, on a route that spools the others.
     /// It passes a backlog. Otherwise it waits, unless that would keep the others from the spool.
-    fn admit_at_most_once(
-        &self,
-        message: &PendingMessage,
-        exceeds_share: bool,
-        now: Instant,
-    ) -> Admission {
+    fn pass_backlog(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
+        let Applicant { message, size, .. } = applicant;
         let has_rows = self.backlog.messages() > 0 || !self.spool.is_drained();
         let is_running = self.is_connected() && !self.is_stopped();
         // The messages behind a part are still in the splitter, and may need the spool.
         let is_in_the_way = self.sources.has_reliable_backlog()
             || (message.envelope.is_part && (has_rows || !is_running));
-        let size = message.size + ENTRY_OVERHEAD;
         if (is_in_the_way || has_rows) && self.can_pass(message.sender.at_most_once(), size) {
             return Admission::Pass;
         }
@@ -353,7 +425,7 @@ impl RouteCore {
         if is_in_the_way && !may_get_room {
             return Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
         }
-        if exceeds_share {
+        if applicant.exceeds_share {
             Admission::PassTurn
         } else {
             Admission::Wait
@@ -368,21 +440,6 @@ impl RouteCore {
     /// Returns whether the route takes no messages until an operator acts.
     fn is_stopped(&self) -> bool {
         self.controls.paused || self.halted || self.dead_letters.is_store_full()
-    }
-
-    /// Applies the `overflow` policy to a message that can be neither queued in order nor spooled.
-    fn apply_overflow(&mut self, size: usize, exceeds_share: bool, now: Instant) -> Admission {
-        let overflow = self.settings.overflow;
-        match overflow {
-            Overflow::Block | Overflow::Spill => Admission::Wait,
-            // An at-most-once message does not wait for the spool.
-            _ if !exceeds_share && self.has_capacity(size) => Admission::Queue,
-            Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
-            Overflow::DropOldest if self.drop_oldest(size, now) => Admission::Queue,
-            Overflow::DropNewest | Overflow::DropOldest => {
-                Admission::Finish(Outcome::Dropped(DropCause::QueueFull))
-            }
-        }
     }
 
     fn admit(
@@ -405,7 +462,11 @@ impl RouteCore {
         let verdict = message.verdict.take();
         let passes = matches!(admission, Admission::Pass);
         // Such a message does not wait for the reliable ones of its sender that are in memory either.
-        if self.settings.passes_spool(&message.envelope) && (passes || self.is_behind(now)) {
+        let may_pass = self
+            .settings
+            .spool
+            .lets_pass(message.guarantee(&self.settings));
+        if may_pass && (passes || self.is_behind(now)) {
             message.sender = message.sender.at_most_once();
         }
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
@@ -433,7 +494,10 @@ impl RouteCore {
                     self.enqueue_new(index, now);
                 }
             }
-            (Admission::Queue | Admission::Wait | Admission::PassTurn, None) => {
+            (
+                Admission::Queue | Admission::Wait | Admission::PassTurn | Admission::Displace(_),
+                None,
+            ) => {
                 self.has_unspooled_entries = true;
                 self.enqueue_new(index, now);
             }

@@ -322,7 +322,7 @@ impl RouteCore {
         if let Some(span) = entry.span.take() {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
-        if entry.row != Row::Written && !entry.is_request {
+        if entry.row != Row::Written && !entry.is_request() {
             self.latency.record(entry.envelope.received_at, now);
         }
         if let Some((id, tag)) = entry.source.take() {
@@ -342,18 +342,18 @@ impl RouteCore {
         // A message that the destination has accepted counts as delivered, unless it returns to its
         // source together with the earlier ones of its key.
         if let Some(accepted) = entry.accepted.take()
-            && !(entry.envelope.redeliverable && action(&outcome, false) == AckAction::Requeue)
+            && !(entry.redelivers() && action(&outcome, false) == AckAction::Requeue)
         {
             outcome = accepted.outcome;
         }
         if self.settings.report.is_some() && classify(&outcome) != OutcomeClass::Delivered {
             self.forget_value(index);
         }
-        let envelope = &self.entries[index].envelope;
-        let action = action(&outcome, self.settings.is_at_most_once(envelope));
+        let entry = &self.entries[index];
+        let action = action(&outcome, !entry.guarantee.resends());
         // The entry of a request is only one attempt. `finish_request` counts the request.
-        if !self.entries[index].is_request {
-            let is_returned = action == AckAction::Requeue && envelope.redeliverable;
+        if !entry.is_request() {
+            let is_returned = action == AckAction::Requeue && entry.redelivers();
             let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
@@ -363,7 +363,7 @@ impl RouteCore {
             } else {
                 &outcome
             };
-            self.counters.finish(envelope.payload.len(), counted);
+            self.counters.finish(entry.envelope.payload.len(), counted);
         }
         self.acknowledge(index, action, outcome, now);
         let entry = self.entries.remove(index);

@@ -231,7 +231,7 @@ impl RouteCore {
         };
         entry.sent_at = Some(now);
         // A row does not have this flag, nor does a message from before the route carried requests.
-        if self.settings.requests.is_some() && !entry.is_request && !entry.envelope.is_one_way {
+        if self.settings.requests.is_some() && !entry.is_request() && !entry.envelope.is_one_way {
             Arc::make_mut(&mut entry.envelope).is_one_way = true;
         }
         if entry.may_have_arrived || entry.accepted.is_some() {
@@ -241,7 +241,7 @@ impl RouteCore {
         }
         let mut envelope = Arc::clone(&entry.envelope);
         // Only the sink's copy gets this, because the route may still write its own to the spool.
-        if matches!(self.settings.lifetime, Lifetime::Timeout(_)) && !entry.is_request {
+        if matches!(self.settings.lifetime, Lifetime::Timeout(_)) && !entry.is_request() {
             let earliest = envelope
                 .deliver_by
                 .into_iter()

@@ -17,6 +17,7 @@ use super::room::SHARE_OF_FREE;
 use super::saturation::MIN_WINDOW;
 use super::spill::SPOOL_AFTER;
 use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
+use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::{DropCause, Outcome};
 
@@ -239,10 +240,8 @@ impl RouteCore {
                 WaitCause::QueueFull | WaitCause::NoSubscriber | WaitCause::ConnectionLost => false,
             };
             if is_failing && self.evidence.singles_out(wait) {
-                let may_drop = |index: &usize| {
-                    let envelope = &self.entries[*index].envelope;
-                    envelope.at_most_once && !envelope.redeliverable
-                };
+                let may_drop =
+                    |index: &usize| self.entries[*index].guarantee == Guarantee::BestEffort;
                 let older = key.queue.indices().skip(1).take(key.queue.len() / 2);
                 shed.extend(older.filter(may_drop));
             }

@@ -92,7 +92,7 @@ impl Entries {
     /// Iterates over the entries that are not attempts of requests.
     pub(super) fn one_way(&self) -> impl Iterator<Item = &Entry> {
         let entries = self.slab.iter().map(|(_, entry)| entry);
-        entries.filter(|entry| !entry.is_request)
+        entries.filter(|entry| !entry.is_request())
     }
 
     /// Returns the indices of the entries that satisfy `predicate`, oldest first.

@@ -110,8 +110,8 @@ impl RouteCore {
 
     /// Appends an entry that is being sent to the list of its key.
     pub(super) fn link(&mut self, index: usize) {
-        if self.settings.at_most_once
-            || self.entries[index].is_request
+        if !self.settings.plan.best().resends()
+            || self.entries[index].is_request()
             || !self.has_ordered_destination()
             || self.is_one_in_flight_per_key()
         {
@@ -175,12 +175,12 @@ impl RouteCore {
     /// Finishes a message that the destination has accepted, unless it may have to be sent again.
     pub(super) fn finish_in_order(&mut self, index: usize, outcome: Outcome, now: Instant) {
         let entry = &self.entries[index];
-        if entry.is_request || !self.keys.table.contains_key(&entry.key) {
+        if entry.is_request() || !self.keys.table.contains_key(&entry.key) {
             return self.finish(index, outcome, now);
         }
         let may_resend = (self.has_ordered_destination()
             || self.settings.ordering != Ordering::None)
-            && !self.settings.is_at_most_once(&entry.envelope)
+            && entry.guarantee.resends()
             && !entry.recalled;
         let key_id = entry.key;
         let seq = entry.seq;

@@ -170,7 +170,7 @@ impl RouteCore {
         }
         let is_unread = matches!(selection, Selection::Unread(_));
         let is_removed = |envelope: &Envelope| {
-            self.settings.is_expendable(envelope)
+            !self.settings.guarantee(envelope).is_kept()
                 && !(is_unread
                     && self.settings.spool.takes_late()
                     && self.keys.is_skipped(key_of(envelope, &self.settings)))
@@ -198,8 +198,8 @@ impl RouteCore {
                     };
                     let key = key_of(&envelope, &self.settings);
                     let is_removed = page.expendable.binary_search(&seq).is_ok();
-                    let stays_on_disk = !is_removed
-                        && (self.settings.is_expendable(&envelope) || self.keys.is_skipped(key));
+                    let is_kept = self.settings.guarantee(&envelope).is_kept();
+                    let stays_on_disk = !is_removed && (!is_kept || self.keys.is_skipped(key));
                     let message = PendingMessage::new(None, envelope);
                     if stays_on_disk {
                         self.skip(key, message.sender, seq, now);

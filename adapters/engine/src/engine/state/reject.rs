@@ -9,8 +9,10 @@ use super::dead_letters::PendingDeadLetter;
 use super::{RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
+use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::store::{DeadLetter, StoreUnavailable};
+use crate::message::envelope::SourceMode;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
@@ -30,12 +32,17 @@ impl RouteCore {
         self.entries[index].record(SpanEvent::Failed(&reason));
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
-        let keeps_request = cause != DropCause::Expired
-            && self
-                .settings
-                .requests
-                .is_some_and(|requests| requests.keeps_rejected);
-        if entry.envelope.at_most_once || (entry.is_request && !keeps_request) {
+        let gets_dead_letter = match entry.guarantee {
+            Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::AtMostOnce => true,
+            Guarantee::BestEffort => false,
+            Guarantee::Request => {
+                let requests = self.settings.requests;
+                requests.is_some_and(|requests| requests.keeps_rejected)
+                    && cause != DropCause::Expired
+                    && entry.envelope.source_mode != SourceMode::Unacknowledged
+            }
+        };
+        if !gets_dead_letter {
             return self.finish(index, outcome, now);
         }
         // A replayed message has no broker that could keep it.
@@ -121,9 +128,8 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
-        let is_unacknowledged =
-            self.settings.has_unacknowledged_input() && !entry.envelope.redeliverable;
-        let can_refuse = entry.row == Row::None && (entry.source.is_some() || is_unacknowledged);
+        let may_shed = self.settings.plan.may_shed(entry.envelope.source_mode);
+        let can_refuse = entry.row == Row::None && (entry.source.is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
             Err(_) if can_refuse && self.settings.refuse_when_dead_letters_full => {

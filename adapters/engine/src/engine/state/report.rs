@@ -106,9 +106,8 @@ impl RouteCore {
         let is_due = state.due <= arrival;
         let held = state.held;
         // A message that a crash may lose must not replace one that it may not.
-        let is_expendable =
-            |index: usize| self.settings.is_expendable(&self.entries[index].envelope);
-        let is_weaker = held.is_some_and(|(_, held)| is_expendable(index) && !is_expendable(held));
+        let is_kept = |index: usize| self.entries[index].guarantee.is_kept();
+        let is_weaker = held.is_some_and(|(_, held)| !is_kept(index) && is_kept(held));
         let is_forced = sample.is_forced || is_early;
         let may_wait = !is_forced && self.phase == Phase::Running;
         if is_due || is_weaker || !may_wait {
@@ -171,7 +170,7 @@ impl RouteCore {
             self.suppress(replaced, now);
         }
         let entry = &self.entries[index];
-        if self.settings.is_expendable(&entry.envelope) {
+        if !entry.guarantee.is_kept() {
             if entry.source.is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }

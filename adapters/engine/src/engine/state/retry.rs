@@ -9,6 +9,7 @@ use super::key_state::{KeyState, Wait, WaitCause};
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
 use crate::engine::settings::Unroutable;
+use crate::message::envelope::SourceKind;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 
 /// A message that was in flight at this many connection losses is sent alone.
@@ -43,10 +44,10 @@ impl RouteCore {
 
     /// Returns whether a failure ends a message that would otherwise be retried.
     pub(super) fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
-        let envelope = &self.entries[index].envelope;
+        let entry = &self.entries[index];
         self.settings.pass_through
-            || self.entries[index].is_request
-            || (class == OutcomeClass::Indeterminate && self.settings.is_at_most_once(envelope))
+            || entry.is_request()
+            || (class == OutcomeClass::Indeterminate && !entry.guarantee.resends())
     }
 
     pub(super) fn handle_failure(
@@ -62,9 +63,9 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A fan-out never waits for one slow subscriber if the message may be lost.
         let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
-            && self.settings.is_at_most_once(&entry.envelope);
+            && !entry.guarantee.resends();
         if is_lost || self.is_final(index, class) {
-            let is_request = entry.is_request;
+            let is_request = entry.is_request();
             if is_request && class == OutcomeClass::NoSubscriber {
                 self.note_failure(reason, now);
             }
@@ -106,16 +107,11 @@ impl RouteCore {
         let key = entry.key;
         // No subscriber is normal for a live publication. But a message that was spooled, or that a
         // subscriber may have left unacknowledged, waits for one (`docs/guides/delivery.md`).
+        let kind = entry.envelope.source_kind;
         let is_spooled =
-            entry.row != Row::None && !entry.has_incidental_row && !entry.envelope.is_live;
-        let must_deliver =
-            (is_spooled || entry.retried) && !self.settings.is_at_most_once(&entry.envelope);
-        let policy = if entry.envelope.waits_for_subscriber {
-            Unroutable::Retry
-        } else {
-            self.settings.on_unroutable
-        };
-        match policy {
+            entry.row != Row::None && !entry.has_incidental_row && kind != SourceKind::Live;
+        let must_deliver = (is_spooled || entry.retried) && entry.guarantee.resends();
+        match self.settings.unroutable(kind) {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
             Unroutable::Filter if must_deliver => {
                 self.retry(index, Some((WaitCause::NoSubscriber, reason)), now);

@@ -19,6 +19,7 @@ use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::settings::Spooling;
 use crate::engine::store::{SpoolRow, StoreEvent, StoreRequest, StoreUnavailable};
+use crate::message::envelope::SourceKind;
 use crate::message::outcome::Outcome;
 
 /// How long to wait after the store has failed.
@@ -135,7 +136,7 @@ impl RouteCore {
             self.request_rows(|entry| entry.key == key);
         }
         let entry = &self.entries[index];
-        let has_sender = !self.settings.passes_spool(&entry.envelope);
+        let has_sender = !self.settings.spool.lets_pass(entry.guarantee);
         self.spool.arrive(Arrival {
             seq: entry.seq,
             index,
@@ -162,21 +163,20 @@ impl RouteCore {
         entry.row == Row::None
             && entry.state != State::DeadLettering
             && !entry.recalled
-            && !entry.is_request
-            && !self.settings.is_expendable(&entry.envelope)
+            && entry.guarantee.is_kept()
     }
 
     pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
         let plan = self.settings.spool;
         if plan.takes_late()
-            && !plan.waits_for_subscriber
+            && !plan.spills
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {
             entry.has_incidental_row = true;
             // After a restart, a message that a subscriber may have received waits for one.
-            if entry.sent_at.is_none() {
-                Arc::make_mut(&mut entry.envelope).is_live = true;
+            if entry.sent_at.is_none() && entry.envelope.source_kind == SourceKind::AsPlanned {
+                Arc::make_mut(&mut entry.envelope).source_kind = SourceKind::Live;
             }
         }
         if entry.state != State::Spilling {
@@ -194,7 +194,7 @@ impl RouteCore {
         }
         let is_unacknowledged = |entry: &Entry| {
             let is_late = entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now);
-            entry.envelope.is_live
+            entry.envelope.source_kind == SourceKind::Live
                 && entry.row == Row::Written
                 && entry.state != State::DeadLettering
                 && (entry.retried || is_late)
@@ -202,7 +202,7 @@ impl RouteCore {
         for index in self.entries.select(is_unacknowledged) {
             let entry = &mut self.entries[index];
             entry.has_incidental_row = true;
-            Arc::make_mut(&mut entry.envelope).is_live = false;
+            Arc::make_mut(&mut entry.envelope).source_kind = SourceKind::AsPlanned;
             self.calls.unwritten.insert((entry.seq, index));
         }
     }
@@ -348,8 +348,8 @@ impl RouteCore {
         };
         let is_skipped = self.keys.is_skipped(entry.key);
         // The reader removes the row of an at-most-once message before that is sent.
-        let is_expendable = self.settings.is_expendable(&entry.envelope);
-        let may_skip = !is_expendable || self.settings.spool.takes_late();
+        let is_kept = entry.guarantee.is_kept();
+        let may_skip = is_kept || self.settings.spool.takes_late();
         if !is_in_line && is_skipped && may_skip && self.spool.can_skip(entry.key) {
             self.spool.take_arrival();
             return self.unload_and_skip(index, now);
@@ -361,7 +361,7 @@ impl RouteCore {
         } else {
             self.can_pass(entry.sender, entry.size)
         };
-        if is_in_line || is_skipped || is_expendable || !has_room || !self.is_delivering() {
+        if is_in_line || is_skipped || !is_kept || !has_room || !self.is_delivering() {
             self.spool.leave_arrival();
             return self.unload(index);
         }
@@ -383,10 +383,7 @@ impl RouteCore {
             && self.has_capacity(arrival.size)
         {
             self.spool.take_arrival();
-            if self
-                .settings
-                .is_expendable(&self.entries[arrival.index].envelope)
-            {
+            if !self.entries[arrival.index].guarantee.is_kept() {
                 self.calls.unwritten.remove(&(arrival.seq, arrival.index));
             }
             self.enqueue_new(arrival.index, now);

@@ -8,6 +8,7 @@ use slab::Slab;
 use super::saturation::WindowUse;
 use super::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
+use crate::message::envelope::SourceMode;
 use crate::message::outcome::Outcome;
 
 /// The sources of a route. Other modules can read a [`Source`], but not change it.
@@ -251,7 +252,7 @@ impl Sources {
 }
 
 fn is_reliable(message: &PendingMessage) -> bool {
-    !message.envelope.at_most_once && !message.is_request
+    message.envelope.source_mode != SourceMode::Unacknowledged && !message.is_request
 }
 
 fn count_reliable(messages: &VecDeque<PendingMessage>) -> usize {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::admit::Applicant;
 use super::keys::Key;
 use super::sender::key_of;
 use super::{Entry, PendingMessage, Phase, RouteCore, SourceOptions, State};
@@ -51,29 +52,21 @@ impl SpoolReason {
 }
 
 impl RouteCore {
-    /// Applies the rule to the next message of a source. `can_queue` is whether memory can take it.
+    /// Applies the rule to the next message of a source. `spools_late` is whether it must not wait.
     #[inline]
     pub(super) fn reason_on_arrival(
         &self,
-        message: &PendingMessage,
-        options: SourceOptions,
-        can_queue: bool,
+        applicant: Applicant<'_>,
+        spools_late: bool,
         now: Instant,
     ) -> Option<SpoolReason> {
-        let spooled_key = self.spooled_key(message);
-        // Any other policy is applied instead of waiting.
-        let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
-        let has_no_way_out = !can_queue || !self.is_connected();
+        let spooled_key = self.spooled_key(applicant.message);
+        let has_no_way_out = !applicant.can_queue || !self.is_connected();
         let follows_spooled = self.is_behind(now) || spooled_key.is_some();
-        let plan = self.settings.spool;
-        let is_planned = plan.takes_late() && !self.settings.passes_spool(&message.envelope);
-        let must_not_wait = is_planned
-            || (would_wait
-                && self.must_not_wait(message, options)
-                && !self.settings.is_expendable(&message.envelope));
-        let is_late = has_no_way_out || follows_spooled || plan.when == Spooling::Always;
+        let is_late =
+            has_no_way_out || follows_spooled || self.settings.spool.when == Spooling::Always;
         let blocks_others = spooled_key.is_some_and(|key| self.may_spool_key(key));
-        SpoolReason::of(must_not_wait && is_late, blocks_others)
+        SpoolReason::of(spools_late && is_late, blocks_others)
     }
 
     /// Applies the rule to a message in memory.
@@ -86,7 +79,7 @@ impl RouteCore {
         let settings = &self.settings;
         let asks = |(id, _)| self.sources[id].options.spool_when_slow;
         let source_asks = settings.overflow == Overflow::Block && entry.source.is_some_and(asks);
-        let is_lost_at_exit = self.phase == Phase::Draining && !entry.envelope.redeliverable;
+        let is_lost_at_exit = self.phase == Phase::Draining && !entry.redelivers();
         let key = self.keys.table.get(&entry.key);
         let blocks_others = key.is_some_and(Key::blocks_others)
             || unanswered.contains(&entry.key)

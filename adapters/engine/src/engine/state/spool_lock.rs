@@ -16,12 +16,10 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
-                State::InFlight { .. } => {
-                    !self.settings.is_at_most_once(&entry.envelope) && !entry.recalled
-                }
+                State::InFlight { .. } => entry.guarantee.resends() && !entry.recalled,
                 State::DeadLettering => false,
             };
-            may_spool && may_be_sent_again && !entry.is_request && entry.row == Row::None
+            may_spool && may_be_sent_again && !entry.is_request() && entry.row == Row::None
         };
         for index in self.entries.select(needs_row) {
             self.request_row(index);

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::sources::Source;
 use super::{Entry, Phase, RouteCore, State};
+use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Lifetime, Overflow};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::remedy::RAISE_TIMEOUT;
@@ -187,8 +188,7 @@ impl RouteCore {
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
         let is_forgotten = matches!(self.settings.lifetime, Lifetime::ShortUnless(_))
-            && envelope.at_most_once
-            && !self.entries[index].is_request
+            && self.entries[index].guarantee == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
         if envelope.is_expired(now) || is_forgotten {
             self.finish(index, Outcome::Expired, now);

@@ -16,6 +16,7 @@ use rustc_hash::FxHashMap;
 use super::Entry;
 use super::memory::Entries;
 use super::sender::Sender;
+use crate::engine::guarantee::Guarantee;
 
 /// The number of marks that are kept besides those that the entries can need.
 const SPARE_MARKS: usize = 1024;
@@ -135,7 +136,7 @@ impl Turns {
 /// such messages keep their order when a backlog begins or ends.
 fn second_sender(entry: &Entry) -> Option<u64> {
     let stand_in = entry.sender.at_most_once();
-    (entry.envelope.at_most_once && stand_in != entry.sender).then_some(stand_in.id())
+    (entry.guarantee == Guarantee::BestEffort && stand_in != entry.sender).then_some(stand_in.id())
 }
 
 /// Returns the last turn of the keys and senders that have messages in memory.

@@ -176,9 +176,13 @@ async fn deadline_counts_an_outage_in_memory_and_on_disk() {
         settings.lifetime = Lifetime::ShortUnless(&[]);
     });
     route.sink.set_state(disconnected());
-    for (number, topic, at_most_once) in [(1, "a", false), (2, "a", true), (3, "b", true)] {
+    for (number, topic, source_mode) in [
+        (1, "a", SourceMode::Redelivers),
+        (2, "a", SourceMode::Unacknowledged),
+        (3, "b", SourceMode::Unacknowledged),
+    ] {
         route.push(Envelope {
-            at_most_once,
+            source_mode,
             deliver_by: Some(Instant::now() + SECOND * 60),
             ..message(topic, number)
         });

@@ -20,8 +20,7 @@ fn route_with(store: Arc<MemoryRouteStore>, on_unroutable: Unroutable) -> Route 
 impl Route {
     pub(super) fn send_at_most_once(&mut self, topic: &str, number: u8) {
         let mut envelope = message(topic, number);
-        envelope.at_most_once = true;
-        envelope.redeliverable = false;
+        envelope.source_mode = SourceMode::Unacknowledged;
         self.source.push(None, envelope);
         self.source.acks(&mut self.acks).now_or_never();
     }

@@ -337,8 +337,7 @@ async fn failing_key_loses_its_own_at_most_once_messages_when_the_route_is_full(
         });
         for number in 0..100 {
             let envelope = Envelope {
-                at_most_once: true,
-                redeliverable: false,
+                source_mode: SourceMode::Unacknowledged,
                 ..message(["bad", "a"][usize::from(number % 2)], number)
             };
             flow.route.source.push(None, envelope);

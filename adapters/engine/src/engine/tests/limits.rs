@@ -68,19 +68,19 @@ async fn route_that_keeps_up_writes_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn kept_qos_0_message_is_retried_and_dead_lettered() {
-    for keeps_received in [true, false] {
-        let mut route = Route::new(|settings| settings.keeps_received = keeps_received);
+    for keeps in [Keeps::All, Keeps::Acknowledged] {
+        let copies = usize::from(keeps == Keeps::All);
+        let mut route = Route::new(|settings| settings.plan = DeliveryPlan::AtLeastOnce(keeps));
         let mut envelope = message("a", 1);
-        envelope.at_most_once = true;
-        envelope.redeliverable = false;
+        envelope.source_mode = SourceMode::Unacknowledged;
         route.push(envelope);
         route.complete_next(Outcome::Indeterminate).await;
         let resent = route
             .complete_next(Outcome::Refused(Refusal::Rejected))
             .await;
         route.acks().await;
-        assert_eq!(resent.len(), usize::from(keeps_received));
-        assert_eq!(route.dead_letters().len(), usize::from(keeps_received));
+        assert_eq!(resent.len(), copies);
+        assert_eq!(route.dead_letters().len(), copies);
     }
 }
 
@@ -253,7 +253,7 @@ async fn parts_that_the_destination_rejects_add_limited_dead_letters() {
     for (tag, rejects_one_in, limit) in [(Some(7), 1, 700), (None, 1, 700), (Some(7), 3, 1400)] {
         let mut route = Route::new(|settings| {
             settings.buffer_messages = 10;
-            settings.keeps_received = true;
+            settings.plan = DeliveryPlan::AtLeastOnce(Keeps::All);
         });
         route.engine.set_filter(CostlyParts::new(0, 1));
         route.source.push(tag, message("a", 7));
@@ -321,7 +321,7 @@ async fn closing_route_spools_the_backlog_that_no_source_has() {
         route.engine.set_paused(true);
         for number in 0..5 {
             let mut envelope = message("a", number);
-            envelope.redeliverable = redeliverable;
+            envelope.source_mode = SourceMode::redelivers_if(redeliverable);
             route.source.push(None, envelope);
         }
         route.acks().await;
@@ -338,7 +338,7 @@ async fn paused_route_spools_what_has_arrived_without_an_acknowledgement() {
     for (source_is_queue, backlog) in [(false, 0), (true, 5)] {
         let mut route = Route::new(|settings| {
             settings.overflow = Overflow::Spill;
-            settings.keeps_received = true;
+            settings.plan = DeliveryPlan::AtLeastOnce(Keeps::All);
             settings.source_is_queue = source_is_queue;
         });
         route.engine.set_paused(true);
@@ -349,8 +349,7 @@ async fn paused_route_spools_what_has_arrived_without_an_acknowledgement() {
         route.send("a", [0]);
         for number in 1..5 {
             let mut envelope = message("a", number);
-            envelope.at_most_once = true;
-            envelope.redeliverable = false;
+            envelope.source_mode = SourceMode::Unacknowledged;
             route.source.push(None, envelope);
         }
         route.acks().await;

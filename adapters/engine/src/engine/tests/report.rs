@@ -71,7 +71,7 @@ async fn deletion_without_a_sample_follows_the_held_value_and_resets_the_topic()
 async fn at_most_once_message_does_not_replace_a_stored_one() {
     let mut route = reporting(SECOND * 600, |_| {});
     let mut last = sample(3, 3);
-    last.at_most_once = true;
+    last.source_mode = SourceMode::Unacknowledged;
     for envelope in [sample(1, 1), sample(2, 2), last] {
         route.push(envelope);
     }

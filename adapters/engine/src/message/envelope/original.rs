@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Envelope;
+use super::{Envelope, SourceMode};
 use crate::message::headers::Headers;
 
 /// The form of a message before its route changed it.
@@ -60,7 +60,7 @@ impl Envelope {
     /// Lets `change` replace the payload, headers, content type and ordering key of an unchanged
     /// message, and saves what it has replaced.
     pub fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
-        if self.at_most_once {
+        if self.source_mode == SourceMode::Unacknowledged {
             self.original = Original::Unavailable;
             return change(self);
         }

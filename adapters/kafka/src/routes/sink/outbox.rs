@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
-use weida_engine::{Completer, Delivery, DeliveryClass, Outcome, Reason, Refusal, Route};
+use weida_engine::{Completer, Delivery, DeliveryPlan, Outcome, Reason, Refusal, Route};
 use weida_net::{Disconnect, DisconnectKind, Upload, Uploads};
 
 use crate::client::inspect::{Layout, Limits, Request};
@@ -109,7 +109,7 @@ impl PartitionQueue {
 #[derive(Debug)]
 pub(super) struct Outbox {
     completer: Completer,
-    is_at_most_once: bool,
+    plan: DeliveryPlan,
     partitioning: Partitioning,
     /// Whether the producer has the default compression, which the sink gives up if it is refused.
     pub(super) has_default_compression: bool,
@@ -137,7 +137,7 @@ impl Outbox {
     ) -> Self {
         Self {
             completer,
-            is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
+            plan: route.plan,
             partitioning,
             has_default_compression: false,
             is_compression_refused: false,
@@ -435,8 +435,8 @@ impl Outbox {
                 let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
                 let keys: HashSet<u64> = failed.iter().map(|queued| queued.delivery.key).collect();
                 for Queued { delivery, .. } in failed {
-                    let is_final = self.is_at_most_once || delivery.envelope.at_most_once;
-                    if is_final && may_have_arrived(error) {
+                    let guarantee = self.plan.guarantee(delivery.envelope.source_mode);
+                    if !guarantee.resends() && may_have_arrived(error) {
                         self.completer.interrupt([delivery.id])
                     } else {
                         (self.completer).fail(delivery.id, outcome.clone(), reason.clone())

@@ -300,20 +300,20 @@ async fn one_way_message_is_not_acknowledged_while_its_route_has_it() {
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
     let mut peer = fixture.accept_connection(false).await;
     peer.write(&request(None, 1)).await;
-    assert!(probe.next().await.redeliverable);
+    assert!(probe.next().await.source_mode.redelivers());
     peer.expect_idle().await;
     fixture.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn request_route_has_a_short_session_for_its_one_way_messages() {
-    for (one_way_delivery, expiry) in [
+    for (delivery, expiry) in [
         (DeliveryClass::AtLeastOnce, Some(300)),
         (DeliveryClass::AtMostOnce, None),
     ] {
         let mut source = request_source("ask");
-        source.route.delivery = DeliveryClass::AtMostOnce;
-        source.route.one_way_delivery = one_way_delivery;
+        source.route.request_delivery = DeliveryClass::AtMostOnce;
+        source.route.plan = delivery.into();
         let (mut fixture, _probe) = Fixture::with_source(broker(), source);
         let connect = fixture.accept_connection(false).await.connect.unwrap();
         assert_eq!(connect.clean_start, expiry.is_none());
@@ -329,7 +329,7 @@ async fn redelivered_request_runs_only_if_it_is_idempotent() {
         (DeliveryClass::AtMostOnce, false),
     ] {
         let mut source = request_source("ask");
-        source.route.delivery = delivery;
+        source.route.request_delivery = delivery;
         let (mut fixture, probe) = Fixture::with_source(broker(), source);
         let mut peer = fixture.accept_connection(false).await;
         for mut packet in [request(Some("back/7"), 1), request(None, 2)] {

@@ -1,6 +1,6 @@
 //! Tests of session recovery from the store after a crash.
 
-use weida_engine::Outcome;
+use weida_engine::{Outcome, SourceMode};
 
 use super::peer::id;
 use super::*;
@@ -157,7 +157,7 @@ async fn restart_does_not_resend_messages_that_the_source_redelivers() {
     let mut outcomes = Vec::new();
     for out in [&one, &two] {
         let mut message = envelope("a", "x");
-        message.redeliverable = true;
+        message.source_mode = SourceMode::Redelivers;
         outcomes.push(out.push(message));
         ids.push(peer.expect_publish().await.packet_id.unwrap());
     }

@@ -109,7 +109,7 @@ pub(crate) struct PendingDelivery {
 impl PendingDelivery {
     /// Returns whether the message would be lost if the process ended now.
     pub(crate) fn is_only_copy(&self) -> bool {
-        self.is_reliable && !self.delivery.envelope.redeliverable
+        self.is_reliable && !self.delivery.envelope.source_mode.redelivers()
     }
 
     /// Returns when the route's `timeout` ends.

@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, DropCause, Envelope, Outcome, REMOVED_FILTER, Reason,
-    RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
+    RetainPolicy, RouteId, SessionRef, SourceHandle, SourceMode, Untrusted, Via,
 };
 use weida_net::WakeFilter;
 
@@ -379,8 +379,11 @@ impl BrokerRouteSource {
             client_headers: &[],
         };
         let filled = self.headers.fill(mapped, &mut envelope);
-        envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
-        envelope.redeliverable = tag.is_some() && !route.expects_reply(&envelope);
+        envelope.source_mode = if publish.qos == QoS::AtMostOnce || self.config.qos == 0 {
+            SourceMode::Unacknowledged
+        } else {
+            SourceMode::redelivers_if(tag.is_some() && !route.expects_reply(&envelope))
+        };
         envelope.session = Some(Arc::clone(&shared.session));
         if let Forwarding::Resent(resent) = self.resync.forwarding(incoming) {
             resent.mark(&mut envelope);
@@ -502,7 +505,7 @@ impl BrokerSources {
         for source in &mut sources {
             let at_least_once = source.config.route.is_at_least_once(true);
             let plan = source.handle.settings().spool;
-            let keeps_messages = at_least_once || (plan.takes_late() && !plan.takes_at_most_once);
+            let keeps_messages = at_least_once || (plan.takes_late() && !plan.spills);
             source.defers_acks =
                 source.config.qos > 0 && (keeps_messages || !has_several_subscribers);
         }

@@ -8,7 +8,9 @@ use weida_engine::engine::{
     DeadLetterTarget, Overflow, RouteSettings, SpoolPlan, Spooling, Unroutable,
 };
 use weida_engine::metrics::RetryCause;
-use weida_engine::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
+use weida_engine::{
+    AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle, SourceMode,
+};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
 use weida_testkit::wait_for;
@@ -59,7 +61,7 @@ impl RouteFixture {
     async fn send(&mut self, topic: &str, numbers: std::ops::Range<u8>, size: usize) {
         for number in numbers {
             let mut message = envelope(topic, &vec![number; size]);
-            message.redeliverable = true;
+            message.source_mode = SourceMode::Redelivers;
             self.source.push(Some(number.into()), message);
         }
         self.acknowledged().await;

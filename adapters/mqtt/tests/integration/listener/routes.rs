@@ -6,8 +6,8 @@ use tokio::time::{Instant, timeout};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
-    AckOn, ConnectionState, DropCause, MemoryRouteTable, Outcome, Principal, Refusal, RouteTable,
-    Template,
+    AckOn, ConnectionState, DeliveryPlan, DropCause, MemoryRouteTable, Outcome, Principal, Refusal,
+    RouteTable, SourceMode, Template,
 };
 use weida_mqtt::MQTT;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, TopicName};
@@ -177,10 +177,17 @@ async fn published_qos_is_passed_to_the_route_as_a_header() {
         client.publish("x", b"", qos).await;
         let received = probe.next().await;
         assert_eq!(received.headers.get("mqtt.qos"), header);
-        assert_eq!(received.at_most_once, qos == QoS::AtMostOnce);
+        assert_eq!(
+            received.source_mode == SourceMode::Unacknowledged,
+            qos == QoS::AtMostOnce
+        );
         let received = capped.next().await;
         assert_eq!(received.headers.get("mqtt.qos"), header);
-        assert!(received.at_most_once, "qos_cap = 0 forces at-most-once");
+        assert_eq!(
+            received.source_mode,
+            SourceMode::Unacknowledged,
+            "qos_cap = 0 forces at-most-once"
+        );
     }
 }
 
@@ -342,7 +349,7 @@ async fn qos_1_waits_for_a_full_at_most_once_route_while_qos_0_is_dropped() {
     for (options, qos_cap) in [(ConnectOptions::v5("c"), 2), (ConnectOptions::v4("c"), 0)] {
         let route_table = MemoryRouteTable::new();
         let settings = RouteSettings {
-            at_most_once: true,
+            plan: DeliveryPlan::AtMostOnce,
             ..RouteSettings::default()
         };
         route_table.add_route("in", settings).set_paused(true);

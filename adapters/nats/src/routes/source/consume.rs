@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::source_state::{LastSeenRow, StateRecorder};
 use weida_engine::{
-    Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle,
+    Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle, SourceMode,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -79,7 +79,7 @@ impl StreamSource {
             gaps: GapDetector::new(spec.fingerprint()),
             spec,
             api_prefix,
-            is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
+            is_at_most_once: route.delivery() == DeliveryClass::AtMostOnce,
             id_salt: 0,
             converter,
             source,
@@ -168,7 +168,7 @@ impl StreamSource {
             let mut converted =
                 self.converter
                     .convert_delivery(message, &ack_subject, now, metrics);
-            converted.envelope.redeliverable = true;
+            converted.envelope.source_mode = SourceMode::Redelivers;
             if ack_subject.timestamp != 0 {
                 // The ID is the same on every redelivery, so that the destination can deduplicate.
                 converted.envelope.id = MessageId::from_parts(

@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::{
-    Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, Untrusted,
+    Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, SourceMode,
+    Untrusted,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -166,7 +167,7 @@ impl SubjectSource {
         if self.source.backlog() == 0 {
             self.filled_at = None;
         }
-        if !self.is_backlog_full() || !self.source.settings().spool.absorbs_bursts {
+        if !self.is_backlog_full() || !self.source.settings().spool.spills {
             return None;
         }
         let until = *self.filled_at.get_or_insert(now) + MAX_SPOOL_WAIT;
@@ -295,7 +296,9 @@ impl SubjectSource {
             return;
         };
         // A request may be retried if the route allows it.
-        converted.envelope.at_most_once = reply_subject.is_none();
+        if reply_subject.is_none() {
+            converted.envelope.source_mode = SourceMode::Unacknowledged;
+        }
         converted.envelope.accepts_several_replies = reply_subject.is_some();
         converted.envelope.is_one_way = is_one_way;
         let tag = reply_subject.is_some().then(|| {

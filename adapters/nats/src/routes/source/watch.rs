@@ -19,7 +19,8 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info};
 use weida_engine::{
-    Ack, AckTag, ConnectionState, DropCause, Outcome, Resent, ResyncRequests, SourceHandle, Topic,
+    Ack, AckTag, ConnectionState, DropCause, Outcome, Resent, ResyncRequests, SourceHandle,
+    SourceMode, Topic,
 };
 use weida_net::Disconnect;
 
@@ -453,7 +454,7 @@ impl BucketSource {
     fn offer(&mut self, mut message: ConvertedMessage, change: KeyChange) {
         let envelope = &mut message.envelope;
         change.mark(envelope);
-        envelope.at_most_once = true;
+        envelope.source_mode = SourceMode::Unacknowledged;
         self.next_tag += 1;
         self.in_flight
             .insert(self.next_tag, (envelope.topic.clone(), change));

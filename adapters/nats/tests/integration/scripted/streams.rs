@@ -47,7 +47,7 @@ fn start(
         source.push(None, message);
     }
     let route = Route {
-        delivery: DeliveryClass::AtLeastOnce,
+        plan: DeliveryClass::AtLeastOnce.into(),
         ack_on: AckOn::Accepted,
         ..route("out", Pattern::Pull)
     };

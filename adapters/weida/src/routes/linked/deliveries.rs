@@ -151,7 +151,7 @@ impl Deliveries {
             id: delivery.id,
             deadline: delivery.deadline,
             expires_at: envelope.expires_at,
-            is_at_most_once: envelope.at_most_once || self.route.settings().at_most_once,
+            is_at_most_once: !self.route.settings().guarantee(envelope).resends(),
             is_request,
         };
         self.sender.push(message, Some(pending));

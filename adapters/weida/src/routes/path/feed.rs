@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use weida_engine::{Ack, AckTag, DropCause, Envelope, Outcome, Resent, ResyncRequests, Topic};
+use weida_engine::{
+    Ack, AckTag, DropCause, Envelope, Outcome, Resent, ResyncRequests, SourceKind, SourceMode,
+    Topic,
+};
 
 use super::Reader;
 use super::copy::Copier;
@@ -71,7 +74,7 @@ impl Feed {
 
     /// Returns whether the reader keeps at-most-once messages like any other.
     pub(super) fn keeps_received(&self) -> bool {
-        self.reader.route.settings().keeps_received
+        self.reader.route.settings().plan.keeps_all()
     }
 
     /// Returns whether the reader gets a message. A value that only repeats an earlier one is for
@@ -91,9 +94,10 @@ impl Feed {
     /// Pushes a message that the writer keeps until the reader reports `tag`.
     pub(super) fn push(&mut self, tag: AckTag, message: &Envelope, topic: &Topic, waits: bool) {
         let mut copy = self.copier.copy(message, topic);
-        copy.redeliverable = true;
-        // An explicit `on_unroutable` is always obeyed.
-        copy.waits_for_subscriber = waits && !self.reader.route.spec().checks_subscribers;
+        copy.source_mode = SourceMode::Redelivers;
+        if waits {
+            copy.source_kind = SourceKind::Queue;
+        }
         self.target.next_source().push(Some(tag), copy);
     }
 
@@ -104,7 +108,7 @@ impl Feed {
             return self.target.source.discard(message.payload.len(), &dropped);
         }
         let mut copy = self.copier.copy(message, topic);
-        copy.at_most_once = true;
+        copy.source_mode = SourceMode::Unacknowledged;
         self.target.next_source().push(None, copy);
     }
 

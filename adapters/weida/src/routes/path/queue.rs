@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weida_broker::{ConsumeError, LocalConsumer, LocalDelivery};
-use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Envelope, SourceHandle};
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Envelope, SourceHandle, SourceMode};
 
 use super::copy::Copier;
 use crate::config::SourceConfig;
@@ -209,7 +209,7 @@ impl QueueReader {
 
     fn push(&mut self, delivery: LocalDelivery<Envelope>) {
         let mut copy = self.copier.copy(&delivery.message, &delivery.message.topic);
-        copy.redeliverable = true;
+        copy.source_mode = SourceMode::Redelivers;
         let tag = self.results.insert(delivery.result) as AckTag;
         self.source.push(Some(tag), copy);
     }

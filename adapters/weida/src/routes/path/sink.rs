@@ -23,7 +23,7 @@ use weida_engine::engine::Unroutable;
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
-    Resent, SinkHandle, Topic, WEIDA,
+    Resent, SinkHandle, SourceKind, Topic, WEIDA,
 };
 
 use super::Readers;
@@ -356,9 +356,9 @@ impl PathSink {
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
         let settings = &spec.settings;
-        let is_at_most_once = message.at_most_once || !settings.keeps_until_sent;
+        let is_at_most_once = !settings.guarantee(message).is_kept();
         let is_from_queue = spec.source.is_queue && !spec.source.is_temporary;
-        let waits = is_from_queue || message.waits_for_subscriber;
+        let waits = is_from_queue || message.source_kind == SourceKind::Queue;
         let tag = self.pending.vacant_key() as AckTag;
         let taken_by = earlier_offer.unwrap_or_default();
         let mut readers = ReaderKeys::new();
@@ -426,8 +426,11 @@ impl PathSink {
         let Outcome::Published { copies: 0, dropped } = published else {
             return published;
         };
-        let retries = self.route.spec().settings.on_unroutable == Unroutable::Retry
-            || delivery.envelope.waits_for_subscriber;
+        let retries = self
+            .route
+            .settings()
+            .unroutable(delivery.envelope.source_kind)
+            == Unroutable::Retry;
         // The route would retry a copy that a slow peer has missed, which is counted already.
         if resent.is_some() || (dropped > 0 && !retries) {
             return Outcome::Filtered;

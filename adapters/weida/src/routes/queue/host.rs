@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use tokio_util::sync::CancellationToken;
 use weida::{Acceptor, IncomingTransfer, PeerIdentity, codes};
 use weida_broker::{Host, Inlet, InletResult, ReadError};
-use weida_engine::{Ack, Envelope, SourceHandle};
+use weida_engine::{Ack, Envelope, SourceHandle, SourceMode};
 
 use crate::errors::NOT_AUTHORIZED;
 use crate::listener::Listener;
@@ -89,7 +89,7 @@ impl Inlet<Envelope> for RouteInlet {
     }
 
     fn push(&mut self, tag: Option<u64>, mut envelope: Envelope) {
-        envelope.redeliverable = tag.is_some();
+        envelope.source_mode = SourceMode::redelivers_if(tag.is_some());
         self.route.admit(&mut envelope);
         self.source.push(tag, envelope);
     }

@@ -13,7 +13,7 @@ use weida_engine::adapter::QueueStorage;
 use weida_engine::engine::{DeadLetterTarget, Rows, StoreUnavailable};
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::store::{Batch, record};
-use weida_engine::{Ack, DropCause, Envelope, Original, Outcome};
+use weida_engine::{Ack, DropCause, Envelope, Original, Outcome, SourceMode};
 
 use crate::errors::SendFailure;
 use crate::origin::{SEQUENCE_HEADER, parse_sequence, parse_subscription};
@@ -69,8 +69,7 @@ impl GatewayStore {
 
     /// Turns a stored message into a dead letter that is replayed as it is.
     fn mark(&self, envelope: &mut Envelope, subscription: Option<u64>) {
-        envelope.at_most_once = false;
-        envelope.redeliverable = true;
+        envelope.source_mode = SourceMode::Redelivers;
         envelope.original = Original::Unavailable;
         // With its number, the replay would count as a resend.
         let headers = &mut envelope.headers;

@@ -17,7 +17,7 @@ use weida_broker::transfer::{
     DeliveryReport, FairQueue, ReadOrder, ReportLoss, ReportQueue, SenderKey,
 };
 use weida_engine::metrics::{RefusedCause, ReportLossCause};
-use weida_engine::{Ack, AckTag, Envelope, SourceHandle};
+use weida_engine::{Ack, AckTag, Envelope, SourceHandle, SourceMode};
 
 use super::{BATCH, has_capacity};
 use crate::errors::NOT_AUTHORIZED;
@@ -319,7 +319,7 @@ impl PullReader<'_, '_> {
     }
 
     fn push_to_route(&mut self, mut envelope: Envelope, reporter: Option<Reporter>, bytes: u64) {
-        envelope.redeliverable = reporter.is_some();
+        envelope.source_mode = SourceMode::redelivers_if(reporter.is_some());
         let tag = reporter.map(|reporter| {
             self.next_tag += 1;
             self.reporters.insert(self.next_tag, (reporter, bytes));

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{Acker, ClientTls, ConsumerOptions, QueueConsumer, Runtime};
 use weida_broker::ReadError;
 use weida_broker::transfer::ReadOrder;
-use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle};
+use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Outcome, SourceHandle, SourceMode};
 
 use super::{BATCH, has_capacity};
 use crate::client::{LinkState, keep_connected};
@@ -182,7 +182,7 @@ impl QueueSource {
         let mut envelope = received.message;
         let tag = self.next_tag;
         self.next_tag += 1;
-        envelope.redeliverable = true;
+        envelope.source_mode = SourceMode::Redelivers;
         self.route.admit(&mut envelope);
         match received.error {
             // The queue has ignored our filter. If it takes no rejections, it keeps the message.

@@ -6,7 +6,8 @@ use tokio::time::timeout;
 use weida_engine::access::account::Resource;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
-    ConnectionState, DropCause, MemoryRouteTable, Outcome, Pattern, Principal, RouteTable,
+    ConnectionState, DeliveryPlan, DropCause, MemoryRouteTable, Outcome, Pattern, Principal,
+    RouteTable,
 };
 use weida_testkit::{SteppedClock, wait_for};
 use weida_zmq::bridge::config::settings::{ListenerAuth, Side};
@@ -313,7 +314,7 @@ async fn messages_wait_for_workers_and_are_sent_round_robin() {
 async fn messages_wait_in_order_between_one_worker_and_the_next() {
     let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
-        at_most_once: true,
+        plan: DeliveryPlan::AtMostOnce,
         ..RouteSettings::default()
     };
     let route = route_table.add_route("out", settings);

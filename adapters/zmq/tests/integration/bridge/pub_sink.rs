@@ -5,8 +5,8 @@ use weida_engine::config::Count;
 use weida_engine::engine::{RouteEnds, RouteSettings};
 use weida_engine::metrics::{RefusedCause, RefusedOp, RetryCause};
 use weida_engine::{
-    DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable, RouteTableError,
-    SinkHandle, SourceHandle, Topic,
+    DeliveryPlan, DropCause, MemoryRouteTable, Outcome, Pattern, RouteId, RouteTable,
+    RouteTableError, SinkHandle, SourceHandle, Topic,
 };
 use weida_testkit::{SteppedClock, wait_for};
 use weida_zmq::bridge::config::settings::Side;
@@ -298,7 +298,7 @@ async fn queue_source_waits_while_the_subscriber_is_at_its_high_water_mark() {
     // The backoff exceeds the timeout, so only a drained subscriber queue can trigger the retry.
     let backoff = (TIMEOUT * 10, TIMEOUT * 10);
     let settings = RouteSettings {
-        at_most_once: true,
+        plan: DeliveryPlan::AtMostOnce,
         backoff,
         ..RouteSettings::default()
     };
@@ -336,7 +336,7 @@ async fn queue_source_waits_while_the_subscriber_is_at_its_high_water_mark() {
 async fn absent_subscriber_does_not_block_other_topics() {
     let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
-        at_most_once: true,
+        plan: DeliveryPlan::AtMostOnce,
         // The backoff exceeds the timeout, so only a new subscription can trigger the retry.
         backoff: (TIMEOUT * 10, TIMEOUT * 10),
         ..RouteSettings::default()

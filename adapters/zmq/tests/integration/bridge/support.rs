@@ -152,7 +152,7 @@ pub(crate) fn prefixes(texts: &[&str]) -> Vec<String> {
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
     let mut route = Route::new(id.into(), Template::parse("{topic}", &ZEROMQ).unwrap());
     route.is_request = matches!(pattern, Pattern::Request | Pattern::Reply);
-    route.delivery = DeliveryClass::AtMostOnce;
+    route = route.with_delivery(DeliveryClass::AtMostOnce);
     route.ack_on = if route.is_request {
         AckOn::Reply
     } else {

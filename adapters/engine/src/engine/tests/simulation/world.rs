@@ -281,7 +281,7 @@ impl World {
                 }
             } else if self.is_default {
                 SpoolPlan {
-                    takes_at_most_once: self.fault == Some(Fault::LiveIsSpooled),
+                    spills: self.fault == Some(Fault::LiveIsSpooled),
                     ..SpoolPlan::DEFAULT
                 }
             } else {

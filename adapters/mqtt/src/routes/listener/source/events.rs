@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
-use weida_engine::{Envelope, Principal, Topic};
+use weida_engine::{Envelope, Principal, SourceMode, Topic};
 
 use super::RouteSource;
 use crate::broker::session::ConnectionHandle;
@@ -80,7 +80,9 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
         {
             let mut handle = source.handle.fork();
             let mut envelope = envelope.clone();
-            envelope.at_most_once = source.config.qos_cap == 0;
+            if source.config.qos_cap == 0 {
+                envelope.source_mode = SourceMode::Unacknowledged;
+            }
             handle.push(None, envelope);
             let mut cx = Context::from_waker(Waker::noop());
             while handle.poll_acks(&mut cx, &mut Vec::new()).is_ready() {}

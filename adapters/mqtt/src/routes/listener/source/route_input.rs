@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_engine::{
     Ack, AckOn, AckTag, DropCause, Envelope, HeadersError, Outcome, RetainPolicy, Route,
-    SourceHandle, Topic,
+    SourceHandle, SourceMode, Topic,
 };
 
 use super::super::settle;
@@ -181,11 +181,15 @@ impl RouteInput {
         let client = message.client;
         let serial = message.serial;
         let config = &self.source.config;
-        envelope.at_most_once = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
-        // A will has no serial, and no client that could send it again.
-        envelope.redeliverable = !envelope.at_most_once && serial.is_some();
+        let is_qos0 = publish.qos == QoS::AtMostOnce || config.qos_cap == 0;
+        envelope.source_mode = if is_qos0 {
+            SourceMode::Unacknowledged
+        } else {
+            // A will has no serial, and no client that could send it again.
+            SourceMode::redelivers_if(serial.is_some())
+        };
         envelope.session = Some(Arc::clone(client.session_ref()));
-        if envelope.at_most_once && serial.is_none() {
+        if is_qos0 && serial.is_none() {
             self.waiting_qos0 += 1;
         }
         let key = client.session().key();

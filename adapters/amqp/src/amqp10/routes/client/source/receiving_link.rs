@@ -18,7 +18,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
-use weida_engine::{Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle};
+use weida_engine::{
+    Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle, SourceMode,
+};
 use weida_net::DeadlineTimer;
 
 use super::NodeReader;
@@ -349,10 +351,9 @@ impl<'a> ReceivingLink<'a> {
             let intake = reader.intake();
             let mut converted = intake.read((&delivery, message), now);
             if is_event {
-                converted.0.at_most_once = false;
-                converted.0.redeliverable = true;
+                converted.0.source_mode = SourceMode::Redelivers;
             }
-            is_kept = converted.0.redeliverable;
+            is_kept = converted.0.source_mode.redelivers();
             let reply_to = intake.push(&mut self.source, tag, converted);
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, (reply_to, jms_kind))));

@@ -10,7 +10,9 @@ use super::{BrokerState, Consumer, Fault, Kind, Message, World};
 use crate::engine::state::PendingMessage;
 use crate::engine::tests::simulation::history::{Event, MessageNo, Settlement, SourceEvent};
 use crate::message::reserved::PEER_NAME_HEADER;
-use crate::{AckAction, DropCause, Envelope, Outcome, Principal, SessionRef, Topic, WEIDA};
+use crate::{
+    AckAction, DropCause, Envelope, Outcome, Principal, SessionRef, SourceMode, Topic, WEIDA,
+};
 
 impl World {
     pub(super) fn publish(&mut self) {
@@ -128,8 +130,11 @@ impl World {
         } = self.messages[message];
         let topic = Topic::new(&WEIDA, key.to_string());
         let mut envelope = Envelope::new(topic, copy.to_be_bytes().to_vec().into(), self.now);
-        envelope.redeliverable = !is_at_most_once;
-        envelope.at_most_once = is_at_most_once;
+        envelope.source_mode = if is_at_most_once {
+            SourceMode::Unacknowledged
+        } else {
+            SourceMode::Redelivers
+        };
         if is_at_most_once {
             self.messages[message].broker_state = BrokerState::Settled;
         }

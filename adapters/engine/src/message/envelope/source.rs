@@ -1,0 +1,49 @@
+//! What a source states about a message. [`guarantee`](crate::engine::guarantee) derives the rest.
+
+/// What the source of a message does until the route has released it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SourceMode {
+    /// It keeps the message, and sends it again unless it is acknowledged.
+    Redelivers,
+    /// It waits for the route, if at all, but does not send the message again.
+    #[default]
+    Waits,
+    /// The sender expects no acknowledgement and accepts a loss, as at MQTT QoS 0.
+    Unacknowledged,
+    /// The message arrived without an acknowledgement, and a route keeps it nevertheless. The engine
+    /// sets this.
+    Adopted,
+}
+
+impl SourceMode {
+    /// Returns `Redelivers` if the source keeps the message, and otherwise `Waits`.
+    #[must_use]
+    pub const fn redelivers_if(keeps_message: bool) -> Self {
+        if keeps_message {
+            Self::Redelivers
+        } else {
+            Self::Waits
+        }
+    }
+
+    /// Returns whether the message comes again if the route does not acknowledge it.
+    #[must_use]
+    pub const fn redelivers(self) -> bool {
+        matches!(self, Self::Redelivers)
+    }
+}
+
+/// The kind of source that a message came from. It matters if nothing reads the message.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SourceKind {
+    /// The route's plan describes the source.
+    #[default]
+    AsPlanned,
+    /// Like `AsPlanned`, but the message was spooled only to relieve its source. It counts as one
+    /// that has just arrived.
+    Live,
+    /// A queue, which deletes a message when it is acknowledged.
+    Queue,
+    /// A stream or a Kafka topic, which keeps a message that is acknowledged.
+    Log,
+}
