@@ -49,12 +49,12 @@ pub use self::rate::Rate;
 use self::request::RequestService;
 pub use self::settings::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, Overflow, ReportSettings, RequestSettings,
-    RouteSettings, SpoolPlan, Spooling, Unroutable,
+    RouteSettings, SpoolPlan, Spooling, Unroutable, WhenSlow,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
-pub use self::state::Status;
+pub use self::state::{Progress, Status};
 use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,

@@ -257,6 +257,31 @@ impl SpoolPlan {
     }
 }
 
+/// What a route does with the messages of one source that it cannot deliver promptly.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WhenSlow {
+    /// It follows its [`SpoolPlan`].
+    #[default]
+    AsPlanned,
+    /// It spools them and acknowledges them as stored, also while it is stopped. This needs a durable
+    /// store.
+    Spool,
+    /// It leaves them at the source, even if it spools those of other sources.
+    Wait,
+    /// It writes them behind its backlog while that has fewer than this many messages, and otherwise
+    /// leaves them at the source. So the source advances as fast as the backlog is delivered.
+    SpoolUpTo(u32),
+}
+
+impl WhenSlow {
+    pub(crate) const fn follows_plan(self) -> bool {
+        match self {
+            Self::AsPlanned | Self::Spool => true,
+            Self::Wait | Self::SpoolUpTo(_) => false,
+        }
+    }
+}
+
 /// The settings of a request/reply route. `max_in_flight` limits its concurrent requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestSettings {

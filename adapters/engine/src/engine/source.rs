@@ -19,7 +19,8 @@ use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{
-    ConnectionState, End, Gaps, RouteEnds, RouteFilter, RouteSettings, Shared, SpanEvent,
+    ConnectionState, End, Gaps, Progress, RouteEnds, RouteFilter, RouteSettings, Shared, SpanEvent,
+    WhenSlow,
 };
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
@@ -310,11 +311,20 @@ impl SourceHandle {
     /// Use this if a late acknowledgement would delay the acknowledgements of another route on the
     /// same connection. It has no effect without a durable store.
     pub fn set_spool_when_slow(&mut self, on: bool) {
-        if std::mem::replace(&mut self.options.spool_when_slow, on) == on {
+        self.set_when_slow(if on {
+            WhenSlow::Spool
+        } else {
+            WhenSlow::AsPlanned
+        });
+    }
+
+    /// Sets what the route does with this source's messages when it cannot deliver them promptly.
+    pub fn set_when_slow(&mut self, when_slow: WhenSlow) {
+        if std::mem::replace(&mut self.options.when_slow, when_slow) == when_slow {
             return;
         }
         if let Some(splitter) = &mut self.splitter {
-            splitter.handle.set_spool_when_slow(on);
+            splitter.handle.set_when_slow(when_slow);
         }
         if let Some(active) = &self.active {
             self.ends.engine().update(|shared, now| {
@@ -328,6 +338,12 @@ impl SourceHandle {
     #[must_use]
     pub fn resync_requests(&self) -> ResyncRequests {
         self.ends.engine().0.resync.subscribe()
+    }
+
+    /// Returns whether the route delivers its messages.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        self.ends.engine().lock().core.progress(Instant::now())
     }
 
     /// Returns the counters of the route.

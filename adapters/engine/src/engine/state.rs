@@ -66,7 +66,7 @@ use self::sources::Sources;
 use self::spill::Behind;
 use self::spool::{Backlog, Spool, SpoolLimits};
 use self::status::Activity;
-pub use self::status::Status;
+pub use self::status::{Progress, Status};
 use self::throttle::Throttle;
 use self::timers::{Outage, RouteClock};
 use self::turns::{Rank, Turns};
@@ -74,7 +74,7 @@ use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::guarantee::Guarantee;
-use super::settings::{RouteSettings, SpoolPlan};
+use super::settings::{RouteSettings, SpoolPlan, WhenSlow};
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
@@ -204,8 +204,7 @@ impl Default for SinkState {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SourceOptions {
-    /// See [`SourceHandle::set_spool_when_slow`](crate::SourceHandle::set_spool_when_slow).
-    pub(crate) spool_when_slow: bool,
+    pub(crate) when_slow: WhenSlow,
     /// The source replays messages that the route has seen before. They are admitted even
     /// while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
@@ -380,6 +379,8 @@ impl RouteCore {
         let mut counters = Counters::default();
         let has_store = spool.is_some();
         let found = spool.unwrap_or_default();
+        let mut activity = Activity::default();
+        activity.record_movement(now);
         counters.received = found.messages;
         counters.received_bytes = found.bytes;
         Self {
@@ -422,7 +423,7 @@ impl RouteCore {
             counters,
             latency: LatencyRecorder::default(),
             attempt_time: LatencyRecorder::default(),
-            activity: Activity::default(),
+            activity,
         }
     }
 
@@ -658,6 +659,9 @@ impl RouteCore {
         seq: u64,
         now: Instant,
     ) -> usize {
+        if self.entries.is_empty() && self.backlog.messages() == 0 {
+            self.activity.record_movement(now);
+        }
         let guarantee = message.guarantee(&self.settings);
         let source = source.zip(message.tag);
         if let Some((id, _)) = source {

@@ -59,6 +59,8 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources.set_options(id, options);
+        // The route may have left out this source's messages when it last spilled.
+        self.has_unspooled_entries = true;
         self.sources.prioritize(id);
         self.admit_backlogs(now);
     }
@@ -267,13 +269,19 @@ impl RouteCore {
             exceeds_share,
             can_queue: has_room && !is_held && self.spool.is_drained(),
         };
-        match message.guarantee(&self.settings) {
+        let admission = match message.guarantee(&self.settings) {
             Guarantee::Request => self.admit_request(message, is_held),
             _ if is_held && !self.must_not_wait(message, options) => Admission::Wait,
             _ if message.verdict.is_some() => self.admit_decided(applicant),
             Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(applicant, now),
             Guarantee::AtMostOnce => self.admit_at_most_once(applicant, now),
             Guarantee::BestEffort => self.admit_best_effort(applicant, now),
+        };
+        // A source that waits by choice must not keep the others from the spool.
+        let others_spool = self.settings.spool.takes_late() && !options.when_slow.follows_plan();
+        match admission {
+            Admission::Wait if others_spool => Admission::PassTurn,
+            admission => admission,
         }
     }
 
@@ -295,7 +303,7 @@ impl RouteCore {
         } = applicant;
         // Any other policy is applied instead of waiting.
         let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
-        let spools_late = self.settings.spool.takes_late()
+        let spools_late = self.plans_to_spool(options.when_slow)
             || (would_wait && self.must_not_wait(message, options));
         let reason = self.reason_on_arrival(applicant, spools_late, now);
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
@@ -307,7 +315,8 @@ impl RouteCore {
 
     /// Decides on a message that a crash may lose. It is spooled only if the plan says so.
     fn admit_at_most_once(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
-        let reason = self.reason_on_arrival(applicant, self.settings.spool.takes_late(), now);
+        let spools_late = self.plans_to_spool(applicant.options.when_slow);
+        let reason = self.reason_on_arrival(applicant, spools_late, now);
         self.spill_for(reason, applicant)
             .unwrap_or_else(|| self.queue_or_overflow(applicant, true))
     }
@@ -438,7 +447,7 @@ impl RouteCore {
     }
 
     /// Returns whether the route takes no messages until an operator acts.
-    fn is_stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.controls.paused || self.halted || self.dead_letters.is_store_full()
     }
 

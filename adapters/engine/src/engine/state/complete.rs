@@ -351,6 +351,9 @@ impl RouteCore {
         }
         let entry = &self.entries[index];
         let action = action(&outcome, !entry.guarantee.resends());
+        if entry.sent_at.is_some() && action != AckAction::Requeue {
+            self.activity.record_movement(now);
+        }
         // The entry of a request is only one attempt. `finish_request` counts the request.
         if !entry.is_request() {
             let is_returned = action == AckAction::Requeue && entry.redelivers();

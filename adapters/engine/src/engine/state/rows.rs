@@ -17,7 +17,7 @@ use super::spool::{Arrival, Position};
 use super::{Entry, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
-use crate::engine::settings::Spooling;
+use crate::engine::settings::{Spooling, WhenSlow};
 use crate::engine::store::{SpoolRow, StoreEvent, StoreRequest, StoreUnavailable};
 use crate::message::envelope::SourceKind;
 use crate::message::outcome::Outcome;
@@ -130,7 +130,12 @@ impl RouteCore {
         let key = self.entries[index].key;
         if reason == SpoolReason::Late {
             if std::mem::take(&mut self.has_unspooled_entries) {
-                self.request_rows(|_| true);
+                let needs_row = |entry: &Entry| {
+                    self.may_get_row(entry) && self.when_slow(entry) != WhenSlow::Wait
+                };
+                for index in self.entries.select(needs_row) {
+                    self.request_row(index);
+                }
             }
         } else if !std::mem::replace(&mut self.key_mut(key).has_rows, true) {
             self.request_rows(|entry| entry.key == key);

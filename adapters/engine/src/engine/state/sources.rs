@@ -8,6 +8,7 @@ use slab::Slab;
 use super::saturation::WindowUse;
 use super::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
+use crate::engine::settings::WhenSlow;
 use crate::message::envelope::SourceMode;
 use crate::message::outcome::Outcome;
 
@@ -43,7 +44,7 @@ pub(super) struct Source {
 impl Source {
     /// Returns whether the route may admit this source's messages while others have to wait.
     const fn has_priority(&self) -> bool {
-        self.options.spool_when_slow || self.options.replay || self.must_spool
+        matches!(self.options.when_slow, WhenSlow::Spool) || self.options.replay || self.must_spool
     }
 }
 
@@ -117,7 +118,9 @@ impl Sources {
     pub(super) fn peek(&self) -> Option<(&PendingMessage, SourceOptions)> {
         let source = &self.slab[*self.blocked.front()?];
         let mut options = source.options;
-        options.spool_when_slow |= source.must_spool;
+        if source.must_spool {
+            options.when_slow = WhenSlow::Spool;
+        }
         Some((source.backlog.front()?, options))
     }
 

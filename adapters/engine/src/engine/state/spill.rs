@@ -18,7 +18,7 @@ use super::admit::Applicant;
 use super::keys::Key;
 use super::sender::key_of;
 use super::{Entry, PendingMessage, Phase, RouteCore, SourceOptions, State};
-use crate::engine::settings::{Overflow, Spooling};
+use crate::engine::settings::{Overflow, Spooling, WhenSlow};
 
 /// How long a message may be undelivered before it is late.
 pub(super) const SPOOL_AFTER: Duration = Duration::from_secs(1);
@@ -77,20 +77,30 @@ impl RouteCore {
         now: Instant,
     ) -> Option<SpoolReason> {
         let settings = &self.settings;
-        let asks = |(id, _)| self.sources[id].options.spool_when_slow;
-        let source_asks = settings.overflow == Overflow::Block && entry.source.is_some_and(asks);
+        let when_slow = self.when_slow(entry);
+        let source_asks = settings.overflow == Overflow::Block && when_slow == WhenSlow::Spool;
         let is_lost_at_exit = self.phase == Phase::Draining && !entry.redelivers();
         let key = self.keys.table.get(&entry.key);
         let blocks_others = key.is_some_and(Key::blocks_others)
             || unanswered.contains(&entry.key)
             || entry.is_exempt_from_limits;
-        let must_not_wait =
-            settings.spool.takes_late() || (settings.can_spool && (source_asks || is_lost_at_exit));
+        let must_not_wait = self.plans_to_spool(when_slow)
+            || (settings.can_spool && (source_asks || is_lost_at_exit));
         let is_late = !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now;
         SpoolReason::of(
             must_not_wait && is_late,
             settings.can_spool && blocks_others,
         )
+    }
+
+    pub(super) fn when_slow(&self, entry: &Entry) -> WhenSlow {
+        let of_source = |(id, _)| self.sources[id].options.when_slow;
+        entry.source.map_or(WhenSlow::AsPlanned, of_source)
+    }
+
+    /// Returns whether the plan spools the late messages of a source.
+    pub(super) const fn plans_to_spool(&self, when_slow: WhenSlow) -> bool {
+        self.settings.spool.takes_late() && when_slow.follows_plan()
     }
 
     /// Returns whether messages count as late when they arrive.
@@ -105,9 +115,16 @@ impl RouteCore {
         let would_be_lost = self.phase == Phase::Draining
             && (self.controls.paused || self.halted || !self.is_connected())
             && message.is_only_copy(&self.settings);
-        let is_asked =
-            self.settings.spool.while_stopped || options.spool_when_slow || would_be_lost;
-        is_asked && self.settings.can_spool
+        let is_asked = match options.when_slow {
+            WhenSlow::AsPlanned => self.settings.spool.while_stopped,
+            WhenSlow::Spool => true,
+            WhenSlow::Wait => false,
+            WhenSlow::SpoolUpTo(limit) => {
+                let rows = self.backlog.messages() + self.spool.arriving().0 as u64;
+                !self.spool.is_drained() && rows < u64::from(limit)
+            }
+        };
+        (is_asked || would_be_lost) && self.settings.can_spool
     }
 
     /// Returns a message's key, if earlier messages of the key went to the spool.
@@ -146,7 +163,8 @@ impl RouteCore {
             // Such a message is spooled by itself, and says nothing about the other keys.
             let key = self.keys.table.get(&entry.key);
             let is_isolated = entry.is_exempt_from_limits || key.is_some_and(Key::blocks_others);
-            if !is_isolated && matches!(entry.state, State::Queued | State::InFlight { .. }) {
+            let is_waiting = matches!(entry.state, State::Queued | State::InFlight { .. });
+            if is_waiting && !is_isolated && self.when_slow(entry).follows_plan() {
                 undelivered += 1;
                 longest_wait = longest_wait.max(now - entry.admitted_at);
             }

@@ -26,6 +26,11 @@ const UPLOAD_STEP: Duration = Duration::from_secs(20);
 /// How long the lag of a route without input may stand still.
 const LAG_STALL: Duration = Duration::from_secs(10);
 
+/// How long a destination may be disconnected before its route counts as [`Progress::Down`].
+const DOWN_AFTER: Duration = Duration::from_secs(1);
+/// How long a route may finish none of its messages before it counts as [`Progress::Stalled`].
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
 const PAUSED: Reason = Reason::advised(
     "paused by an operator",
     "Run `weida-gateway routes resume {route}`.",
@@ -60,6 +65,17 @@ impl Status {
     }
 }
 
+/// Whether a route delivers its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// It does, however slowly, or it has none.
+    Moving,
+    /// It has messages, and its destination has taken none for some seconds.
+    Stalled,
+    /// It is paused, or its destination is disconnected.
+    Down,
+}
+
 /// The latest input, delivery and failure of a route.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -68,6 +84,8 @@ pub(super) struct Activity {
     /// When the destination last received a part of a message.
     last_sink_progress: Option<Instant>,
     last_failure: Option<(Instant, Reason)>,
+    /// When a message that was sent last left the route, or the empty route last got one.
+    last_movement: Option<Instant>,
     lag: Option<Lag>,
 }
 
@@ -91,6 +109,10 @@ impl Activity {
         self.last_delivery = Some(now);
     }
 
+    pub(super) const fn record_movement(&mut self, now: Instant) {
+        self.last_movement = Some(now);
+    }
+
     pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) {
         self.last_failure = Some((now, reason));
     }
@@ -110,6 +132,25 @@ impl Activity {
 }
 
 impl RouteCore {
+    pub(crate) fn progress(&self, now: Instant) -> Progress {
+        let disconnected_at = self.outage.disconnected_at;
+        if self.controls.paused || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
+            return Progress::Down;
+        }
+        let activity = &self.activity;
+        let has_moved = activity
+            .last_movement
+            .is_none_or(|at| now < at + STALLED_AFTER)
+            || activity.is_uploading(now)
+            || self.throttle.wait_until(now).is_some();
+        let is_empty = self.entries.is_empty() && self.backlog.messages() == 0;
+        if self.is_stopped() || !(is_empty || has_moved) {
+            Progress::Stalled
+        } else {
+            Progress::Moving
+        }
+    }
+
     /// Returns the most important problem, or else whether messages flow. `source` is the source's
     /// connection state and the time at which it began.
     pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {

@@ -19,7 +19,7 @@ use crate::engine::state::{RouteCore, SourceId, SourceOptions};
 use crate::engine::store::StoreRequest;
 use crate::engine::{
     DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings, SpoolContents, SpoolPlan, Spooling,
-    Unroutable,
+    Unroutable, WhenSlow,
 };
 use crate::{Ack, Delivery, Envelope};
 
@@ -205,7 +205,11 @@ impl World {
             messages: Vec::new(),
             prefetch: random.random_range(1..50),
             options: SourceOptions {
-                spool_when_slow: random.random_bool(0.2),
+                when_slow: if random.random_bool(0.2) {
+                    WhenSlow::Spool
+                } else {
+                    WhenSlow::AsPlanned
+                },
                 replay: false,
             },
             source: 0,
@@ -276,7 +280,7 @@ impl World {
                     } else {
                         Spooling::WhenLate
                     },
-                    while_stopped: self.options.spool_when_slow,
+                    while_stopped: self.options.when_slow == WhenSlow::Spool,
                     ..SpoolPlan::SPILL
                 }
             } else if self.is_default {
@@ -311,7 +315,7 @@ impl World {
 
     /// Returns whether the source can stop consuming, which a session at an MQTT broker cannot.
     const fn is_source_a_queue(&self) -> bool {
-        !self.options.spool_when_slow && !self.is_default
+        !matches!(self.options.when_slow, WhenSlow::Spool) && !self.is_default
     }
 
     fn log(&self, event: std::fmt::Arguments<'_>) {
