@@ -144,7 +144,6 @@ impl Adapter for WeidaAdapter {
         match pattern {
             // The gateway adds what follows from the path's writers.
             SourcePattern::Subscribe if own_path == Some(OwnPath::Published) => SourceCaps {
-                needs_prompt_acks: true,
                 rejections: Rejections::Unsupported,
                 dead_letter_overflow: DeadLetterOverflow::Block,
                 ..caps

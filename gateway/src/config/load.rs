@@ -284,6 +284,13 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         adapters: &input.adapters,
         instances: &instances,
         settings: &settings,
+        // Its errors are reported below.
+        acl: &acl::read(
+            &root,
+            &instances,
+            &input.adapters,
+            &mut Diagnostics::default(),
+        ),
         data_dir: &gateway.data_dir,
     };
     let (routes, disabled_routes) = route::load(scope, memory.map(|memory| memory.high), out);

@@ -22,6 +22,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, OwnPath, RouteEnd,
     RouteSpec,
@@ -49,6 +50,7 @@ pub(super) struct RouteScope<'a> {
     /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
     pub(super) settings: &'a GatewaySettings,
+    pub(super) acl: &'a [AclRule],
     pub(super) data_dir: &'a Path,
 }
 
@@ -149,6 +151,7 @@ pub struct RouteConfig {
     pub destination_label: String,
     /// The destination's weida path or URL.
     pub weida_address: Option<String>,
+    pub(super) shared_keys: paths::SharedKeys,
     /// The `[[route]]` table as written, which only the loader may read.
     pub(super) section: Section,
 }

@@ -195,6 +195,9 @@ pub struct SourceCaps {
     pub redelivers: Support,
     /// Whether the source can pause receiving while the route is full, without losing messages.
     pub backpressure: bool,
+    /// Whether it pauses only briefly for messages without an acknowledgement, and then drops those
+    /// of the route that is full.
+    pub pauses_briefly: bool,
     /// Whether the source is a queue, which keeps each message until a consumer has acknowledged
     /// it.
     pub is_queue: bool,
@@ -279,6 +282,7 @@ impl SourceCaps {
             loop_header: "weida-via",
             redelivers: Support::Yes,
             backpressure: true,
+            pauses_briefly: false,
             is_queue: false,
             is_temporary: false,
             subscription_note: None,
@@ -467,6 +471,8 @@ pub struct SinkCaps {
     /// Whether the node is a [published](OwnPath::Published) path that routes read. The gateway sets
     /// this, not the adapter.
     pub has_readers: bool,
+    /// Whether the ACL may let a peer subscribe to that path. The gateway sets this too.
+    pub has_peers: bool,
     /// Where the sink writes, if its [`node`](Self::node) is a broker.
     pub place: Place,
     /// The address to display for a sink that is configured by address, without a `[[broker]]` or
@@ -528,6 +534,7 @@ impl SinkCaps {
             node: GraphNode::Unknown,
             own_path: None,
             has_readers: false,
+            has_peers: false,
             place: Place::Topic,
             address: None,
             initial_status: None,

@@ -216,6 +216,8 @@ pub struct RouteSpec {
     pub checks_message_size: bool,
     /// Whether a sink with its own flow control may exceed `max_in_flight`.
     pub allows_own_window: bool,
+    /// Whether a reader of a path may spool, so that it does not hold up the other readers.
+    pub spools_for_other_readers: bool,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
     /// The changes to each message's headers.
@@ -243,6 +245,7 @@ impl RouteSpec {
             loss: LossPolicy::Avoid,
             checks_message_size: false,
             allows_own_window: true,
+            spools_for_other_readers: false,
             ordering_key: None,
             headers: HeaderChanges::default(),
             max_pending_replies: 256,

@@ -15,7 +15,8 @@ use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::names::syntax::STORED;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{
-    Envelope, HeaderType, HeadersError, SourceMode, Topic, TopicSyntax, Trace, Via, WEIDA,
+    Envelope, HeaderType, HeadersError, SourceKind, SourceMode, Topic, TopicSyntax, Trace, Via,
+    WEIDA,
 };
 
 use crate::client::{ConsumerRecord, Record};
@@ -54,6 +55,7 @@ pub(super) fn to_envelope(
     let topic = Topic::new(&KAFKA, Arc::clone(&record.topic));
     let mut envelope = Envelope::new(topic, payload, now);
     envelope.source_mode = SourceMode::Redelivers;
+    envelope.source_kind = SourceKind::Log;
     envelope.ordering_key = Some(match &record.key {
         Some(key) => Bytes::copy_from_slice(key),
         None => format!("{}-{}", record.topic, record.partition).into(),

@@ -138,6 +138,7 @@ impl Adapter for MqttBroker {
             initial_status: Some(NOT_CONNECTED),
             read_ahead: ReadAhead::BytesWithinShare,
             reads_whole: Some("MQTT message"),
+            pauses_briefly: true,
             ..super::source_caps(filters, source.qos.as_u8())
         };
         if cx.instance().options.mqtt.clean_start {

@@ -8,11 +8,12 @@
 //! ```
 //!
 //! A published path stores nothing. The sink of each writer pushes a copy of the envelope into every
-//! reader, and completes the delivery when all of them have acknowledged it. Whether a message waits
-//! in memory or on disk is up to each reader's engine.
+//! reader, and completes the delivery when all of them have acknowledged it. [`pace`] decides whether
+//! a slow reader makes the writer wait, or spools.
 
 mod copy;
 mod feed;
+mod pace;
 mod queue;
 mod resends;
 mod sink;

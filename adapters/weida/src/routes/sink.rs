@@ -99,7 +99,8 @@ impl Publishers {
                 return Err(SendFailure::refused(Refusal::TooLarge, reason));
             };
             copies += published.copies;
-            dropped += published.dropped;
+            // A subscriber that the ACL denies counts as absent, not as slow.
+            dropped += published.dropped - published.declined;
         }
         Ok(Outcome::Published { copies, dropped })
     }

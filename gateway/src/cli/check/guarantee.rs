@@ -87,7 +87,12 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
         Overflow::Block if settings.spool.takes_late() => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
-        Overflow::Block if is_reader && spec.source.acks.is_yes() => {
+        Overflow::Block if spec.spools_for_other_readers && spec.source.acks.is_yes() => {
+            return "messages wait at the source, or in the spool if they would hold up another \
+                    reader of the path"
+                .to_owned();
+        }
+        Overflow::Block if is_reader && spec.source.acks.is_yes() && !spec.accepts_loss() => {
             "then the path's writers and its other readers wait too"
         }
         Overflow::Block if is_reader => "further ones are dropped",

@@ -254,6 +254,8 @@ impl<'a> RouteLoader<'a> {
         let mut read_paths = self.read_paths.iter();
         if is_published && read_paths.any(|path| path.is_same_node(&draft.sink.node)) {
             paths::add_readers(&mut draft.sink);
+            let path = draft.sink.address.as_deref().unwrap_or_default();
+            draft.sink.has_peers = paths::may_have_peers(path, &self.listeners, self.scope.acl);
         }
     }
 
@@ -267,13 +269,14 @@ impl<'a> RouteLoader<'a> {
         out: &mut Diagnostics,
     ) -> Option<(RouteConfig, RouteOptions)> {
         self.join_paths(name, &mut draft, writers);
+        let settings = self.scope.settings;
+        draft.check(settings.store_is_durable, out);
+        paths::inherit_keys(&mut draft, writers, settings.store_is_durable);
         let section = &draft.section;
         let options = &draft.options;
         let to = &draft.to;
         let source = &draft.source;
         let sink = &draft.sink;
-        let settings = self.scope.settings;
-        draft.check(settings.store_is_durable, out);
         if options.topic_mapping != TopicMapping::default()
             && (source.syntax.separator() == '/') == (sink.syntax.separator() == '/')
         {
@@ -382,6 +385,7 @@ impl<'a> RouteLoader<'a> {
                 None => LossPolicy::Avoid,
             },
             checks_message_size: options.max_message_bytes.is_some(),
+            spools_for_other_readers: draft.spools_for_other_readers(settings.store_is_durable),
             allows_own_window: !section.has("max_in_flight"),
             ordering_key,
             headers: options.headers.clone(),
@@ -398,6 +402,7 @@ impl<'a> RouteLoader<'a> {
             source_names: draft.from.iter().flat_map(ends::source_names).collect(),
             destination_label: ends::destination_label(to, sink.address.as_deref()),
             weida_address: to.section.text("weida").map(str::to_owned),
+            shared_keys: paths::SharedKeys::of(options),
             section: section.clone(),
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),
             max_hops: options.max_hops.get(),

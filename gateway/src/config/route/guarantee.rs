@@ -206,29 +206,44 @@ impl RouteDraft {
     fn spools_by_default(&self) -> bool {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
         let suits_sink = self.sink.confirms >= Level::Receipt && self.spool_obstacle().is_none();
-        // Whatever its destination, a reader that waits holds up the other readers of its path.
-        let is_reader = self.source.own_path == Some(OwnPath::Published);
         self.source.needs_prompt_acks
             && self.source.acks.is_yes()
-            && (suits_sink || is_reader)
+            && suits_sink
             && self.options.overflow.is_none()
-            && !self.accepts_loss()
-            // Only the consumer can reach this level.
-            && self.ack_on() != AckOn::Processed
+            && self.may_acknowledge_from_spool()
+    }
+
+    /// Returns whether the route reads a path, and may spool when it would hold up other readers.
+    pub(super) fn spools_for_other_readers(&self, store_is_durable: bool) -> bool {
+        store_is_durable
+            && self.source.own_path == Some(OwnPath::Published)
+            && matches!(self.options.overflow, None | Some(Overflow::Spill))
+            && self.may_acknowledge_from_spool()
+    }
+
+    fn may_acknowledge_from_spool(&self) -> bool {
+        // Only the consumer can reach that level.
+        !self.accepts_loss() && self.ack_on() != AckOn::Processed
     }
 
     pub(super) const fn unroutable_basis(&self) -> UnroutableBasis {
         if self.options.on_unroutable.is_some() {
             UnroutableBasis::Configured
+        } else if self.sink.has_readers && !self.sink.has_peers {
+            UnroutableBasis::Readers
         } else {
             UnroutableBasis::Subscribers
         }
     }
 
     pub(super) fn on_unroutable(&self) -> Unroutable {
+        let is_queue = self.source.is_queue && !self.source.is_temporary;
+        let has_only_readers = self.unroutable_basis() == UnroutableBasis::Readers;
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
-            _ if self.source.is_queue && !self.source.is_temporary => Unroutable::Retry,
+            _ if has_only_readers && is_queue => Unroutable::DeadLetter,
+            _ if has_only_readers => Unroutable::Drop,
+            _ if is_queue => Unroutable::Retry,
             (None, Unroutable::DeadLetter) if !self.is_reliable() => Unroutable::Filter,
             (None, default) => default,
         }

@@ -6,12 +6,16 @@
 
 use std::sync::Arc;
 
+use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    DeadLetterOverflow, GraphNode, OwnPath, SinkCaps, SourceCaps, Support,
+    DeadLetterOverflow, GraphNode, ListenerAddresses, OwnPath, SinkCaps, SourceCaps, Support,
 };
+use weida_engine::config::Diagnostics;
+use weida_engine::engine::{Ordering, Overflow, Unroutable};
 use weida_engine::{DeliveryClass, Level};
 
-use super::RouteConfig;
+use super::guarantee::RouteDraft;
+use super::{RouteConfig, RouteOptions};
 
 /// Describes the destination of a route that publishes at a path which routes read.
 pub(super) fn add_readers(sink: &mut SinkCaps) {
@@ -27,10 +31,27 @@ pub(super) fn add_readers(sink: &mut SinkCaps) {
     );
 }
 
+/// Returns whether `acl` may let a peer subscribe to `path` at one of `listeners`.
+pub(super) fn may_have_peers(path: &str, listeners: &[ListenerAddresses], acl: &[AclRule]) -> bool {
+    let may_match = |pattern: &String| pattern == "*" || pattern == path || is_template(pattern);
+    let mut for_peers = listeners
+        .iter()
+        .filter(|listener| listener.protocol == "weida");
+    for_peers.any(|listener| {
+        let mut rules = acl.iter().filter(|rule| rule.applies_to(&listener.name));
+        rules.any(|rule| rule.subscribe.iter().any(may_match))
+    })
+}
+
+fn is_template(path: &str) -> bool {
+    path.starts_with('/') && path.contains('{')
+}
+
 /// Describes the source of a reader as that of a direct route from the sources of its `writers`.
+/// Everything else in the reader's plan is then derived as for any route.
 ///
-/// Where they differ, the reader gets the stronger guarantee. The path then marks each message of a
-/// weaker source as at-most-once, and each message of a queue as one that waits for a subscriber.
+/// Where the writers differ, the reader gets the stronger guarantee, and each message carries the
+/// facts of its own source.
 pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
     let Some(first) = writers.first() else {
         return;
@@ -39,6 +60,7 @@ pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
     let all = |test: fn(&RouteConfig) -> bool| writers.iter().all(|writer| test(writer));
     source.has_user_names = any(|writer| writer.source.has_user_names);
     source.has_peer_names = any(|writer| writer.source.has_peer_names);
+    source.topics_are_paths = any(|writer| writer.source.topics_are_paths);
     // A queue is a source in its own right.
     if source.own_path != Some(OwnPath::Published) {
         return;
@@ -52,26 +74,93 @@ pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
         source.acks = limit;
         source.backpressure = any(|writer| writer.source.backpressure);
         source.fan_out = all(|writer| writer.source.fan_out);
-    } else if all(|writer| writer.route.delivery() == DeliveryClass::AtMostOnce) {
+    } else if !any(|writer| writer.route.plan.best().resends()) {
         source.redelivers = limit;
     }
-    source.is_queue = all(|writer| writer.source.is_queue && !writer.source.is_temporary);
+    source.needs_prompt_acks = any(|writer| writer.source.needs_prompt_acks);
+    source.pauses_briefly = any(|writer| writer.source.pauses_briefly);
     source.acks_in_order = any(|writer| writer.source.acks_in_order);
-    source.topics_are_paths = all(|writer| writer.source.topics_are_paths);
+    source.is_queue = all(|writer| writer.source.is_queue && !writer.source.is_temporary);
+    source.unbounded_peer_latency = any(|writer| writer.source.unbounded_peer_latency);
+    for writer in writers {
+        source.buffer.0 = source.buffer.0.max(writer.source.buffer.0);
+        source.buffer.1 = source.buffer.1.max(writer.source.buffer.1);
+    }
     // A reader cannot refuse a message, which other readers may have taken. So it evicts dead letters
     // where a direct route would for a spooled message, and otherwise waits.
     if all(evicts_dead_letters) {
         source.dead_letter_overflow = DeadLetterOverflow::EvictLargestTopic;
     }
-    let unit = first.source.ordering_unit;
-    if writers
-        .iter()
-        .all(|writer| writer.source.ordering_unit == unit)
-    {
+    if let Some(unit) = agreed(writers, |writer| Some(writer.source.ordering_unit)) {
         source.ordering_unit = unit;
     }
     let mut sources = writers.iter().map(|writer| &writer.source);
     source.out_of_order_reason = sources.find_map(|source| source.out_of_order_reason);
+}
+
+/// The keys of a writer that also apply to the readers that do not set them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::config) struct SharedKeys {
+    delivery: Option<DeliveryClass>,
+    overflow: Option<Overflow>,
+    on_unroutable: Option<Unroutable>,
+    ordering: Option<Ordering>,
+}
+
+impl SharedKeys {
+    pub(super) fn of(options: &RouteOptions) -> Self {
+        Self {
+            // The messages of a writer that asks for at-least-once have that guarantee anyway.
+            delivery: (options.delivery).filter(|class| *class == DeliveryClass::AtMostOnce),
+            overflow: options.overflow,
+            on_unroutable: options.on_unroutable,
+            ordering: (options.ordering != Ordering::None).then_some(options.ordering),
+        }
+    }
+}
+
+/// Gives a reader the [`SharedKeys`] on which its writers agree.
+pub(super) fn inherit_keys(draft: &mut RouteDraft, writers: &[&RouteConfig], is_durable: bool) {
+    if draft.source.own_path != Some(OwnPath::Published) {
+        return;
+    }
+    let mut inherit = |edit: &dyn Fn(&mut RouteOptions)| {
+        let mut edited = draft.clone();
+        edit(&mut edited.options);
+        let mut problems = Diagnostics::default();
+        edited.check(is_durable, &mut problems);
+        // The reader's destination or its own keys may rule out a key, which then stays the writer's.
+        if !problems.has_errors() {
+            *draft = edited;
+        }
+    };
+    if let Some(class) = agreed(writers, |writer| writer.shared_keys.delivery) {
+        inherit(&|options| options.delivery = options.delivery.or(Some(class)));
+    }
+    if let Some(policy) = agreed(writers, |writer| writer.shared_keys.overflow) {
+        inherit(&|options| options.overflow = options.overflow.or(Some(policy)));
+    }
+    if let Some(policy) = agreed(writers, |writer| writer.shared_keys.on_unroutable) {
+        inherit(&|options| options.on_unroutable = options.on_unroutable.or(Some(policy)));
+    }
+    if !draft.section.has("ordering")
+        && let Some(ordering) = agreed(writers, |writer| writer.shared_keys.ordering)
+    {
+        draft.options.ordering = ordering;
+    }
+}
+
+/// Returns the value that all writers have.
+fn agreed<T: PartialEq>(
+    writers: &[&RouteConfig],
+    value: impl Fn(&RouteConfig) -> Option<T>,
+) -> Option<T> {
+    let first = value(writers.first()?);
+    if writers.iter().all(|writer| value(writer) == first) {
+        first
+    } else {
+        None
+    }
 }
 
 fn evicts_dead_letters(writer: &RouteConfig) -> bool {

@@ -62,7 +62,8 @@ pub struct RouteOptions {
     pub headers: HeaderChanges,
     /// The policy for a message that has no subscriber, queue or endpoint at the destination. By
     /// default the message is retried. If the source is publish/subscribe, the message instead
-    /// counts as filtered, or is dead-lettered if it matches no binding of an exchange.
+    /// counts as filtered, or is dead-lettered if it matches no binding of an exchange. At a path
+    /// that only routes can read, it is dead-lettered if it came from a queue, and otherwise filtered.
     pub on_unroutable: Option<Unroutable>,
     /// The scope within which messages stay in order, even if the destination does not preserve
     /// order.

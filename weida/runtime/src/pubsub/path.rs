@@ -84,6 +84,8 @@ pub struct Published {
     pub copies: usize,
     /// Number of matching connections for which the copy was dropped.
     pub dropped: usize,
+    /// Number of the dropped copies whose subscription the admission hook has declined.
+    pub declined: usize,
 }
 
 impl PathSubscriptions {
@@ -371,6 +373,9 @@ impl PathSubscriptions {
                 Ok(()) => published.copies += 1,
                 Err(cause) => {
                     published.dropped += 1;
+                    if member.declined {
+                        published.declined += 1;
+                    }
                     drops.count(topic, cause);
                 }
             }

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use weida_engine::adapter::source_state::{SourceState, StateRecorder};
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
-    SessionRef, SourceHandle, SourceMode, Topic, Untrusted,
+    SessionRef, SourceHandle, SourceKind, SourceMode, Topic, Untrusted,
 };
 
 pub(crate) use self::history::HistoryRow;
@@ -509,6 +509,9 @@ impl QueueConsumer {
         } else {
             SourceMode::Unacknowledged
         };
+        if self.position.is_known() {
+            envelope.source_kind = SourceKind::Log;
+        }
         envelope.session = Some(Arc::clone(&self.origin));
         let mut filled = self.fill_envelope(message, &mut envelope);
         if let Some(Body::TooLarge(bytes)) = body {

@@ -18,7 +18,8 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::source_state::{LastSeenRow, StateRecorder};
 use weida_engine::{
-    Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle, SourceMode,
+    Ack, AckAction, ConnectionState, DeliveryClass, MessageId, Route, SourceHandle, SourceKind,
+    SourceMode,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -39,6 +40,8 @@ pub(crate) struct StreamSource {
     spec: ConsumerSpec,
     api_prefix: Box<str>,
     is_at_most_once: bool,
+    /// `Log` if the stream is known to keep the messages that are acknowledged.
+    kind: SourceKind,
     /// Makes the message IDs of two consumers of one stream differ.
     id_salt: u64,
     converter: Converter,
@@ -80,6 +83,7 @@ impl StreamSource {
             spec,
             api_prefix,
             is_at_most_once: route.delivery() == DeliveryClass::AtMostOnce,
+            kind: SourceKind::AsPlanned,
             id_salt: 0,
             converter,
             source,
@@ -169,6 +173,7 @@ impl StreamSource {
                 self.converter
                     .convert_delivery(message, &ack_subject, now, metrics);
             converted.envelope.source_mode = SourceMode::Redelivers;
+            converted.envelope.source_kind = self.kind;
             if ack_subject.timestamp != 0 {
                 // The ID is the same on every redelivery, so that the destination can deduplicate.
                 converted.envelope.id = MessageId::from_parts(

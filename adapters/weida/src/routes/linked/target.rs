@@ -11,6 +11,7 @@ use futures_util::stream::FuturesOrdered;
 use tokio::time::{Instant, Sleep, sleep};
 use tracing::info;
 use weida_broker::{Codec, ReadError};
+use weida_engine::engine::WhenSlow;
 use weida_engine::{Ack, AckAction, BoxFuture, Envelope, Outcome, SourceHandle};
 
 use crate::link::receiver::Target;
@@ -74,15 +75,16 @@ impl RouteTarget {
         self.source.backlog() == 0 && self.source.outstanding() == 0 && self.retired.is_empty()
     }
 
-    /// Has the route spool the messages that it cannot deliver promptly, whatever its `overflow` is.
-    pub(in crate::routes) fn spool_when_slow(&mut self) {
-        for source in self.retired.iter_mut().chain([&mut self.source]) {
-            source.set_spool_when_slow(true);
+    /// Sets what the route does with the messages that it cannot deliver promptly.
+    pub(in crate::routes) fn set_when_slow(&mut self, when_slow: WhenSlow) {
+        let current = self.next.iter_mut().chain([&mut self.source]);
+        for source in self.retired.iter_mut().chain(current) {
+            source.set_when_slow(when_slow);
         }
     }
 
     /// Takes back the messages that their sender still has, unless they are in flight.
-    pub(super) fn recall(&mut self) {
+    pub(in crate::routes) fn recall(&mut self) {
         for source in self.retired.iter_mut().chain([&mut self.source]) {
             source.recall();
         }

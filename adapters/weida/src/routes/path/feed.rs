@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use tokio::time::Instant;
+use weida_engine::adapter::RouteSpec;
+use weida_engine::engine::{Overflow, Progress, WhenSlow};
 use weida_engine::{
     Ack, AckTag, DropCause, Envelope, Outcome, Resent, ResyncRequests, SourceKind, SourceMode,
     Topic,
@@ -13,15 +17,20 @@ use super::copy::Copier;
 use crate::link::receiver::Target as _;
 use crate::routes::linked::target::RouteTarget;
 
+/// A reader's backlog holds this many of its buffers, like that of a direct route from a broker.
+const BACKLOG_BUFFERS: usize = 4;
+/// How long a full reader may admit nothing before it is stuck. A listener waits a second before it
+/// drops a client's QoS 0 messages, which would cost the other readers theirs.
+const STUCK_AFTER: Duration = Duration::from_millis(700);
+
 /// The state of a reader's backlog: the messages that were pushed, but not admitted yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Backlog {
     HasRoom,
-    Full,
-    /// Full, and the reader has admitted nothing since the last [`Feed::tick`].
-    Waiting,
-    /// Full, and the reader has admitted nothing between two ticks.
-    Stalled,
+    /// Full, and the reader has admitted nothing since this time.
+    Full(Instant),
+    /// Full, and the reader has admitted nothing for [`STUCK_AFTER`].
+    Stuck,
 }
 
 /// Pushes the messages of one writer into one reader, across the reader's reloads.
@@ -30,6 +39,11 @@ pub(super) struct Feed {
     target: RouteTarget,
     copier: Copier,
     pub(super) backlog: Backlog,
+    /// The reader's progress at the last tick.
+    pub(super) progress: Progress,
+    when_slow: WhenSlow,
+    /// Whether the reader's filters may match a topic of the writer.
+    may_match: bool,
     /// Whether a reload has removed the reader. It gets no more messages, and finishes those that
     /// it has.
     pub(super) is_removed: bool,
@@ -38,29 +52,30 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new(reader: &Arc<Reader>) -> Self {
-        Self {
+    pub(super) fn new(reader: &Arc<Reader>, writer: &RouteSpec) -> Self {
+        let mut feed = Self {
             reader: Arc::clone(reader),
             target: RouteTarget::new(Arc::clone(&reader.route)),
             copier: Copier::new(reader.route.spec()),
             backlog: Backlog::HasRoom,
+            progress: Progress::Moving,
+            when_slow: WhenSlow::AsPlanned,
+            may_match: true,
             is_removed: false,
             resync: None,
-        }
+        };
+        feed.update(reader, writer);
+        feed
     }
 
     /// Switches to the next configuration of the same reader.
-    pub(super) fn update(&mut self, reader: &Arc<Reader>) {
+    pub(super) fn update(&mut self, reader: &Arc<Reader>, writer: &RouteSpec) {
         self.reader = Arc::clone(reader);
         self.target.update(Arc::clone(&reader.route));
         self.copier = Copier::new(reader.route.spec());
+        self.may_match = reader.route.spec().may_read(writer);
         self.is_removed = false;
-    }
-
-    /// Has a removed reader spool what it cannot deliver. The writer cannot keep such a message for
-    /// it, and other readers may have taken it.
-    pub(super) fn spool_remainder(&mut self) {
-        self.target.spool_when_slow();
+        self.set_when_slow(self.as_direct_route(writer));
     }
 
     /// Returns the number that identifies the reader among those of its path.
@@ -72,9 +87,80 @@ impl Feed {
         self.target.is_idle()
     }
 
-    /// Returns whether the reader keeps at-most-once messages like any other.
-    pub(super) fn keeps_received(&self) -> bool {
+    /// Returns whether the reader can get further messages of the writer.
+    pub(super) const fn is_active(&self) -> bool {
+        self.may_match && !self.is_removed
+    }
+
+    /// Returns whether the reader could deliver the writer's next message.
+    pub(super) fn could_go_on(&self) -> bool {
+        let is_held = match self.progress {
+            Progress::Moving => false,
+            // Only some of its topics may be stalled, and those may be in its spool.
+            Progress::Stalled => !self.is_idle(),
+            Progress::Down => true,
+        };
+        self.is_active() && !is_held
+    }
+
+    /// Returns whether the reader's keys say to lose messages rather than to wait.
+    pub(super) fn is_lossy(&self) -> bool {
+        let spec = self.reader.route.spec();
+        let overflow = spec.settings.overflow;
+        spec.accepts_loss() || matches!(overflow, Overflow::DropNewest | Overflow::DropOldest)
+    }
+
+    /// Returns whether the reader keeps messages without an acknowledgement like any other.
+    pub(super) fn keeps_all(&self) -> bool {
         self.reader.route.settings().plan.keeps_all()
+    }
+
+    /// Returns whether the reader leaves the writer's messages at their source during an outage.
+    pub(super) fn waits_in_outage(&self) -> bool {
+        self.when_slow == WhenSlow::Wait && self.reader.route.settings().overflow == Overflow::Block
+    }
+
+    /// Returns what a direct route from the writer's source would do with a late message.
+    fn as_direct_route(&self, writer: &RouteSpec) -> WhenSlow {
+        if writer.source.needs_prompt_acks || self.reader.route.settings().spool.spills {
+            WhenSlow::AsPlanned
+        } else {
+            WhenSlow::Wait
+        }
+    }
+
+    /// Decides whether the reader spools. `holds_up_others` is whether another reader could go on.
+    pub(super) fn set_pace(&mut self, writer: &RouteSpec, holds_up_others: bool) {
+        let spec = self.reader.route.spec();
+        let direct = self.as_direct_route(writer);
+        let spools_anyway = direct == WhenSlow::AsPlanned && spec.settings.spool.takes_late();
+        let when_slow = match (self.progress, self.when_slow) {
+            _ if !holds_up_others || !spec.spools_for_other_readers => direct,
+            (Progress::Stalled | Progress::Down, _) => WhenSlow::Spool,
+            (Progress::Moving, _) if spools_anyway => direct,
+            (Progress::Moving, WhenSlow::SpoolUpTo(limit)) => WhenSlow::SpoolUpTo(limit),
+            // The others must not wait until the reader has delivered its whole backlog.
+            (Progress::Moving, WhenSlow::AsPlanned | WhenSlow::Spool | WhenSlow::Wait) => {
+                let backlog = self.target.source.counters().spooled;
+                WhenSlow::SpoolUpTo(u32::try_from(backlog).unwrap_or(u32::MAX))
+            }
+        };
+        self.set_when_slow(when_slow);
+    }
+
+    /// Has the reader spool what it cannot deliver, because the writer cannot keep that for it.
+    pub(super) fn spool_remainder(&mut self) {
+        self.set_when_slow(WhenSlow::Spool);
+    }
+
+    fn set_when_slow(&mut self, when_slow: WhenSlow) {
+        self.when_slow = when_slow;
+        self.target.set_when_slow(when_slow);
+    }
+
+    /// Takes back the messages that the writer's source redelivers, unless they are in flight.
+    pub(super) fn recall(&mut self) {
+        self.target.recall();
     }
 
     /// Returns whether the reader gets a message. A value that only repeats an earlier one is for
@@ -92,23 +178,37 @@ impl Feed {
     }
 
     /// Pushes a message that the writer keeps until the reader reports `tag`.
-    pub(super) fn push(&mut self, tag: AckTag, message: &Envelope, topic: &Topic, waits: bool) {
+    pub(super) fn push(
+        &mut self,
+        tag: AckTag,
+        message: &Envelope,
+        topic: &Topic,
+        kind: SourceKind,
+    ) {
         let mut copy = self.copier.copy(message, topic);
-        copy.source_mode = SourceMode::Redelivers;
-        if waits {
-            copy.source_kind = SourceKind::Queue;
-        }
+        copy.source_mode = message.source_mode;
+        copy.source_kind = kind;
         self.target.next_source().push(Some(tag), copy);
     }
 
-    /// Pushes a message that the writer does not keep, or counts it as dropped if there is no room.
-    pub(super) fn push_at_most_once(&mut self, message: &Envelope, topic: &Topic) {
+    /// Pushes a message that the writer does not keep for this reader, or counts it as dropped if
+    /// there is no room.
+    pub(super) fn push_unkept(&mut self, message: &Envelope, topic: &Topic, kind: SourceKind) {
         if self.backlog != Backlog::HasRoom {
             let dropped = Outcome::Dropped(DropCause::QueueFull);
             return self.target.source.discard(message.payload.len(), &dropped);
         }
         let mut copy = self.copier.copy(message, topic);
-        copy.source_mode = SourceMode::Unacknowledged;
+        // Another writer may have given the reader a plan that promises more than this source does.
+        let is_weaker = !self.is_lossy() && self.reader.route.settings().plan.best().is_kept();
+        copy.source_mode = match message.source_mode {
+            SourceMode::Redelivers | SourceMode::Waits if !is_weaker => SourceMode::Waits,
+            SourceMode::Redelivers | SourceMode::Waits | SourceMode::Unacknowledged => {
+                SourceMode::Unacknowledged
+            }
+            SourceMode::Adopted => SourceMode::Adopted,
+        };
+        copy.source_kind = kind;
         self.target.next_source().push(None, copy);
     }
 
@@ -120,7 +220,8 @@ impl Feed {
 
     fn is_full(&self) -> bool {
         let target = &self.target;
-        target.backlog() >= target.route.settings().buffer_messages
+        let buffer = target.route.settings().buffer_messages;
+        target.backlog() >= buffer.saturating_mul(BACKLOG_BUFFERS)
             || target.backlog_bytes() > target.window_bytes()
     }
 
@@ -134,18 +235,17 @@ impl Feed {
         if !self.is_full() {
             self.backlog = Backlog::HasRoom;
         } else if self.backlog == Backlog::HasRoom || self.target.backlog() < before {
-            self.backlog = Backlog::Full;
+            self.backlog = Backlog::Full(Instant::now());
         }
         progress
     }
 
-    /// Records that a second has passed.
-    pub(super) const fn tick(&mut self) {
-        self.backlog = match self.backlog {
-            Backlog::HasRoom => Backlog::HasRoom,
-            Backlog::Full => Backlog::Waiting,
-            Backlog::Waiting | Backlog::Stalled => Backlog::Stalled,
-        };
+    /// Finds out whether the reader makes progress.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.progress = self.target.source.progress();
+        if matches!(self.backlog, Backlog::Full(since) if since + STUCK_AFTER <= now) {
+            self.backlog = Backlog::Stuck;
+        }
     }
 
     /// Tells the reader that its source holds state. Returns `Ready` if it has asked for that state

@@ -1,9 +1,7 @@
 //! The sink of a route that publishes at a path which other routes read.
 //!
-//! | A message that is | is complete when | A reader without room |
-//! | --- | --- | --- |
-//! | at-least-once | every matching reader has acknowledged it | makes the writer wait |
-//! | at-most-once | it has been pushed | drops it, unless no reader or peer could take it |
+//! A message is complete when every matching reader has acknowledged it. A reader for which the writer
+//! does not keep it counts as having done so at once.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
@@ -17,17 +15,18 @@ use slab::Slab;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use weida_engine::engine::Unroutable;
+use weida_engine::engine::{Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
-    Resent, SinkHandle, SourceKind, Topic, WEIDA,
+    Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
 };
 
 use super::Readers;
 use super::feed::{Backlog, Feed};
+use super::pace::Pace;
 use super::resends::{ReaderKeys, Resends};
 use crate::errors::SendFailure;
 use crate::routes::headers::MetadataEncoder;
@@ -38,13 +37,22 @@ use crate::routes::topic::destination_topic;
 /// Maximum number of deliveries that the sink takes from its route at once.
 const BATCH: usize = 64;
 /// The interval at which the sink looks for stalled readers, while it waits for any.
-const TICK: Duration = Duration::from_secs(1);
-/// A reader that holds a message for this many ticks is named as the cause of the writer's wait. One
-/// that spools takes about a second.
-const AWAITED_TICKS: u64 = 3;
+const TICK: Duration = Duration::from_millis(100);
+const TICKS_PER_SECOND: u64 = 10;
+/// A stalled reader that holds a message for this many ticks is named as the cause of the writer's
+/// wait. One that spools takes about a second.
+const AWAITED_TICKS: u64 = 3 * TICKS_PER_SECOND;
+/// The same for a reader that makes progress.
+const SLOW_TICKS: u64 = 60 * TICKS_PER_SECOND;
 /// How many ticks a closed sink waits for its readers. The route sends the messages again after that.
 /// It must not do so earlier, and it waits ten seconds for a replaced sink.
-const CLOSE_TICKS: u64 = 5;
+const CLOSE_TICKS: u64 = 5 * TICKS_PER_SECOND;
+
+const NO_READER: Reason = Reason::advised(
+    "no route that reads the path matches the topic",
+    "Add a reader for these messages, or exclude them with `when`. `on_unroutable` on the route \
+     decides what happens to them.",
+);
 
 const NO_SUBSCRIBER: Outcome = Outcome::Published {
     copies: 0,
@@ -113,6 +121,8 @@ pub(in crate::routes) struct PathSink {
     outcomes: Vec<(DeliveryId, Outcome)>,
     ticks: u64,
     closed_at_tick: Option<u64>,
+    /// Whether the sink counts as disconnected, because all readers are down.
+    is_in_outage: bool,
 }
 
 impl PathSink {
@@ -137,6 +147,7 @@ impl PathSink {
             outcomes: Vec::new(),
             ticks: 0,
             closed_at_tick: None,
+            is_in_outage: false,
         }
     }
 
@@ -191,17 +202,19 @@ impl PathSink {
         for feed in &mut self.feeds {
             feed.is_removed = true;
         }
+        let writer = self.route.spec();
         for reader in &readers {
             let mut feeds = self.feeds.iter_mut();
             match feeds.find(|feed| feed.reader.route.has_engine_of(&reader.route)) {
-                Some(feed) => feed.update(reader),
-                None => self.feeds.push(Feed::new(reader)),
+                Some(feed) => feed.update(reader, writer),
+                None => self.feeds.push(Feed::new(reader, writer)),
             }
         }
         self.feeds
             .retain(|feed| !(feed.is_removed && feed.is_idle()));
         let removed = self.feeds.iter_mut().filter(|feed| feed.is_removed);
         removed.for_each(Feed::spool_remainder);
+        self.adjust_pace();
         self.sink.retry_now();
     }
 
@@ -235,7 +248,7 @@ impl PathSink {
     }
 
     fn is_waiting(&self) -> bool {
-        !self.batch.is_empty() || !self.feeds.iter().all(Feed::is_idle)
+        self.is_in_outage || !self.batch.is_empty() || !self.feeds.iter().all(Feed::is_idle)
     }
 
     fn forward_resync_requests(&mut self, cx: &mut Context<'_>, resync: &Notify) {
@@ -281,7 +294,7 @@ impl PathSink {
         if self.closed_at_tick.is_some() {
             return Poll::Pending;
         }
-        let taken = if self.batch.is_empty() {
+        let taken = if self.batch.is_empty() && !self.is_in_outage {
             self.blocked_keys.clear();
             // Both conversions keep the allocation.
             let mut batch = Vec::from(std::mem::take(&mut self.batch));
@@ -293,32 +306,53 @@ impl PathSink {
         };
         if taken == Poll::Ready(None) {
             self.closed_at_tick = Some(self.ticks);
+            self.is_in_outage = false;
+            // The next sink would offer the pending messages again, perhaps to every reader.
+            let feeds = self.feeds.iter_mut();
+            let may_spool = feeds.filter(|feed| feed.reader.route.spec().spools_for_other_readers);
+            may_spool.for_each(Feed::spool_remainder);
         }
         taken.map(drop)
     }
 
-    /// Returns whether the next message has to wait, because otherwise it might be dropped.
-    fn must_wait(&self) -> bool {
-        let feeds = || self.feeds.iter().filter(|feed| !feed.is_removed);
-        let is_full = |feed: &Feed| feed.backlog != Backlog::HasRoom;
-        // The fastest reader sets the pace, as a direct route does. A stalled one must not keep the
-        // messages behind from its spool.
-        let follows_fastest = feeds().all(is_full)
-            && feeds().any(|feed| feed.backlog != Backlog::Stalled)
-            && !self.publishers.has_peers();
-        follows_fastest || feeds().any(|feed| is_full(feed) && feed.keeps_received())
+    /// Returns whether a message has to wait, because otherwise a reader would drop it.
+    fn must_wait(&mut self, message: &Envelope, has_peers: bool) -> bool {
+        if self
+            .feeds
+            .iter()
+            .all(|feed| feed.backlog == Backlog::HasRoom)
+        {
+            return false;
+        }
+        let Ok(topic) = self.topic_at_path(message) else {
+            return false;
+        };
+        let writer = self.route.spec();
+        let is_kept = writer.route.guarantee(message).is_kept();
+        let resent = Resent::of(message);
+        Pace { writer, has_peers }
+            .must_wait(&self.feeds, is_kept, |feed| feed.wants(&topic, resent))
     }
 
-    /// Offers messages until a reader's backlog fills, and returns how many.
+    /// Offers messages until one has to wait or a reader's backlog fills, and returns how many.
     fn offer_batch(&mut self, encoder: &mut MetadataEncoder<'_>) -> usize {
-        if self.batch.is_empty() || self.must_wait() {
+        if self.batch.is_empty() {
             return 0;
         }
         let mut peers = self.publishers.has_peers().then_some(encoder);
         let mut offered = 0;
         while let Some(delivery) = self.batch.pop_front() {
+            if self.must_wait(&delivery.envelope, peers.is_some()) {
+                self.batch.push_front(delivery);
+                break;
+            }
             offered += 1;
             match self.offer(&delivery, peers.as_deref_mut()) {
+                Ok(Some(outcome))
+                    if outcome == NO_SUBSCRIBER && self.rejects_unread(&delivery.envelope) =>
+                {
+                    self.sink.fail(delivery.id, NO_SUBSCRIBER, NO_READER);
+                }
                 Ok(Some(outcome)) => self.outcomes.push((delivery.id, outcome)),
                 Ok(None) => {}
                 Err(failure) => {
@@ -331,6 +365,13 @@ impl PathSink {
             }
         }
         offered
+    }
+
+    /// Returns whether the route dead-letters a message because only routes can read the path.
+    fn rejects_unread(&self, message: &Envelope) -> bool {
+        let settings = self.route.settings();
+        settings.unroutable_basis == UnroutableBasis::Readers
+            && settings.unroutable(message.source_kind) == Unroutable::DeadLetter
     }
 
     /// Gives a message to the readers, and to the peers if there is an encoder for them. Returns its
@@ -355,28 +396,32 @@ impl PathSink {
                 .publish(encoder, delivery, topic.as_str().to_owned()),
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
-        let settings = &spec.settings;
-        let is_at_most_once = !settings.guarantee(message).is_kept();
+        let is_kept = spec.route.guarantee(message).is_kept();
         let is_from_queue = spec.source.is_queue && !spec.source.is_temporary;
-        let waits = is_from_queue || message.source_kind == SourceKind::Queue;
+        let kind = match message.source_kind {
+            SourceKind::AsPlanned | SourceKind::Live if is_from_queue => SourceKind::Queue,
+            SourceKind::AsPlanned | SourceKind::Live => SourceKind::AsPlanned,
+            kind @ (SourceKind::Queue | SourceKind::Log) => kind,
+        };
         let tag = self.pending.vacant_key() as AckTag;
-        let taken_by = earlier_offer.unwrap_or_default();
+        let mut taken_by = earlier_offer.unwrap_or_default();
         let mut readers = ReaderKeys::new();
         for feed in &mut self.feeds {
             if !feed.wants(&topic, resent) || taken_by.contains(&feed.key()) {
                 continue;
             }
-            readers.push(feed.key());
-            if is_at_most_once {
-                feed.push_at_most_once(message, &topic);
+            if is_kept && !feed.is_lossy() {
+                readers.push(feed.key());
+                feed.push(tag, message, &topic, kind);
             } else {
-                feed.push(tag, message, &topic, waits);
+                taken_by.push(feed.key());
+                feed.push_unkept(message, &topic, kind);
             }
         }
         if readers.is_empty() && taken_by.is_empty() {
             return Ok(Some(self.outcome_at_peers(delivery, published?, resent)));
         }
-        if readers.is_empty() || is_at_most_once {
+        if readers.is_empty() {
             return Ok(Some(Outcome::Accepted));
         }
         let has_reached_peer = matches!(published, Ok(Outcome::Published { copies: 1.., .. }));
@@ -478,20 +523,65 @@ impl PathSink {
         progress
     }
 
-    /// Finds the readers that make the writer wait.
     fn tick(&mut self) {
         self.ticks += 1;
-        let pending = self.pending.iter().map(|(_, pending)| pending);
-        let late = pending.filter(|pending| pending.pushed_at_tick + AWAITED_TICKS <= self.ticks);
-        let late: HashSet<u64> = late.flat_map(|late| late.readers.iter().copied()).collect();
-        let mut awaited = Vec::new();
-        for feed in &mut self.feeds {
-            feed.tick();
-            let has_no_room = feed.backlog == Backlog::Stalled && feed.keeps_received();
-            if late.contains(&feed.key()) || has_no_room {
-                awaited.push(feed.reader.route.name().clone());
-            }
+        let now = Instant::now();
+        self.feeds.iter_mut().for_each(|feed| feed.tick(now));
+        self.adjust_pace();
+        if self.ticks.is_multiple_of(TICKS_PER_SECOND) {
+            *self.publishers.awaited_readers.lock() = self.awaited_readers();
         }
-        *self.publishers.awaited_readers.lock() = awaited;
+    }
+
+    /// Tells the readers whether to spool, and the writer whether they are all down.
+    fn adjust_pace(&mut self) {
+        if self.closed_at_tick.is_some() {
+            return;
+        }
+        let pace = Pace {
+            writer: self.route.spec(),
+            has_peers: self.publishers.has_peers(),
+        };
+        pace.apply(&mut self.feeds);
+        // Until a reader holds a message, nothing shows that it matches any.
+        let is_in_outage =
+            pace.is_outage(&self.feeds) && (self.is_in_outage || !self.pending.is_empty());
+        if std::mem::replace(&mut self.is_in_outage, is_in_outage) == is_in_outage {
+            return;
+        }
+        if !is_in_outage {
+            return self.sink.set_state(ConnectionState::Connected);
+        }
+        // The writer can return to its source only the messages that it has itself.
+        let reason = "every route that reads the path is paused or disconnected";
+        self.sink
+            .set_state(ConnectionState::Reconnecting(reason.into()));
+        self.feeds.iter_mut().for_each(Feed::recall);
+        let unoffered = self.batch.drain(..);
+        self.outcomes
+            .extend(unoffered.map(|delivery| (delivery.id, Outcome::Unavailable)));
+    }
+
+    /// Returns the readers that make the writer wait.
+    fn awaited_readers(&self) -> Vec<RouteId> {
+        let holders = |ticks: u64| -> HashSet<u64> {
+            let pending = self.pending.iter().map(|(_, pending)| pending);
+            let late = pending.filter(|pending| pending.pushed_at_tick + ticks <= self.ticks);
+            late.flat_map(|late| late.readers.iter().copied()).collect()
+        };
+        let late = holders(AWAITED_TICKS);
+        let very_late = holders(SLOW_TICKS);
+        let is_awaited = |feed: &&Feed| {
+            let is_stalled = feed.progress != Progress::Moving && late.contains(&feed.key());
+            let has_no_room = feed.backlog == Backlog::Stuck && feed.keeps_all();
+            is_stalled
+                || has_no_room
+                || very_late.contains(&feed.key())
+                || (self.is_in_outage && feed.is_active())
+        };
+        let awaited = self.feeds.iter().filter(is_awaited);
+        awaited
+            .map(|feed| feed.reader.route.name().clone())
+            .collect()
     }
 }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
-use weida_engine::ConnectionState;
+use weida_engine::{ConnectionState, SourceKind};
 use weida_net::{DeadlineTimer, Disconnect};
 
 use super::gap::Jump;
@@ -493,6 +493,12 @@ impl<'a> ConsumerSession<'a> {
     /// last delivery.
     async fn find_position(&mut self) -> Result<ConsumerState, Disconnect> {
         let info = self.stream_info().await?;
+        // A work queue and an interest stream delete a message when it is acknowledged.
+        self.consumer.kind = if info["config"]["retention"] == "limits" {
+            SourceKind::Log
+        } else {
+            SourceKind::AsPlanned
+        };
         let state = self.state().await?;
         if let Some(jump) = self.consumer.gaps.on_start(&state, &info) {
             self.report_gap(&jump, &info);

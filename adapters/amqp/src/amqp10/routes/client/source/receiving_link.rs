@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle, SourceMode,
+    Ack, AckAction, AckTag, ConnectionState, DropCause, HeaderNames, SourceHandle, SourceKind,
+    SourceMode,
 };
 use weida_net::DeadlineTimer;
 
@@ -352,6 +353,9 @@ impl<'a> ReceivingLink<'a> {
             let mut converted = intake.read((&delivery, message), now);
             if is_event {
                 converted.0.source_mode = SourceMode::Redelivers;
+            }
+            if self.stream.is_some() {
+                converted.0.source_kind = SourceKind::Log;
             }
             is_kept = converted.0.source_mode.redelivers();
             let reply_to = intake.push(&mut self.source, tag, converted);

@@ -1,0 +1,78 @@
+//! Decides which reader a writer waits for.
+//!
+//! | The reader | A message that the writer keeps | Any other, if the reader is full |
+//! | --- | --- | --- |
+//! | makes progress | waits, so the slowest sets the pace | waits if the source can be slowed |
+//! | is stalled or down | waits, or is spooled if another reader could go on | is dropped for it |
+//! | may lose messages | is handed over at once | is dropped for it |
+//!
+//! A reader's own plan may spool a message earlier. A message is not dropped while waiting would cost
+//! no other reader anything.
+
+use weida_engine::adapter::RouteSpec;
+use weida_engine::engine::Progress;
+
+use super::feed::{Backlog, Feed};
+
+/// The readers of a path, as one writer sees them.
+#[derive(Clone, Copy)]
+pub(super) struct Pace<'a> {
+    pub(super) writer: &'a RouteSpec,
+    pub(super) has_peers: bool,
+}
+
+impl Pace<'_> {
+    /// Returns whether a reader or a peer could go on while the writer waits for `feeds[index]`.
+    fn holds_up_others(self, feeds: &[Feed], index: usize) -> bool {
+        let mut others = feeds.iter().enumerate();
+        self.has_peers || others.any(|(other, feed)| other != index && feed.could_go_on())
+    }
+
+    /// Tells each reader whether to spool.
+    pub(super) fn apply(self, feeds: &mut [Feed]) {
+        for index in 0..feeds.len() {
+            if !feeds[index].is_removed {
+                let holds_up_others = self.holds_up_others(feeds, index);
+                feeds[index].set_pace(self.writer, holds_up_others);
+            }
+        }
+    }
+
+    /// Returns whether every reader is down and waits. A direct route would then stop consuming.
+    pub(super) fn is_outage(self, feeds: &[Feed]) -> bool {
+        let mut active = feeds.iter().filter(|feed| feed.is_active()).peekable();
+        !self.has_peers
+            && active.peek().is_some()
+            && active.all(|feed| feed.progress == Progress::Down && feed.waits_in_outage())
+    }
+
+    /// Returns whether a message has to wait, because a reader that `wants` it would drop it.
+    pub(super) fn must_wait(
+        self,
+        feeds: &[Feed],
+        is_kept: bool,
+        wants: impl Fn(&Feed) -> bool,
+    ) -> bool {
+        let source = &self.writer.source;
+        let can_be_slowed = source.backpressure && !source.pauses_briefly;
+        let any_has_room = || {
+            let mut feeds = feeds.iter();
+            feeds.any(|feed| feed.backlog == Backlog::HasRoom && wants(feed))
+        };
+        feeds.iter().enumerate().any(|(index, feed)| {
+            if feed.backlog == Backlog::HasRoom || (is_kept && !feed.is_lossy()) || !wants(feed) {
+                return false;
+            }
+            let is_alone = !self.holds_up_others(feeds, index);
+            match feed.backlog {
+                _ if feed.keeps_all() && !feed.is_lossy() => true,
+                // The messages behind this one must reach the reader's spool.
+                Backlog::Stuck => is_alone && !source.needs_prompt_acks,
+                Backlog::HasRoom | Backlog::Full(_) if can_be_slowed => {
+                    !feed.is_lossy() || !any_has_room()
+                }
+                Backlog::HasRoom | Backlog::Full(_) => is_alone,
+            }
+        })
+    }
+}
