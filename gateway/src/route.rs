@@ -28,7 +28,7 @@ use weida_core::Filter;
 use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{
-    AnyEnd, DeliveryReports, FanOut, GraphNode, RouteStats, TopicDrops, Upstream,
+    AnyEnd, DeliveryReports, FanOut, GraphNode, OwnPath, RouteStats, TopicDrops, Upstream,
 };
 use weida_engine::engine::{
     End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
@@ -36,7 +36,8 @@ use weida_engine::engine::{
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, SourceMode,
+    TopicSyntax,
 };
 use weida_expr::Pipeline;
 
@@ -166,8 +167,12 @@ pub struct RouteHandle {
 #[derive(Debug)]
 struct RuleFilter {
     rules: RouteRules,
-    /// The source, and the ACL rules with a `deny_publish`, if both exist and the route maps names.
-    deny_rules: Option<(AnyEnd, Vec<AclRule>)>,
+    /// The outer sources of the route's messages, each with its topic syntax.
+    sources: Vec<(AnyEnd, &'static TopicSyntax)>,
+    /// The ACL rules with a `deny_publish`. Empty if the route keeps names.
+    deny_rules: Vec<AclRule>,
+    /// The kind of path that the route reads, if any.
+    own_path: Option<OwnPath>,
     /// The weida address to which the route sends, if any.
     weida_address: Option<String>,
     route_tracer: RouteTracer,
@@ -177,20 +182,28 @@ struct RuleFilter {
 }
 
 impl RuleFilter {
-    /// Repeats the listener's check of the destination name, because the template may have changed.
+    /// Applies `deny_publish` to a destination name that the listener has not seen.
     fn check_deny_rules(&self, envelope: &Envelope) -> Result<(), (Outcome, Reason)> {
-        let Some((source, rules)) = &self.deny_rules else {
+        let Some(session) = envelope
+            .session
+            .as_ref()
+            .filter(|_| !self.deny_rules.is_empty())
+        else {
             return Ok(());
         };
-        let route = &self.destination.route;
-        if (source.adapter.may_replay)(
-            source,
-            StoredPublish {
-                rules,
-                route,
+        let is_origin = |source: &AnyEnd| source.instance == session.listener;
+        // A stored message may come from a listener that has since been renamed.
+        let has_origin = self.sources.iter().any(|(source, _)| is_origin(source));
+        let is_allowed = |(source, syntax): &(AnyEnd, &'static TopicSyntax)| {
+            let publish = StoredPublish {
+                rules: &self.deny_rules,
+                syntax,
+                route: &self.destination.route,
                 envelope,
-            },
-        ) {
+            };
+            (has_origin && !is_origin(source)) || (source.adapter.may_replay)(source, publish)
+        };
+        if self.sources.iter().all(is_allowed) {
             return Ok(());
         }
         let reason = "`deny_publish` denies the destination name to the message's sender; a rule \
@@ -219,9 +232,17 @@ impl RouteFilter for RuleFilter {
             self.check_deny_rules(envelope)?;
             return self.rules.apply_again(envelope, now);
         }
-        // The listener has seen only the whole message.
-        if envelope.is_part && !Pipeline::is_excluded_part(envelope) {
-            self.check_deny_rules(envelope)?;
+        // The listener has seen only the whole message, and only the writer of a path.
+        let is_new_name = envelope.is_part || self.own_path.is_some();
+        if is_new_name
+            && !Pipeline::is_excluded_part(envelope)
+            && let Err(denial) = self.check_deny_rules(envelope)
+        {
+            // A direct route would have refused the message, without a dead letter.
+            if !envelope.is_part && self.own_path == Some(OwnPath::Published) {
+                envelope.source_mode = SourceMode::Unacknowledged;
+            }
+            return Err(denial);
         }
         self.rules.apply(envelope, now)
     }
@@ -299,13 +320,16 @@ impl RouteHandle {
         let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);
-        let denying = acl.iter().filter(|rule| !rule.deny_publish.is_empty());
-        let is_checked = |_: &&AnyEnd| denying.clone().count() > 0 && !config.route.keeps_names();
-        let source = config.from.as_ref().filter(is_checked);
+        let is_checked =
+            |rule: &&AclRule| !rule.deny_publish.is_empty() && !config.route.keeps_names();
+        let entries = paths::entries(config, all).into_iter();
+        let sources = entries.filter_map(|entry| Some((entry.from.clone()?, entry.source.syntax)));
         shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
-            deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
+            sources: sources.collect(),
+            deny_rules: acl.iter().filter(is_checked).cloned().collect(),
+            own_path: config.source.own_path,
             weida_address: config.weida_address.clone(),
             route_tracer,
             destination: Arc::new(Destination::new(config)),

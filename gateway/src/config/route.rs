@@ -87,6 +87,9 @@ pub(super) fn load(
     cycles::mark_two_way(&mut routes);
     paths::mark_reversals(&mut routes);
     replies::confine(&mut routes, &options);
+    if scope.acl.iter().any(|rule| !rule.deny_publish.is_empty()) {
+        paths::show_readers_to_listeners(&mut routes);
+    }
     cycles::check(&routes, &options, out);
     budget::apply(&mut routes, &options, memory_high);
     let disabled = disabled.into_iter().map(|(route, _)| route).collect();

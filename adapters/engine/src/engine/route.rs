@@ -66,6 +66,9 @@ pub struct Route {
     pub max_message_bytes: usize,
     /// How long the delivery of a message may take. Always set on a request route.
     pub timeout: Option<Duration>,
+    /// The routes that read the path to which this one writes, if a listener has to check the names
+    /// that they give to its clients' messages.
+    pub readers: Vec<Self>,
     /// The reply addresses that requesters may choose.
     pub replies: ReplyPolicy,
     /// The ways in which this configuration can lose messages, for display.
@@ -197,6 +200,7 @@ impl Route {
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
             timeout: None,
+            readers: Vec::new(),
             replies: ReplyPolicy::default(),
             losses: Vec::new(),
         }
@@ -364,22 +368,27 @@ impl Route {
         self.topic.is_identity() && self.topic_mapping == TopicMapping::Reversible
     }
 
-    /// Returns a message's destination name as a client of the source would write it.
-    pub(crate) fn mapped_name(&self, envelope: &Envelope) -> Option<String> {
-        self.to_source_syntax(&self.destination_name(envelope, &ReservedNames::NONE).ok()?)
+    /// Returns whether the route or one of its [`readers`](Self::readers) may change a name.
+    #[must_use]
+    pub fn may_rename(&self) -> bool {
+        !self.keeps_names() || !self.readers.is_empty()
+    }
+
+    /// Returns a message's destination name as a client with this `syntax` would write it.
+    pub(crate) fn mapped_name(&self, envelope: &Envelope, syntax: &TopicSyntax) -> Option<String> {
+        let name = self.destination_name(envelope, &ReservedNames::NONE).ok()?;
+        self.to_syntax(&name, syntax)
     }
 
     /// Like [`mapped_name`](Self::mapped_name), with a value for each placeholder that no pattern
     /// names.
-    pub(crate) fn arbitrary_mapped_name(&self) -> Option<String> {
-        self.to_source_syntax(&replies::fill_placeholders(
-            self.topic.as_str(),
-            |_| "\u{fffd}",
-        ))
+    pub(crate) fn arbitrary_mapped_name(&self, syntax: &TopicSyntax) -> Option<String> {
+        let name = replies::fill_placeholders(self.topic.as_str(), |_| "\u{fffd}");
+        self.to_syntax(&name, syntax)
     }
 
-    fn to_source_syntax(&self, name: &str) -> Option<String> {
-        let source = self.source_syntax.unbounded();
+    fn to_syntax(&self, name: &str, syntax: &TopicSyntax) -> Option<String> {
+        let source = syntax.unbounded();
         let destination = self.topic.syntax();
         if self.topic_mapping == TopicMapping::Reversible {
             return destination.unbounded().name_to(&source, name).ok();

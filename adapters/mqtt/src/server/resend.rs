@@ -146,7 +146,7 @@ impl Resender {
     /// listener retains a message even if one of its routes refuses it.
     fn may_route(&self, listeners: &[Listener], login: &ClientLogin, envelope: &Envelope) -> bool {
         let config = &self.source.config;
-        if config.route.keeps_names() {
+        if !config.route.may_rename() {
             return true;
         }
         // The publisher's listener may have been removed.

@@ -373,6 +373,7 @@ impl<'a> RouteLoader<'a> {
             retain: options.retain,
             max_message_bytes,
             timeout: draft.timeout(),
+            readers: Vec::new(),
             replies: weida_engine::engine::route::ReplyPolicy::default(),
             losses: draft.losses(),
         };

@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    DeadLetterOverflow, GraphNode, ListenerAddresses, OwnPath, SinkCaps, SourceCaps, Support,
+    DeadLetterOverflow, GraphNode, HeaderChanges, ListenerAddresses, OwnPath, SinkCaps, SourceCaps,
+    Support,
 };
 use weida_engine::config::Diagnostics;
 use weida_engine::engine::{Ordering, Overflow, Unroutable};
-use weida_engine::{DeliveryClass, Level};
+use weida_engine::{DeliveryClass, Level, Route};
 
 use super::guarantee::RouteDraft;
 use super::{RouteConfig, RouteOptions};
@@ -269,6 +270,55 @@ fn reach<'a>(
         }
     }
     reached
+}
+
+/// Sets [`Route::readers`] of the writers at listeners, which can then refuse a denied name as they do
+/// for a direct route.
+pub(super) fn show_readers_to_listeners(routes: &mut [RouteConfig]) {
+    for index in 0..routes.len() {
+        let writer = &routes[index];
+        if writer.from.iter().any(|from| from.section.has("listener")) {
+            let readers = renaming_readers(writer, routes, false, 0);
+            Arc::make_mut(&mut routes[index].spec).route.readers = readers;
+        }
+    }
+}
+
+/// Returns the readers of a writer's path, each with its own. Returns none unless one of them renames
+/// messages, and all their names can be built before the writers have changed a message.
+fn renaming_readers(
+    writer: &RouteConfig,
+    all: &[RouteConfig],
+    is_changed: bool,
+    depth: usize,
+) -> Vec<Route> {
+    /// Ends the search in a cycle of paths, which has its own error.
+    const MAX_DEPTH: usize = 4;
+
+    if !writer.sink.has_readers || writer.sink.has_peers || depth == MAX_DEPTH {
+        return Vec::new();
+    }
+    let is_changed =
+        is_changed || writer.pipeline.is_some() || writer.headers != HeaderChanges::default();
+    let mut readers = Vec::new();
+    for reader in all
+        .iter()
+        .filter(|route| writer.sink.is_read_by(&route.source))
+    {
+        let reads_content =
+            reader.route.topic.uses_headers() || reader.route.name_evaluator.is_some();
+        if is_changed && reads_content {
+            return Vec::new();
+        }
+        readers.push(Route {
+            readers: renaming_readers(reader, all, is_changed, depth + 1),
+            ..reader.route.clone()
+        });
+    }
+    if !readers.iter().any(Route::may_rename) {
+        readers.clear();
+    }
+    readers
 }
 
 /// Sets [`RouteSpec::reverses`](weida_engine::adapter::RouteSpec::reverses) of every route.

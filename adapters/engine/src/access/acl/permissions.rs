@@ -3,7 +3,7 @@
 use smart_default::SmartDefault;
 
 use super::{AclClient, AclPattern, AclRule, Coverage, ParsedAclRule, Pattern, PublishRate};
-use crate::{Envelope, Route};
+use crate::{Envelope, ReservedNames, Route, Topic, TopicSyntax, WEIDA};
 
 /// The reason why the ACL refuses a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,10 +163,53 @@ impl<P: Pattern> Permissions<P> {
         envelope: &Envelope,
         matches: impl Fn(&P, &str) -> bool,
     ) -> bool {
-        let denied = &self.publish.deny;
-        if denied.is_empty() || route.keeps_names() {
+        self.may_route_from(route.source_syntax, route, envelope, &matches)
+    }
+
+    /// Like [`may_route`](Self::may_route), for a route behind a listener with this `syntax`.
+    ///
+    /// A route with readers is refused only if all that match are. Otherwise each reader decides.
+    pub(super) fn may_route_from(
+        &self,
+        syntax: &TopicSyntax,
+        route: &Route,
+        envelope: &Envelope,
+        matches: &impl Fn(&P, &str) -> bool,
+    ) -> bool {
+        if self.publish.deny.is_empty() {
             return true;
         }
+        if !route.keeps_names() && !self.may_name(syntax, route, envelope, matches) {
+            return false;
+        }
+        if route.readers.is_empty() {
+            return true;
+        }
+        let Ok(name) = route.destination_name(envelope, &ReservedNames::NONE) else {
+            return true;
+        };
+        let at_path = Envelope {
+            topic: Topic::new(&WEIDA, name),
+            ..envelope.clone()
+        };
+        let reads = |reader: &&Route| {
+            let mut filters = reader.filters.iter();
+            filters.any(|filter| WEIDA.matches(filter, at_path.topic.as_str()))
+        };
+        let mut readers = route.readers.iter().filter(reads).peekable();
+        readers.peek().is_none()
+            || readers.any(|reader| self.may_route_from(syntax, reader, &at_path, matches))
+    }
+
+    /// Returns whether no deny list has the name that `route` gives to a message.
+    fn may_name(
+        &self,
+        syntax: &TopicSyntax,
+        route: &Route,
+        envelope: &Envelope,
+        matches: &impl Fn(&P, &str) -> bool,
+    ) -> bool {
+        let denied = &self.publish.deny;
         // Most templates start with a word that rules out every pattern, which saves rendering.
         let start = route.topic.as_str();
         let start = &start[..start.bytes().take_while(u8::is_ascii_alphanumeric).count()];
@@ -178,7 +221,7 @@ impl<P: Pattern> Permissions<P> {
             return true;
         }
         // The destination rejects a message without a valid name.
-        let Some(name) = route.mapped_name(envelope) else {
+        let Some(name) = route.mapped_name(envelope, syntax) else {
             return true;
         };
         // A path's first `/` is not a level, and many servers ignore its case.
@@ -196,7 +239,7 @@ impl<P: Pattern> Permissions<P> {
         };
         let mut matching = denied.iter().filter(|pattern| matches(pattern, &name));
         matching.all(|pattern| {
-            (route.arbitrary_mapped_name()).is_some_and(|name| matches(pattern, &name))
+            (route.arbitrary_mapped_name(syntax)).is_some_and(|name| matches(pattern, &name))
         })
     }
 }

@@ -2,18 +2,20 @@
 
 use super::{AclClient, AclPattern, AclRule, Pattern, Permissions};
 use crate::access::auth::{Identity, PrincipalPattern};
-use crate::{Envelope, Route};
+use crate::{Envelope, Route, TopicSyntax};
 
 /// A stored message of a listener's client, and the route that is about to give it a name.
 ///
 /// The rules apply to the subject and the claims that the sender had when it sent the message. A rule
 /// for one that was not stored applies, and such a claim in a deny pattern matches any value. So does
-/// `{client_id}`.
+/// `{client_id}` if that was not stored.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPublish<'a> {
     /// The rules of all listeners.
     pub rules: &'a [AclRule],
-    /// The route.
+    /// The topic syntax of the listener.
+    pub syntax: &'a TopicSyntax,
+    /// The route, which may read the message from a path.
     pub route: &'a Route,
     /// The message.
     pub envelope: &'a Envelope,
@@ -41,7 +43,7 @@ impl StoredPublish<'_> {
         let client = AclClient {
             listener: &session.listener,
             identity: &identity,
-            client_id: None,
+            client_id: Some(&*session.client_id).filter(|id| !id.is_empty()),
         };
         let mut permissions = Permissions::default();
         for rule in self.rules {
@@ -54,6 +56,6 @@ impl StoredPublish<'_> {
                 permissions.publish.deny.extend(denied);
             }
         }
-        permissions.may_route(self.route, self.envelope, matches)
+        permissions.may_route_from(self.syntax, self.route, self.envelope, &matches)
     }
 }

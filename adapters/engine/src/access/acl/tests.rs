@@ -284,6 +284,7 @@ fn may_replay(rule: AclRule, sender: &Identity, claims: Option<Arc<Claims>>) -> 
     };
     let publish = StoredPublish {
         rules: &[rule],
+        syntax: &MQTT,
         route: &route,
         envelope: &envelope,
     };

@@ -129,7 +129,7 @@ impl RouteInput {
         let client = message.client;
         let mut envelope = message.envelope();
         let result = self.fill(&message, &mut envelope);
-        if !self.route().keeps_names() && !client.access().may_route(self.route(), &envelope) {
+        if self.route().may_rename() && !client.access().may_route(self.route(), &envelope) {
             return Err(not_authorized());
         }
         let mut tag = serial;
