@@ -72,11 +72,14 @@ impl RouteMark {
 
     /// Returns the origin hash that this route recorded, if the message has passed it.
     fn origin(self, via: &Via) -> Option<u64> {
-        let mark = via
-            .as_slice()
-            .iter()
-            .find(|mark| self.matches_mark(**mark))?;
-        Some(u64::from_be_bytes(mark.0) & ORIGIN_MASK)
+        self.origins(via).next()
+    }
+
+    /// Returns the origin hash of each pass. Only the writer of a path can have several.
+    fn origins(self, via: &Via) -> impl Iterator<Item = u64> {
+        let marks = via.as_slice().iter();
+        let own = marks.filter(move |mark| self.matches_mark(**mark));
+        own.map(|mark| u64::from_be_bytes(mark.0) & ORIGIN_MASK)
     }
 
     /// Prepares a new attempt. This also removes the hops of earlier passes, with which a dead letter
@@ -105,6 +108,8 @@ fn origin_hash(exchange: &str, topic: &str) -> u64 {
 pub(super) struct LoopGuard {
     mark: RouteMark,
     max_hops: usize,
+    /// 1 if the route reads a path, whose writer a direct route would not count.
+    inner_hops: usize,
     /// Whether the destination is a weida peer, behind which the message may travel on.
     is_hop: bool,
     /// Whether the destination is a path that other routes read.
@@ -160,6 +165,7 @@ impl LoopGuard {
         Self {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.max_hops,
+            inner_hops: usize::from(config.is_reader()),
             is_hop: config.sink.peer_reports,
             has_readers: config.sink.has_readers,
             records_origin,
@@ -196,19 +202,30 @@ impl LoopGuard {
             self.restart_path(envelope);
         }
         let hops = envelope.via.len();
-        if self.mark.origin(&envelope.via).is_some() {
+        let has_passed = self.mark.origin(&envelope.via).is_some();
+        let origin = self.origin(envelope);
+        // A reader has published the message under another topic. To the other readers, as to direct
+        // routes, it is new. Each reader knows by its own mark whether it has had it.
+        let is_derived = has_passed
+            && self.has_readers
+            && self
+                .mark
+                .origins(&envelope.via)
+                .all(|other| other != origin);
+        if has_passed && !is_derived {
             self.record_second_pass(route, envelope);
             let reason = "the message has already passed this route";
             return Err((Outcome::Filtered, reason.into()));
         }
         if hops > 0
+            && !is_derived
             && let Some(reason) = self.suppression_reason(route, envelope)
         {
             self.stats.record_loop(LoopKind::Echo);
             return Err((Outcome::Filtered, reason.into()));
         }
-        let mark = self.mark.with_origin(self.origin(envelope));
-        if hops > self.max_hops || envelope.via.push(mark).is_err() {
+        let mark = self.mark.with_origin(origin);
+        if hops > self.max_hops + self.inner_hops || envelope.via.push(mark).is_err() {
             self.stats.record_loop(LoopKind::Hops);
             let limit = self.max_hops;
             let reason = format!("the message has passed {hops} routes; `max_hops` is {limit}");
@@ -263,7 +280,7 @@ impl LoopGuard {
         if PlaceMark::of(&envelope.via).is_some() {
             hops -= 1;
         }
-        hops > self.max_hops && Resent::of(envelope).is_none()
+        hops > self.max_hops + self.inner_hops && Resent::of(envelope).is_none()
     }
 
     fn origin(&self, envelope: &Envelope) -> u64 {
@@ -331,7 +348,7 @@ impl LoopGuard {
         }
         let exchange = self.sink_exchange(envelope);
         let is_echo = self.readers.iter().any(|reader| {
-            reader.mark.origin(&envelope.via).is_some_and(|origin| {
+            reader.mark.origins(&envelope.via).any(|origin| {
                 destination_name(route, envelope)
                     .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
             })

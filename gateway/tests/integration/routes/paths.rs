@@ -279,17 +279,24 @@ async fn two_way_bridge_through_two_paths_has_no_echo() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reader_publishes_under_another_name_within_the_filter_of_its_writer() {
+async fn message_that_a_reader_writes_back_reaches_only_the_other_readers() {
     let tables = "[[broker]]\nname = 'a'\nurl = 'mqtt://a'
         [[route]]\nname = 'in'\nfrom = { broker = 'a', topic = 'plant/#' }\nto.weida = '/plant'
         [[route]]\nname = 'out'\nfrom = { weida = '/plant', pattern = 'subscribe' }
-        to = { broker = 'a', topic = 'plant/all' }";
+        to = { broker = 'a', topic = 'plant/all' }
+        [[broker]]\nname = 'b'\nurl = 'mqtt://b'
+        [[route]]\nname = 'all'\nto.broker = 'b'
+        from = { weida = '/plant', pattern = 'subscribe', topic = 'plant.all' }";
     let gateway = TestTopology::start(tables).await;
     let mut sink = gateway.sink("out");
+    let mut all = gateway.sink("all");
     let sent = gateway.offer("in", [numbered(0)]);
     let mut returned = numbered(0);
     returned.topic = Topic::new(&MQTT, "plant/all");
     returned.via = sink.accept().await.via.clone();
     sent.await;
-    assert_eq!(gateway.send("in", returned).await, Outcome::Filtered);
+    let sent = gateway.offer("in", [returned]);
+    assert_eq!(all.accept().await.topic.as_str(), "plant.all");
+    sent.await;
+    assert_eq!(gateway.counters("out").filtered, 1);
 }
