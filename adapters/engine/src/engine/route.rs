@@ -434,7 +434,10 @@ impl Route {
         let filter = filters.find(|filter| syntax.matches(filter, &name));
         let filter = filter.unwrap_or(last);
         let syntax = syntax.unbounded();
+        // Requests and other messages can share a weida path.
+        let session = envelope.session.as_deref();
         let captures = Captures::new(&syntax, &filter, &name)
+            .may_be_path(session.is_none_or(|session| session.adapter == "http"))
             .headers(&envelope.headers)
             .values(&envelope.name_values)
             .user(envelope.login());

@@ -266,7 +266,7 @@ impl Template {
                 Segment::Topic => self.push_all(captures, captures.name, &mut out, &mut segments),
                 Segment::Rest => match captures.rest()? {
                     Some(rest) => self.push_all(captures, rest, &mut out, &mut segments),
-                    None if captures.is_destination && self.needs_rest(at) => {
+                    None if captures.is_destination && self.needs_rest(at, captures) => {
                         return Err(NameError::EmptyValue);
                     }
                     None => {}
@@ -302,9 +302,9 @@ impl Template {
                 }
             }
         }
-        if self.keeps_trailing_slash
+        if self.forwards_path(captures)
             && matches!(self.segments.last(), Some(Segment::Topic | Segment::Rest))
-            && captures.name.ends_with('/')
+            && captures.name.ends_with(captures.source.separator())
             && out.ends_with("/%%")
         {
             out.truncate(out.len() - "%%".len());
@@ -318,8 +318,12 @@ impl Template {
 
     /// Returns whether the `{rest}` at index `at` must have a level. It may have none at the end of
     /// a topic or of a forwarded path, which maps the root of one tree to that of another.
-    const fn needs_rest(&self, at: usize) -> bool {
-        at + 1 < self.segments.len() || self.syntax.is_http_path && !self.keeps_trailing_slash
+    const fn needs_rest(&self, at: usize, captures: &Captures<'_>) -> bool {
+        at + 1 < self.segments.len() || self.syntax.is_http_path && !self.forwards_path(captures)
+    }
+
+    const fn forwards_path(&self, captures: &Captures<'_>) -> bool {
+        self.keeps_trailing_slash && captures.may_be_path
     }
 
     /// Returns whether `part` must not leave a segment empty. An empty level of the source's topic
@@ -462,6 +466,7 @@ pub struct Captures<'a> {
     values: Option<&'a Headers>,
     user: Option<&'a str>,
     is_destination: bool,
+    may_be_path: bool,
 }
 
 impl<'a> Captures<'a> {
@@ -476,12 +481,19 @@ impl<'a> Captures<'a> {
             values: None,
             user: None,
             is_destination: false,
+            may_be_path: true,
         }
     }
 
     /// Makes an empty value an error, because the name addresses something.
     pub(crate) const fn for_destination(mut self) -> Self {
         self.is_destination = true;
+        self
+    }
+
+    /// Sets whether the name may be the path of an HTTP request.
+    pub(crate) const fn may_be_path(mut self, may_be_path: bool) -> Self {
+        self.may_be_path = may_be_path;
         self
     }
 
