@@ -95,7 +95,7 @@ impl Adapter for KafkaAdapter {
         SinkCaps {
             template: sink.topic.clone(),
             reserved: INTERNAL_TOPICS,
-            deletions: Deletions::Applied,
+            deletions: Deletions::ByOwnName,
             refuses_in_order: true,
             is_partitioned: true,
             confirms: Level::Accepted,

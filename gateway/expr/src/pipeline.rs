@@ -87,6 +87,8 @@ pub struct Changes<'a> {
     pub lacks_ordering_key: bool,
     /// The encoded result of `on_change`, unless the message is a deletion.
     pub reported_value: Option<Vec<u8>>,
+    /// For a deletion, the least that it must mean to a destination, given what it has skipped.
+    pub deletion_needs: Option<Deletions>,
     headers: Vec<(&'a str, Option<String>)>,
     /// The new payload and its media type.
     payload: Option<(Vec<u8>, &'a str)>,
@@ -243,7 +245,7 @@ impl Pipeline {
     ///
     /// The deletion of a retained message or of a key has no payload. Toward a destination that
     /// applies it, it is not split or transformed, and skips the expressions that need its payload.
-    /// Toward another one, it is filtered instead.
+    /// It skips such a `when` only for [`Deletions::ByOwnName`]. Otherwise it is filtered.
     ///
     /// # Errors
     /// Returns the first expression that fails.
@@ -264,7 +266,7 @@ impl Pipeline {
         } = &self.expressions;
         let mut run = self.run(envelope, steps);
         let is_deletion = run.is_deletion;
-        let is_applied = is_deletion && self.expressions.deletions == Deletions::Applied;
+        let is_applied = is_deletion && self.expressions.deletions >= Deletions::Applied;
         run.scope.keep_claims();
         let is_selected = match when {
             _ if envelope.is_part => Some(!Self::is_excluded_part(envelope)),
@@ -274,7 +276,14 @@ impl Pipeline {
         if is_selected == Some(false) {
             return Ok(Verdict::Filter("`when` is false"));
         }
-        if is_deletion && !is_applied && (is_selected.is_none() || self.always_needs_payload()) {
+        let deletion_needs = if is_selected.is_none() {
+            Deletions::ByOwnName
+        } else if is_deletion && self.always_needs_payload() {
+            Deletions::Applied
+        } else {
+            Deletions::Filtered
+        };
+        if self.expressions.deletions < deletion_needs {
             return Ok(Verdict::Filter(DELETION_IS_FILTERED));
         }
         if let Some(split) = split.as_ref()
@@ -318,6 +327,11 @@ impl Pipeline {
                 },
             )?;
             changes.headers.push((name, value.flatten()));
+        }
+        if is_applied {
+            let is_incomplete = transform.is_some() || changes.lacks_ordering_key;
+            let least = is_incomplete.then_some(Deletions::Applied);
+            changes.deletion_needs = least.max(Some(deletion_needs));
         }
         if let Some(transform) = transform.as_ref()
             && !is_applied

@@ -49,8 +49,10 @@ pub struct RouteRules {
     pins_arrival: bool,
     /// The source's form of CloudEvents. A message from a weida path already names its own.
     binding: Option<Binding>,
-    /// Whether a deletion means nothing to the destination.
-    filters_deletions: bool,
+    /// What a deletion means to the destination. `None` if the route carries dead letters.
+    deletions: Option<Deletions>,
+    /// Whether other routes can read the destination, and decide on a deletion.
+    writes_path: bool,
     /// Whether the route has `report`.
     reports: bool,
     /// Whether an expression reads `query`, so that a replay needs it too.
@@ -103,8 +105,8 @@ impl RouteRules {
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some(),
             binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
-            filters_deletions: config.sink.deletions == Deletions::Filtered
-                && config.dead_letters_of.is_none(),
+            deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
+            writes_path: config.sink.own_path.is_some(),
             reports: config.settings.report.is_some(),
             reads_query,
             forwards_query: later_readers("query").next().is_some(),
@@ -205,8 +207,13 @@ impl RouteRules {
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
         let is_final = envelope.original == Original::Unavailable;
-        if self.filters_deletions && envelope.is_deletion() {
+        if self.deletions == Some(Deletions::Filtered) && envelope.is_deletion() {
             return Err((Outcome::Filtered, "the destination cannot delete".into()));
+        }
+        let deletion_needs = envelope.deletion_needs();
+        if self.deletions.is_some() && self.deletions < deletion_needs {
+            let reason = "a deletion has no payload for the expressions of the path's writer";
+            return Err((Outcome::Filtered, reason.into()));
         }
         if !self.reads_query && !self.forwards_query {
             remove_query(envelope);
@@ -233,6 +240,10 @@ impl RouteRules {
         }
         let mut changes = evaluated.transpose()?;
         loop_check?;
+        let skipped = changes.as_ref().and_then(|changes| changes.deletion_needs);
+        if let Some(needs) = deletion_needs.max(skipped).filter(|_| self.writes_path) {
+            envelope.set_deletion_needs(needs);
+        }
         let has_topic = changes
             .as_ref()
             .is_none_or(|changes| !changes.lacks_ordering_key);

@@ -148,17 +148,20 @@ pub enum DeadLetterOverflow {
     EvictLargestTopic,
 }
 
-/// What a [deletion](Envelope::is_deletion) means to a destination.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// What a [deletion](Envelope::is_deletion) means to a destination. A greater one gets more of them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Deletions {
-    /// The destination deletes a value, or passes the deletion on. So it gets a deletion even if the
-    /// route's expressions cannot be evaluated without a payload.
-    Applied,
+    /// It means nothing, and the route filters it.
+    Filtered,
     /// It is an empty message. The route filters it if an expression needs its payload.
     #[default]
     EmptyMessage,
-    /// It means nothing, and the route filters it.
-    Filtered,
+    /// The destination deletes a value, or passes the deletion on. So it gets a deletion even if
+    /// `transform` or `split` needs a payload.
+    Applied,
+    /// Like `Applied`, for a value whose name comes from the message's own topic or key. Such a value
+    /// could stay for ever, so the deletion also skips a `when` that needs a payload.
+    ByOwnName,
 }
 
 /// The capabilities and defaults of a route's source.

@@ -2,6 +2,7 @@
 
 mod arrival;
 mod claims;
+mod deletion;
 mod original;
 mod sample;
 mod session_row;

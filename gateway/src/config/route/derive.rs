@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use weida_engine::adapter::{
-    AnyEnd, DeadLetterOverflow, EndScope, Exchange, GraphNode, ListenerAddresses, LossPolicy,
-    OwnPath, RouteSpec, SourceCaps,
+    AnyEnd, DeadLetterOverflow, Deletions, EndScope, Exchange, GraphNode, ListenerAddresses,
+    LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps,
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_engine::engine::{End, Ordering, Unroutable};
@@ -272,6 +272,7 @@ impl<'a> RouteLoader<'a> {
         let settings = self.scope.settings;
         draft.check(settings.store_is_durable, out);
         paths::inherit_keys(&mut draft, writers, settings.store_is_durable);
+        draft.sink.deletions = deletions(&draft.sink);
         let section = &draft.section;
         let options = &draft.options;
         let to = &draft.to;
@@ -420,6 +421,17 @@ impl<'a> RouteLoader<'a> {
             alternatives: Vec::new(),
         };
         Some((config, draft.options))
+    }
+}
+
+/// Returns what a deletion means to a sink, given its template.
+fn deletions(sink: &SinkCaps) -> Deletions {
+    let text = sink.template.as_deref().unwrap_or("{topic}");
+    let names_message = Template::parse(text, sink.syntax).is_ok_and(|name| name.names_message());
+    if sink.deletions == Deletions::Applied && names_message {
+        Deletions::ByOwnName
+    } else {
+        sink.deletions
     }
 }
 

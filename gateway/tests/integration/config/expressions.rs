@@ -274,6 +274,55 @@ fn deletion_goes_only_where_it_means_something() {
 }
 
 #[test]
+#[cfg(feature = "http")]
+fn deletion_skips_when_only_toward_its_own_name_also_across_a_path() {
+    const BROKERS: &str = "broker = [
+        { name = 'a', url = 'mqtt://localhost:1' },
+        { name = 'b', url = 'mqtt://localhost:2' },
+        { name = 'hook', url = 'http://localhost:3' },
+    ]";
+    let table = |name: &str, from: &str, to: &str, keys: &str| {
+        format!("[[route]]\nname = '{name}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n{keys}\n")
+    };
+    for (to, keys, arrives) in [
+        ("broker = 'b'", "when = 'json.on'", true),
+        ("broker = 'b', topic = 'alerts'", "when = 'json.on'", false),
+        (
+            "broker = 'b', topic = 'alerts'",
+            "transform = 'json.on'",
+            true,
+        ),
+        ("broker = 'hook'", "when = 'json.on'", false),
+        ("broker = 'hook'", "transform = 'json.on'", false),
+        ("broker = 'hook'", "", true),
+    ] {
+        let source = "broker = 'a', topic = '#'";
+        let direct = table("r", source, to, keys);
+        let split = |write: &str, read: &str| {
+            table(
+                "w",
+                source,
+                &format!("weida = '/p', pattern = '{write}'"),
+                keys,
+            ) + &table("r", &format!("weida = '/p', pattern = '{read}'"), to, "")
+        };
+        for tables in [
+            direct,
+            split("publish", "subscribe"),
+            split("queue", "queue"),
+        ] {
+            let all = load(&format!("{BROKERS}\n{tables}"));
+            let mut envelope = message(&all[0], "plant/1", "");
+            envelope.mark_deletion().unwrap();
+            let passes = all
+                .iter()
+                .all(|route| apply(route, &all, &mut envelope).is_ok());
+            assert_eq!(passes, arrives, "{tables}");
+        }
+    }
+}
+
+#[test]
 fn writer_stores_the_claims_that_a_reader_of_its_path_needs() {
     let all = load(&format!(
         "{BROKERS}to = {{ weida = '/jobs', pattern = 'queue' }}

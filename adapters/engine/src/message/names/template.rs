@@ -192,6 +192,20 @@ impl Template {
         })
     }
 
+    /// Returns whether the name follows from a message's topic or content, not only from its sender.
+    #[must_use]
+    pub fn names_message(&self) -> bool {
+        let is_whole = |segment: &Segment| matches!(segment, Segment::Topic | Segment::Rest);
+        self.segments.iter().any(is_whole)
+            || self.highest_capture() > 0
+            || self.parts().any(|part| {
+                matches!(
+                    part,
+                    Part::Topic | Part::Rest | Part::Header(_) | Part::Expression(_)
+                )
+            })
+    }
+
     /// Returns whether every message gets the same name.
     #[must_use]
     pub fn is_static(&self) -> bool {

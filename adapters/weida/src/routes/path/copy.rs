@@ -65,6 +65,9 @@ impl Copier {
             // The list is empty, so this cannot exceed its size limit.
             let _: Result<(), _> = copy.name_values.push(PEER_NAME_HEADER, name);
         }
+        if let Some(needs) = message.deletion_needs() {
+            copy.set_deletion_needs(needs);
+        }
         // Only a weida peer can receive the topic as the first source named it.
         if self.is_to_weida {
             keep_topic(&mut copy, topic.as_str());
