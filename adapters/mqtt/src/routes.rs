@@ -16,6 +16,7 @@ pub(crate) mod listener;
 mod outgoing;
 mod requester;
 mod topic;
+pub(crate) mod window;
 
 pub(crate) use topic::REPLY_PREFIX;
 pub use topic::{MQTT, RESERVED_TOPICS};

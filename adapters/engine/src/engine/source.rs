@@ -57,6 +57,7 @@ struct ActiveSource {
     /// The message count and payload bytes of `pushed` plus the backlog inside the route.
     backlog: (usize, usize),
     outstanding: usize,
+    is_sender_blocked: bool,
     requests: Option<OpenRequests>,
 }
 
@@ -333,6 +334,26 @@ impl SourceHandle {
         }
     }
 
+    /// Reports that the sender has `unacknowledged` messages on this connection, for all routes, and
+    /// stops at `window` if that is known. A route that spools does so once the window stays full.
+    pub fn report_window(&mut self, unacknowledged: usize, window: Option<usize>) {
+        if let Some(splitter) = &mut self.splitter {
+            splitter.handle.report_window(unacknowledged, window);
+        }
+        let Some(active) = &mut self.active else {
+            return;
+        };
+        // Some messages and acknowledgements are always on their way.
+        let full = window.filter(|window| unacknowledged >= window - window / 8);
+        if std::mem::replace(&mut active.is_sender_blocked, full.is_some()) != full.is_some() {
+            self.ends
+                .engine()
+                .lock()
+                .core
+                .set_full_window(active.id, full);
+        }
+    }
+
     /// Declares that the source holds state, and returns the requests to send it again. See
     /// [`resync`](crate::message::resync).
     #[must_use]
@@ -515,6 +536,7 @@ impl SourceHandle {
                 pushed: VecDeque::new(),
                 backlog: (0, 0),
                 outstanding: 0,
+                is_sender_blocked: false,
                 requests: None,
             })
         });

@@ -39,6 +39,7 @@ use crate::codec::{Packet, PacketType, ReasonCode, Suback, TopicFilter};
 use crate::config::QosCap;
 use crate::config::client::Broker;
 use crate::routes::client::{PublishDefect, SubscriptionStatus};
+use crate::routes::window::SenderWindow;
 use crate::state::{ClientConnection, NegotiatedParams, ServerEvent};
 use weida_engine::BoxFuture;
 use weida_engine::adapter::status::ConnectionStatus;
@@ -104,6 +105,8 @@ pub(super) struct BrokerDriver<'a, S> {
     acked_at: Instant,
     /// Whether backpressure from the routes has been reported.
     is_backpressured: bool,
+    /// The window of an MQTT 3.1.1 broker.
+    broker_window: SenderWindow,
     /// Keeps the alarm raised while that backpressure stops other routes too.
     shared_stall: Option<Arc<Instant>>,
     /// When a message was first left for the broker to redeliver.
@@ -201,6 +204,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             is_broker_slow: false,
             acked_at: now,
             is_backpressured: false,
+            broker_window: SenderWindow::default(),
             requeued_at: None,
             closing: None,
             unmatched: 0,

@@ -247,6 +247,7 @@ impl ConnectionDriver {
             let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
             let acks = &mut self.acks.queue;
+            self.handler.report_window(acks.len());
             let settle = |serial, verdict| acks.settle(serial, verdict);
             self.handler.poll_settled(cx, self.now, settle);
             self.poll_blocked_acks(cx);

@@ -65,6 +65,11 @@ impl RouteCore {
         self.admit_backlogs(now);
     }
 
+    /// Records the size of a source's window while that is full.
+    pub(crate) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
+        self.sources.set_full_window(id, size);
+    }
+
     /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         let source = self.sources.remove(id);

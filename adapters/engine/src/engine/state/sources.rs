@@ -196,6 +196,10 @@ impl Sources {
         source.window_use.on_arrival(source.entries);
     }
 
+    pub(super) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
+        self.slab[id].window_use.known_full = size;
+    }
+
     /// Samples the window of each source, and returns the total size of those that stay full.
     pub(super) fn sample_windows(&mut self) -> usize {
         self.slab

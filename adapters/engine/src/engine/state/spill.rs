@@ -24,6 +24,8 @@ use crate::engine::settings::{Overflow, Spooling, WhenSlow};
 pub(super) const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// The usual time of a synced write. The spool cannot relieve a source of a faster destination.
 const WRITE_TIME: Duration = Duration::from_millis(20);
+/// The same for each message of a large window.
+const ROW_TIME: Duration = Duration::from_micros(100);
 
 /// The reason why a message is written to the spool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +88,9 @@ impl RouteCore {
             || entry.is_exempt_from_limits;
         let must_not_wait = self.plans_to_spool(when_slow)
             || (settings.can_spool && (source_asks || is_lost_at_exit));
-        let is_late = !self.is_connected() || entry.admitted_at + SPOOL_AFTER <= now;
+        // A source with a full window sends nothing, so no arrival would write these messages.
+        let is_late =
+            !self.is_connected() || self.is_behind(now) || entry.admitted_at + SPOOL_AFTER <= now;
         SpoolReason::of(
             must_not_wait && is_late,
             settings.can_spool && blocks_others,
@@ -174,12 +178,18 @@ impl RouteCore {
         } else {
             0
         };
+        let window_time = ROW_TIME.saturating_mul(u32::try_from(full_windows).unwrap_or(u32::MAX));
         let is_slow = longest_wait >= WRITE_TIME;
         let is_late = longest_wait >= SPOOL_AFTER;
         self.behind.take_if(|behind| behind.until <= now);
         let window = match self.behind {
             Some(Behind { window, .. }) if is_late || (is_slow && undelivered > window) => window,
-            None if is_slow && full_windows > 0 => full_windows,
+            None if is_slow
+                && full_windows > 0
+                && longest_wait >= window_time.min(SPOOL_AFTER / 4) =>
+            {
+                full_windows
+            }
             None if is_late => usize::MAX,
             Some(_) | None => return,
         };

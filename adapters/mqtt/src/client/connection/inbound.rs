@@ -136,8 +136,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Exchanges messages and results with the routes. Returns whether anything changed.
     pub(super) fn poll_routes(&mut self, cx: &mut Context<'_>) -> bool {
         let ClientSession {
-            endpoints, inbox, ..
+            broker,
+            endpoints,
+            inbox,
+            ..
         } = &mut *self.session;
+        let window = if self.granted.version.is_v5() {
+            Some(broker.mqtt().receive_maximum.get())
+        } else {
+            self.broker_window.observe(inbox.len())
+        };
+        endpoints.sources.report_window(inbox.len(), window);
         endpoints.poll_sources(cx, self.now, |tag, result| inbox.settle(tag, result))
     }
 

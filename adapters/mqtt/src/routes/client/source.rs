@@ -867,6 +867,14 @@ impl BrokerSources {
         changed
     }
 
+    /// See [`SourceHandle::report_window`].
+    pub(crate) fn report_window(&mut self, unacknowledged: usize, window: Option<usize>) {
+        for &index in &self.active {
+            let handle = &mut self.sources[index].handle;
+            handle.report_window(unacknowledged, window);
+        }
+    }
+
     /// Returns the time until which at-most-once messages suspend reading.
     pub(crate) const fn blocked_until(&self) -> Option<Instant> {
         self.blocked_until

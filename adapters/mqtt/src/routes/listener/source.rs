@@ -29,6 +29,7 @@ use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
 use crate::routes::headers;
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::MQTT;
+use crate::routes::window::SenderWindow;
 
 /// How long a QoS 0 message waits for a full route before it is dropped.
 const QOS0_WAIT: Duration = Duration::from_secs(1);
@@ -184,6 +185,7 @@ struct RouteInputs {
     /// sent in order, so a stalled route would delay those of the others. Each route then spools
     /// and acknowledges the messages that it cannot deliver promptly.
     uses_several_routes: bool,
+    window: SenderWindow,
     /// Totals over `busy`, as of the last poll.
     backlog_bytes: usize,
     qos0_deadline: Option<Instant>,
@@ -356,6 +358,17 @@ impl SessionIngress {
         routes
     }
 
+    /// Tells the routes how many of the client's publishes are unacknowledged. The client may be a
+    /// broker's bridge, whose queue overflows while its window is full.
+    pub(crate) fn report_window(&mut self, unacknowledged: usize) {
+        if let Some(inputs) = self.inputs.as_deref_mut() {
+            let window = inputs.window.observe(unacknowledged);
+            for input in &mut inputs.busy {
+                input.report_window(unacknowledged, window);
+            }
+        }
+    }
+
     /// Passes waiting publishes to their routes and reports the results that are ready. `cx` is
     /// woken when there is more to do.
     pub(crate) fn poll_settled(
@@ -442,6 +455,7 @@ impl SessionIngress {
             **inputs = RouteInputs {
                 first_route: inputs.first_route,
                 uses_several_routes: inputs.uses_several_routes,
+                window: inputs.window,
                 ..RouteInputs::default()
             };
         }

@@ -217,6 +217,10 @@ impl RouteInput {
         self.handle.set_spool_when_slow(enabled);
     }
 
+    pub(super) fn report_window(&mut self, unacknowledged: usize, window: Option<usize>) {
+        self.handle.report_window(unacknowledged, window);
+    }
+
     /// Passes the backlog to the route and reports the results that are ready.
     pub(super) fn poll(
         &mut self,
