@@ -21,7 +21,7 @@ use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_ver
 use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
-    ReservedNames, Route, RouteId, SourceMode, Template,
+    ReservedNames, RetainPolicy, Route, RouteId, SourceMode, Template,
 };
 use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
 
@@ -53,6 +53,7 @@ pub struct RouteRules {
     deletions: Option<Deletions>,
     /// Whether other routes can read the destination, and decide on a deletion.
     writes_path: bool,
+    reads_path: bool,
     /// Whether the route has `report`.
     reports: bool,
     /// Whether an expression reads `query`, so that a replay needs it too.
@@ -107,6 +108,7 @@ impl RouteRules {
             binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
             deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
             writes_path: config.sink.own_path.is_some(),
+            reads_path: config.source.own_path.is_some(),
             reports: config.settings.report.is_some(),
             reads_query,
             forwards_query: later_readers("query").next().is_some(),
@@ -134,12 +136,32 @@ impl RouteRules {
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
         remove_verified_names(&mut envelope.headers);
+        if self.reads_path {
+            self.apply_retain(envelope)?;
+        }
         if let Some(other) = self.taken_by(envelope) {
             let reason = format!("the route `{other}` takes the message");
             self.set_excluded_sample(envelope);
             return Err((Outcome::Filtered, reason.into()));
         }
         self.check_and_change(envelope, now, steps)
+    }
+
+    /// Applies `retain` behind a path, as the MQTT source of a direct route would.
+    fn apply_retain(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        const RETAINED: &str = "mqtt.retain";
+
+        match self.route.retain {
+            RetainPolicy::AsPublished => {}
+            RetainPolicy::Strip => {
+                envelope.headers.retain(|name, _| name != RETAINED);
+            }
+            RetainPolicy::NeverForward if envelope.headers.get(RETAINED).is_some() => {
+                return Err((Outcome::Filtered, "the message is retained".into()));
+            }
+            RetainPolicy::NeverForward => {}
+        }
+        Ok(())
     }
 
     /// Like [`apply`](Self::apply), for a stored message that is sent again. No other route gets it.
