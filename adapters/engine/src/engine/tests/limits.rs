@@ -13,13 +13,18 @@ const WINDOW: usize = 20;
 /// spools by default. Returns the longest queue at the source, and how many messages were spooled.
 async fn offer(per_step: usize, latency: Duration) -> (usize, usize) {
     let spills = Route::new(|settings| settings.overflow = Overflow::Spill);
-    let result = offer_to(spills, per_step, latency).await;
+    let result = offer_to(spills, per_step, latency, None).await;
     let by_default = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
-    assert_eq!(offer_to(by_default, per_step, latency).await, result);
+    assert_eq!(offer_to(by_default, per_step, latency, None).await, result);
     result
 }
 
-async fn offer_to(mut route: Route, per_step: usize, latency: Duration) -> (usize, usize) {
+async fn offer_to(
+    mut route: Route,
+    per_step: usize,
+    latency: Duration,
+    known_window: Option<usize>,
+) -> (usize, usize) {
     let mut in_flight = VecDeque::new();
     let mut queued = 0;
     let mut longest = 0;
@@ -33,6 +38,9 @@ async fn offer_to(mut route: Route, per_step: usize, latency: Duration) -> (usiz
             route.send("a", [0]);
             queued -= 1;
         }
+        route
+            .source
+            .report_window(route.source.outstanding(), known_window);
         longest = longest.max(queued);
         let mut sent = Vec::new();
         route.sink.recv_many(&mut sent, 1000).now_or_never();
@@ -58,6 +66,39 @@ async fn slow_or_silent_destination_does_not_throttle_the_source() {
             "{longest_queue} messages at {latency:?}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_window_keeps_a_stock_broker_from_overflowing_at_3000_a_second() {
+    for latency in [SECOND / 10, SECOND * 3600] {
+        let route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
+        let (longest_queue, _) = offer_to(route, 15, latency, Some(WINDOW)).await;
+        assert!(
+            longest_queue < 1000,
+            "{longest_queue} messages at {latency:?}"
+        );
+    }
+    // 120 messages are always in flight, which is far from a window of 900.
+    let mut route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
+    let mut in_flight = VecDeque::new();
+    for _ in 0..2000 {
+        route.send("a", [0]);
+        route
+            .source
+            .report_window(route.source.outstanding(), Some(900));
+        in_flight.extend(route.take().await);
+        if in_flight.len() > 120 {
+            let answered = in_flight.pop_front().unwrap();
+            route.sink.complete([(answered.id, Outcome::Accepted)]);
+        }
+        sleep(STEP).await;
+    }
+    assert!(
+        route
+            .acks
+            .iter()
+            .all(|ack| ack.outcome == Outcome::Accepted)
+    );
 }
 
 #[tokio::test(start_paused = true)]
