@@ -1,8 +1,8 @@
 //! The plans of routes that meet at a path.
 
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
-use weida_engine::RouteId;
-use weida_engine::engine::Unroutable;
+use weida_engine::engine::{Overflow, Unroutable};
+use weida_engine::{RouteId, SourceKind};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
 
@@ -44,7 +44,7 @@ fn examples_of_the_guide_are_valid() {
 }
 
 #[test]
-fn reader_has_the_plan_of_a_direct_route_but_spools() {
+fn reader_has_the_plan_of_a_direct_route() {
     for source in [A, SUBJECT, QUEUE] {
         // The readers come first, and are two paths away from the source.
         let routes = [
@@ -59,7 +59,8 @@ fn reader_has_the_plan_of_a_direct_route_but_spools() {
         assert_eq!(reader.on_unroutable, direct.on_unroutable, "{source}");
         assert_eq!(reader.overflow, direct.overflow, "{source}");
         assert_eq!(reader.dead_letter, direct.dead_letter, "{source}");
-        assert_eq!(reader.spool.takes_late(), source != SUBJECT, "{source}");
+        assert_eq!(reader.spool, direct.spool, "{source}");
+        assert_eq!(reader.buffer_messages, direct.buffer_messages, "{source}");
     }
 }
 
@@ -70,6 +71,53 @@ fn reader_of_several_sources_has_the_strongest_guarantee() {
     let classes = Vec::from_iter(config.routes.iter().map(|route| route.route.delivery()));
     assert_eq!(classes, [AtMostOnce, AtLeastOnce, AtLeastOnce]);
     assert_eq!(config.routes[2].settings.on_unroutable, Unroutable::Filter);
+}
+
+#[test]
+fn reader_inherits_the_keys_on_which_its_writers_agree() {
+    let overflow = |routes: &[(&str, &str)], own: &str| {
+        let text = with_routes(routes).replace("'r0'", &format!("'r0'\n{own}"));
+        let config = assert_valid(load_with(&(text + "overflow = 'spill'"), &[]));
+        config.routes[0].settings.overflow
+    };
+    let one_writer = [(READ, TO_B), (A, WRITE)];
+    assert_eq!(overflow(&one_writer, ""), Overflow::Spill);
+    assert_eq!(overflow(&one_writer, "overflow = 'block'"), Overflow::Block);
+    assert_eq!(
+        overflow(&[(READ, TO_B), (QUEUE, WRITE), (A, WRITE)], ""),
+        Overflow::Block
+    );
+}
+
+#[test]
+fn message_that_no_reader_matches_waits_only_where_a_peer_may_subscribe() {
+    let peers = "[[listener]]\nname = 'peers'\nprotocol = 'weida'\nbind = '127.0.0.1:7443'
+        [[acl]]\nprincipals = ['peer:*']\nsubscribe = ['/p']";
+    for (source, rest, kind, expected) in [
+        (QUEUE, "", SourceKind::AsPlanned, Unroutable::DeadLetter),
+        (QUEUE, "", SourceKind::Log, Unroutable::Drop),
+        (
+            A,
+            "overflow = 'spill'",
+            SourceKind::AsPlanned,
+            Unroutable::Drop,
+        ),
+        (QUEUE, peers, SourceKind::Log, Unroutable::Retry),
+        (
+            QUEUE,
+            "on_unroutable = 'retry'",
+            SourceKind::Log,
+            Unroutable::Retry,
+        ),
+    ] {
+        let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + rest;
+        let (config, _) = load_with(&text, &[]).expect("at most warnings");
+        assert_eq!(
+            config.routes[1].settings.unroutable(kind),
+            expected,
+            "{source} {rest}"
+        );
+    }
 }
 
 #[test]
