@@ -14,6 +14,8 @@ mod ack;
 mod counters;
 mod dedup;
 pub mod guarantee;
+#[cfg(feature = "test-util")]
+mod plan_kind;
 mod rate;
 mod request;
 pub mod route;
@@ -45,6 +47,8 @@ use tracing::error;
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
 pub use self::guarantee::UnroutableBasis;
+#[cfg(feature = "test-util")]
+pub use self::plan_kind::PlanKind;
 pub use self::rate::Rate;
 use self::request::RequestService;
 pub use self::settings::{

@@ -16,6 +16,8 @@ mod feed;
 mod pace;
 mod queue;
 mod resends;
+#[cfg(test)]
+mod simulation;
 mod sink;
 
 use std::collections::{HashMap, HashSet};

@@ -1,7 +1,9 @@
 //! Checks the table of delivery guarantees in `docs/reference/pairs.md` against the configuration
-//! loader. That takes too much processor time for the first tier.
+//! loader, and that the simulation draws the plan of every pair. That takes too much processor time for the first tier.
 
 use std::path::Path;
+
+use weida_engine::engine::PlanKind;
 
 use crate::common::config::{codes, load_with};
 use crate::common::tables::ENDS;
@@ -98,4 +100,51 @@ fn documented_guarantees_match_the_loader() {
         }
     }
     assert_eq!(seen, 81);
+}
+
+/// The simulation is `adapters/weida/src/routes/path/simulation.rs`.
+#[test]
+fn simulation_draws_the_plan_of_every_pair_and_a_reader_has_that_plan() {
+    const WRITE: &str = "{ weida = '/p' }";
+    const READ: &str = "{ weida = '/p', pattern = 'subscribe' }";
+    let simulated = PlanKind::simulated();
+    let plans = |routes: &str| {
+        let (config, _) = load_with(&format!("{ENDS}{routes}"), &[]).ok()?;
+        let kinds = config
+            .routes
+            .iter()
+            .map(|route| PlanKind::of(&route.settings));
+        Some(Vec::from_iter(kinds))
+    };
+    let mut problems = Vec::new();
+    for (_, from) in SOURCES {
+        for (_, to) in DESTINATIONS {
+            for keys in ["", "overflow = 'spill'", "timeout = '1m'"] {
+                let case = format!("from = {from}\nto = {to}\n{keys}\n");
+                let Some(direct) = plans(&case) else {
+                    assert!(keys.contains("spill"), "{case}");
+                    continue;
+                };
+                // A reader inherits `overflow`, and each message brings its writer's `timeout`.
+                let reader_keys = if keys.contains("timeout") { keys } else { "" };
+                let split = plans(&format!(
+                    "from = {from}\nto = {WRITE}\n{keys}\n[[route]]\nname = 'reader'
+                     from = {READ}\nto = {to}\n{reader_keys}\n"
+                ));
+                let split = split.unwrap_or_else(|| panic!("cannot split {case}"));
+                if split[1] != direct[0] {
+                    problems.push(format!(
+                        "{case}the reader has {:?}, not {:?}",
+                        split[1], direct[0]
+                    ));
+                }
+                for kind in [direct[0], split[0]] {
+                    if !simulated.contains(&kind) {
+                        problems.push(format!("{case}the simulation lacks {kind:?}"));
+                    }
+                }
+            }
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
 }

@@ -1,0 +1,166 @@
+//! One process of a gateway: real engines, and the real sink between a writer and its readers.
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use weida_core::Filter;
+use weida_engine::adapter::memory::MemoryRouteStore;
+use weida_engine::adapter::{RouteSpec, RouteStats};
+use weida_engine::engine::{RouteEnds, RouteStore};
+use weida_engine::{
+    ComponentContext, Engine, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle,
+};
+
+use super::super::resends::Resends;
+use super::super::{PathSink, Reader, Readers};
+use crate::routes::route::WeidaRoute;
+use crate::routes::sink::Publishers;
+
+/// The parts of a route that outlast a crash.
+pub(super) struct Deployed {
+    pub(super) spec: Arc<RouteSpec>,
+    pub(super) store: Arc<MemoryRouteStore>,
+}
+
+/// One configuration of a running route.
+#[derive(Debug, Clone)]
+struct Running {
+    spec: Arc<RouteSpec>,
+    ends: RouteEnds,
+    stats: Arc<RouteStats>,
+}
+
+impl RouteTable for Running {
+    fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
+        Ok(self.ends.source())
+    }
+
+    fn sink(&self, _: &RouteId) -> Result<SinkHandle, RouteTableError> {
+        self.ends.sink().ok_or(RouteTableError::SinkTaken)
+    }
+
+    fn stats(&self, _: &RouteId) -> Arc<RouteStats> {
+        Arc::clone(&self.stats)
+    }
+}
+
+impl Running {
+    fn start(route: &Deployed, tasks: &mut JoinSet<()>) -> Self {
+        let store = Arc::<MemoryRouteStore>::clone(&route.store) as Arc<dyn RouteStore>;
+        let engine = Engine::new(route.spec.route.id.clone(), Some(store));
+        let ends = engine.prepare(route.spec.settings.clone());
+        ends.activate();
+        tasks.spawn(engine.run(CancellationToken::new()));
+        Self {
+            spec: Arc::clone(&route.spec),
+            ends,
+            stats: Arc::default(),
+        }
+    }
+
+    fn reload(&mut self) {
+        self.ends = self.ends.engine().prepare(self.spec.settings.clone());
+        self.ends.activate();
+    }
+
+    fn weida_route(&self) -> Arc<WeidaRoute> {
+        let context = ComponentContext::new(Arc::new(self.clone()));
+        WeidaRoute::new(&self.spec, &context).unwrap()
+    }
+}
+
+/// Dropping this is a crash: its tasks are aborted before they can write to a store.
+pub(super) struct Gateway {
+    tasks: JoinSet<()>,
+    /// `None` if the only "reader" is a direct route.
+    writer: Option<Running>,
+    readers: Vec<Running>,
+    published: watch::Sender<Readers>,
+    turn: Arc<Mutex<Resends>>,
+}
+
+impl Gateway {
+    pub(super) fn start(writer: Option<&Deployed>, readers: &[Deployed]) -> Self {
+        let mut tasks = JoinSet::new();
+        let mut start = |route| Running::start(route, &mut tasks);
+        let writer = writer.map(&mut start);
+        let readers = Vec::from_iter(readers.iter().map(start));
+        let published = watch::Sender::new(readers.iter().map(reader_of_path).collect());
+        let mut gateway = Self {
+            tasks,
+            writer,
+            readers,
+            published,
+            turn: Arc::default(),
+        };
+        gateway.start_path();
+        gateway
+    }
+
+    fn start_path(&mut self) {
+        let Some(writer) = &self.writer else {
+            return;
+        };
+        let publishers = Publishers {
+            plain: Vec::new(),
+            gateways: Arc::default(),
+            has_readers: true,
+            awaited_readers: parking_lot::Mutex::default(),
+        };
+        let sink = PathSink::new(
+            writer.weida_route(),
+            Arc::new(publishers),
+            writer.ends.sink().unwrap(),
+            self.published.subscribe(),
+        );
+        let turn = Arc::clone(&self.turn);
+        self.tasks
+            .spawn(sink.run(turn, Arc::default(), CancellationToken::new()));
+    }
+
+    pub(super) fn source(&self) -> SourceHandle {
+        self.writer
+            .as_ref()
+            .unwrap_or(&self.readers[0])
+            .ends
+            .source()
+    }
+
+    pub(super) fn sink(&self, reader: usize) -> SinkHandle {
+        self.readers[reader].ends.sink().unwrap()
+    }
+
+    pub(super) fn reader(&self, reader: usize) -> &Engine {
+        self.readers[reader].ends.engine()
+    }
+
+    pub(super) fn engines(&self) -> impl Iterator<Item = &Engine> {
+        let routes = self.writer.iter().chain(&self.readers);
+        routes.map(|route| route.ends.engine())
+    }
+
+    pub(super) fn reload_writer(&mut self) {
+        if let Some(writer) = &mut self.writer {
+            writer.reload();
+            self.start_path();
+        }
+    }
+
+    pub(super) fn reload_reader(&mut self, reader: usize) {
+        self.readers[reader].reload();
+        let edited = reader_of_path(&self.readers[reader]);
+        self.published
+            .send_modify(|readers| readers[reader] = edited);
+    }
+}
+
+fn reader_of_path(route: &Running) -> Arc<Reader> {
+    let filters = route.spec.route.filters.iter();
+    Arc::new(Reader {
+        route: route.weida_route(),
+        path: "/path".to_owned(),
+        filters: Vec::from_iter(filters.map(|filter| filter.parse::<Filter>().unwrap())),
+    })
+}
