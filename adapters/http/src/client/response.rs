@@ -47,7 +47,7 @@ pub(crate) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
         413 => Outcome::Refused(Refusal::TooLarge),
         414 => Outcome::Dropped(DropCause::NameTooLong),
         431 => Outcome::Dropped(DropCause::HeadersTooLarge),
-        300..=399 | 401 | 402 | 407 | 408 | 425 | 429 | 503 | 504 | 507 => Outcome::Unavailable,
+        300..=399 | 401 | 402 | 407 | 408 | 425 | 429 | 502..=504 | 507 => Outcome::Unavailable,
         _ if is_throttled => Outcome::Unavailable,
         _ => Outcome::Uncertain,
     }
@@ -194,6 +194,17 @@ fn collect_messages<'a>(json: &'a Value, messages: &mut Vec<&'a str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// After an uncertain failure, a route also tries the later messages of a topic.
+    #[test]
+    fn outage_behind_a_proxy_is_not_uncertain() {
+        let outcome = |code| outcome(StatusCode::from_u16(code).unwrap(), false);
+        assert_eq!(
+            [502, 503, 504].map(outcome),
+            [const { Outcome::Unavailable }; 3]
+        );
+        assert_eq!(outcome(500), Outcome::Uncertain);
+    }
 
     #[test]
     fn only_the_page_of_a_tls_port_asks_for_tls() {
