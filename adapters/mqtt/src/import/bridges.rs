@@ -20,6 +20,8 @@ pub(super) struct Bridge {
     pub(super) topics: Vec<BridgeTopic>,
     /// Whether messages to the remote broker keep their RETAIN flag.
     pub(super) keeps_retain: bool,
+    /// Whether Mosquitto queues QoS 0 messages while the remote broker is down.
+    pub(super) queues_qos0: bool,
 }
 
 /// A `topic` line.
@@ -138,6 +140,7 @@ pub(super) fn convert(
             origin: scope.origin.clone(),
             topics: topics.collect::<Result<_, _>>()?,
             keeps_retain: scope.flag("bridge_outgoing_retain")? != Some(false),
+            queues_qos0: queues_qos0(conf, scope)?,
         });
     }
     if has_password {
@@ -145,6 +148,13 @@ pub(super) fn convert(
         out.tables.insert(0, ("[gateway]", gateway));
     }
     Ok(bridges)
+}
+
+fn queues_qos0(conf: &MosquittoConf, scope: &Scope) -> Result<bool, ImportError> {
+    // Mosquitto queues nothing for a bridge whose local session is clean.
+    let is_clean = scope.flag("local_cleansession")?;
+    let is_clean = is_clean.or(scope.flag("cleansession")?) == Some(true);
+    Ok(!is_clean && conf.global.enabled("queue_qos0_messages")?.is_some())
 }
 
 /// Writes the addresses, TLS and the login. Returns `false`, with a note, if the gateway cannot
@@ -334,7 +344,6 @@ fn session(
     // A route has no local session or login, and Mosquitto applies no ACL to its own bridges.
     scope.accept(&[
         "bridge_attempt_unsubscribe",
-        "local_cleansession",
         "local_clientid",
         "local_password",
         "local_username",

@@ -183,8 +183,8 @@ fn write(
     table.set("to", sink.set("qos", route.qos));
     match (from, to) {
         (_, End::Bridge(bridge)) => {
-            // Mosquitto queues for a bridge that is down, and keeps acknowledging.
-            if route.qos > 0 {
+            // A route spools QoS 1 and 2 by default, so this only adds QoS 0.
+            if bridge.queues_qos0 {
                 table.text("overflow", "spill");
             }
             if !bridge.keeps_retain {

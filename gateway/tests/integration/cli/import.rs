@@ -259,7 +259,7 @@ fn bridge_topics_become_routes() {
     imported.assert_has(
         "route = [
             { from = { topic = ['a/#', 'b'], qos = 0 }, to.broker = 'cloud-1', overflow = false },
-            { from.topic = 'l/+/x/#', to.topic = 'r/{1}/x/{rest}', overflow = 'spill' },
+            { from.topic = 'l/+/x/#', to.topic = 'r/{1}/x/{rest}', overflow = false },
             { from.topic = '$aws/things/#', to.topic = '$aws/things/{rest}' },
             { from.topic = 'a/b', to.topic = false },
             { from = { broker = 'cloud-1', topic = 'there', qos = 2 }, to.topic = 'here' },
@@ -274,6 +274,29 @@ fn bridge_topics_become_routes() {
     );
     imported.assert_notes(&["m.conf:18: a message that matches both"]);
     assert!(!imported.notes.contains("s3 cret"), "{}", imported.notes);
+}
+
+#[test]
+fn routes_spill_only_where_mosquitto_queued_qos_0() {
+    let queue = "queue_qos0_messages true";
+    for (global, keys, overflow) in [
+        ("", "", "false"),
+        (queue, "", "'spill'"),
+        (queue, "cleansession true", "false"),
+        (queue, "local_cleansession true", "false"),
+        (
+            queue,
+            "cleansession true\nlocal_cleansession false",
+            "'spill'",
+        ),
+    ] {
+        let topics = "topic a out 0\ntopic b both 1";
+        let conf = format!("{global}\nconnection up\naddress a.example\n{keys}\n{topics}\n");
+        Imported::valid("mosquitto", &[("m.conf", &conf)]).assert_has(&format!(
+            "route = [{{ overflow = {overflow} }}, {{ overflow = {overflow} }}, \
+             {{ overflow = false }}]"
+        ));
+    }
 }
 
 #[test]
