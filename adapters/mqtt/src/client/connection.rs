@@ -49,6 +49,9 @@ use weida_net::{DisconnectKind, OpenConnection, Progress, WakeFilter};
 const BATCH_BYTES: usize = 64 << 10;
 /// Reading pauses while more than this many bytes of control packets are unsent.
 const MAX_CONTROL_BYTES: usize = 64 << 10;
+/// Reading pauses at this many unacknowledged messages, or at twice our Receive Maximum if that is
+/// more. MQTT 3.1.1 has no Receive Maximum, and some brokers exceed it.
+const UNACKED_LIMIT: usize = 4096;
 /// Number of loop iterations before the task yields.
 const ROUNDS_PER_POLL: usize = 8;
 /// How often the transfer of an incomplete packet is recorded as progress.
@@ -394,8 +397,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     /// Returns whether reading is paused. Each condition can clear without further input from the
     /// broker, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
-        let max_unacked =
-            usize::from(self.session.broker.mqtt().receive_maximum.as_u16()).max(64) * 16;
+        let window = usize::from(self.session.broker.mqtt().receive_maximum.as_u16());
+        let max_unacked = UNACKED_LIMIT.max(2 * window);
         let sources = &self.session.endpoints.sources;
         // Keep reading while our own messages are in flight: their acknowledgements are queued
         // behind the broker's messages.

@@ -56,8 +56,9 @@ pub struct BrokerMqtt {
     /// The largest packet that the broker accepts, if it does not announce that itself. Larger
     /// messages are dead-lettered.
     pub max_packet_bytes: Option<Size<KIB, { 256 * MIB }>>,
-    /// Maximum number of unacknowledged messages from the broker. MQTT 5 only.
-    #[default(Count::new(256))]
+    /// Maximum number of unacknowledged messages from the broker. MQTT 5 only. With more than 1,000,
+    /// Mosquitto can reorder messages and leave pings unanswered.
+    #[default(Count::new(900))]
     pub receive_maximum: Count<1, 65_535>,
     /// The action for a route whose QoS the broker does not support.
     pub qos_cap: QosCap,

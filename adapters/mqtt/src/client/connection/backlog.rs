@@ -138,9 +138,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
         let load = 1 + publish.payload.len() / BYTES_PER_LOAD;
         self.backlog.load = self.backlog.load.saturating_add(load);
-        // Further messages and acknowledgements are on their way.
+        // Further messages and acknowledgements are on their way. Most of a large window can be
+        // waiting in the socket.
         if self.backlog.phase == Phase::Idle
-            && self.session.inbox.len() >= self.window() / 2
+            && self.session.inbox.len() >= self.window().min(MAX_LOAD) / 2
             && self.may_starve()
         {
             self.count_again();

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use super::*;
 use crate::codec::{MAX_VARINT, Packet, QoS, ReasonCode};
 
-/// The default Receive Maximum.
+/// The part of a full window that the gateway reads at once.
 const WINDOW: u16 = 256;
 
 async fn accept(fixture: &mut Fixture, session_present: bool) -> ScriptedBroker {

@@ -122,6 +122,16 @@ async fn server_keep_alive_and_topic_alias_maximum_apply() {
     fixture.stop().await;
 }
 
+/// Above 1,000 unwritten packets, Mosquitto skips some until the next connection.
+#[tokio::test(start_paused = true)]
+async fn default_window_is_just_below_the_queue_of_a_stock_mosquitto() {
+    let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "#", 1));
+    let (_, mut peer) = fixture.next_dial().await;
+    let window = peer.expect_connect().await.properties.receive_maximum;
+    assert_eq!(window, NonZeroU16::new(900));
+    fixture.kill().await;
+}
+
 /// Mosquitto 2.0.11 does this under load. Disconnecting would only make it resend the same excess.
 #[tokio::test(start_paused = true)]
 async fn broker_that_exceeds_our_receive_maximum_is_tolerated() {
