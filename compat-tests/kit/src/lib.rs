@@ -15,6 +15,7 @@
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
 //! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
 //! | Record events for failure output | [`Transcript`] |
+//! | Send the messages of a route through a path | [`split`] |
 //! | Test an implementation of `Store` | [`store_contract`] |
 //! | Generate certificates | [`TestCa`] |
 //! | Extract commands from the README and `docs/` | [`book`] |
@@ -38,6 +39,7 @@ pub mod process;
 pub mod raw_mqtt;
 pub mod relay;
 mod settings;
+pub mod split;
 pub mod store_contract;
 pub mod transcript;
 mod wait;

@@ -11,7 +11,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::{CONFIG_FILE, Gateway};
+use crate::split::Cut;
 use crate::{Process, ProcessBuilder, Ready, SpawnError, TIMEOUT, bin, clean_command};
+
+/// The configuration as the test has written it, if its routes are split.
+const UNSPLIT_FILE: &str = "unsplit.toml";
 
 /// The folder and the command line of a [`Gateway`]. It can start the gateway more than once.
 ///
@@ -124,7 +128,20 @@ impl GatewayBuilder {
     }
 
     /// Writes a file in the gateway's folder. Only its owner can read it, so it may hold a secret.
+    ///
+    /// With `WEIDA_SPLIT`, the routes in `gateway.toml` are [split](crate::split).
     pub fn write(&self, file: &str, text: &str) {
+        if file == CONFIG_FILE
+            && let Some(cut) = Cut::from_env()
+        {
+            self.write_unchanged(UNSPLIT_FILE, text);
+            self.write_unchanged(file, &cut.apply(text));
+        } else {
+            self.write_unchanged(file, text);
+        }
+    }
+
+    fn write_unchanged(&self, file: &str, text: &str) {
         let path = self.path(file);
         std::fs::write(&path, text)
             .and_then(|()| std::fs::set_permissions(&path, Permissions::from_mode(0o600)))
@@ -133,7 +150,8 @@ impl GatewayBuilder {
 
     /// Replaces `from`, which must occur in the configuration file, with `to`.
     pub fn edit(&self, from: &str, to: &str) {
-        let text = std::fs::read_to_string(self.path(CONFIG_FILE));
+        let read = |file| std::fs::read_to_string(self.path(file));
+        let text = read(UNSPLIT_FILE).or_else(|_| read(CONFIG_FILE));
         let text = text.expect("the configuration file exists");
         assert!(text.contains(from), "{from} is not in {text}");
         self.write(CONFIG_FILE, &text.replace(from, to));
