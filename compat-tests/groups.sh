@@ -26,6 +26,7 @@ group http "recipes for devices, InfluxDB, VictoriaMetrics, Elasticsearch and Ti
 group scenarios "the gateway between real brokers" "$mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
 group workers "gateways that share the work of a broker, or a fleet of devices" "kafka $mosquitto rabbitmq rabbitmq4 nats-versions haproxy"
 group faults "seeded faults over every protocol pair and recipe" "$mosquitto rabbitmq rabbitmq4"
+group paths "direct routes, compared with the same routes split at a path" "$mosquitto rabbitmq postgresql influxdb"
 group drills "incidents, as status and a real Prometheus show them" "$mosquitto rabbitmq4 prometheus"
 group dashboard "the dashboard in Chromium" "$mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"

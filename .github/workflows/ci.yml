@@ -25,7 +25,7 @@ jobs:
           - name: timers and floods
             steps: second-tier alone seeds
           - name: brokers
-            steps: second-tier mqtt nats amqp rabbitmq4 zmq http postgres faults
+            steps: second-tier mqtt nats amqp rabbitmq4 zmq http postgres faults paths
           - name: Java brokers
             steps: second-tier java kafka workers benchmarks
           - name: packages

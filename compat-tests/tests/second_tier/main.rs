@@ -16,6 +16,7 @@ mod java;
 mod kafka;
 mod kubernetes;
 mod packaging;
+mod paths;
 mod postgres;
 mod scenario;
 mod workers;
