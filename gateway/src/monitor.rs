@@ -11,6 +11,7 @@ mod history;
 mod membership;
 mod metrics;
 mod readiness;
+mod refusals;
 mod rejections;
 mod reloads;
 mod requests;
@@ -57,6 +58,7 @@ pub(crate) use self::fill::{FillLevel, approximate_size};
 pub use self::history::{DroppedMessages, HistoryRange, TrafficRate, TrafficSeries};
 pub use self::membership::ClusterView;
 pub(crate) use self::membership::Membership;
+pub(crate) use self::refusals::RecentRefusals;
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
@@ -104,6 +106,7 @@ pub struct GatewayState {
     commands: CommandQueue,
     events: EventLog,
     rejection_log: RejectionLog,
+    refusals: refusals::Refusals,
     is_started: AtomicBool,
     is_draining: AtomicBool,
     /// The uptime at the event loop's last tick, in milliseconds.
@@ -137,6 +140,7 @@ impl GatewayState {
             commands: CommandQueue::default(),
             events: EventLog::default(),
             rejection_log: RejectionLog::default(),
+            refusals: refusals::Refusals::default(),
             is_started: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             last_tick: AtomicU64::new(0),
@@ -245,7 +249,9 @@ impl GatewayState {
 
     /// Records a rejected client operation.
     pub fn record_rejection(&self, rejection: &Rejection) {
-        if let Some(entry) = self.rejection_log.record(rejection, Instant::now()) {
+        let now = Instant::now();
+        self.refusals.record(rejection, now);
+        if let Some(entry) = self.rejection_log.record(rejection, now) {
             let principal = entry.principal.as_deref().unwrap_or("unauthenticated");
             let fields = serde_json::to_value(&entry).unwrap_or_default();
             let source = Some(&rejection.listener);

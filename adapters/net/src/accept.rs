@@ -5,12 +5,14 @@
 //! | Accept connections, own their tasks, and drain them | [`AcceptLoop`] |
 //! | Find the client's address, and apply its limits | [`admit`], [`ProxyProtocol`] |
 //! | Start only as many handshakes as can finish | [`wait_for_turn`] |
+//! | Explain a failed TLS handshake | [`tls_rejection()`] |
 //! | Count the clients that have logged in | [`SessionCounter`] |
 
 mod client;
 mod proxy_header;
 mod proxy_protocol;
 mod sessions;
+mod tls_rejection;
 mod turn;
 
 use std::io::{self, Error, ErrorKind};
@@ -27,7 +29,8 @@ use weida_engine::access::auth::Admission;
 pub use self::client::{Client, ProxyError, admit};
 pub use self::proxy_protocol::ProxyProtocol;
 pub use self::sessions::{SessionCounter, SessionLimits, SessionPermit};
-pub use self::turn::{SocketWatch, wait_for_turn};
+pub use self::tls_rejection::tls_rejection;
+pub use self::turn::{SocketWatch, has_input, wait_for_turn};
 
 /// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

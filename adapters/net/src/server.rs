@@ -210,7 +210,7 @@ fn blame_clock(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        )) => io::Error::new(error.kind(), format!("{error}; check the system clock")),
+        )) => io::Error::new(error.kind(), CertificateRejected::NotValidYet),
         _ => error,
     }
 }
@@ -239,6 +239,9 @@ pub enum CertificateRejected {
     /// A certificate of the chain has expired.
     #[error("the client certificate has expired")]
     Expired,
+    /// A certificate of the chain is not valid yet.
+    #[error("the client certificate is not valid yet; check the system clock")]
+    NotValidYet,
     /// A certificate of the chain is on a revocation list.
     #[error("the client certificate has been revoked")]
     Revoked,

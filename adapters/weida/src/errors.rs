@@ -1,6 +1,8 @@
 //! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
 //! `docs/internals/wire-protocol.md#refusal-codes` lists the codes.
 
+use std::time::Duration;
+
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_broker::ReadError;
 use weida_core::LossCause;
@@ -21,6 +23,20 @@ const NO_REPLY: u64 = 69;
 pub(crate) const ADMIT_KEY: &str = "At a hub, admit this gateway's key with `weida-gateway sites add \
                                     SITE KEY`. If the peer knows the key, give it permission in an \
                                     `[[acl]]` rule.";
+
+/// A peer that dialed a listener has not accepted this gateway's key.
+pub(crate) const OWN_KEY_REJECTED: Reason = Reason::advised(
+    "handshake failed: the peer expects another key than this gateway's",
+    "If this gateway has lost its key, restore `identity.key` from a backup, and restart. \
+     Otherwise write the key that `weida-gateway identity show` prints into the peers' URLs.",
+);
+/// Any other handshake at a listener has failed.
+pub(crate) const PEER_KEY_REJECTED: Reason = Reason::advised(
+    "handshake failed: the peer has no key, is not trusted, or is not a weida client",
+    "Give each peer a key. If `identity.trust` is set, add their keys or their authority to it.",
+);
+/// The longest time between two attempts of a site that does not accept its hub's key.
+pub(crate) const MAX_REFUSED_PAUSE: Duration = Duration::from_mins(10);
 
 /// Returns the remedy for the code with which a peer has refused a path.
 pub(crate) const fn remedy_for_code(code: u64) -> Option<&'static str> {
@@ -46,7 +62,8 @@ pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
             Some(remedy::CORRECT_HOST)
         }
         Error::Untrusted(_) => Some(
-            "Write the peer's key into the URL (a gateway prints it with `weida-gateway identity \
+            "If the peer has lost its key, restore its `identity.key` from a backup. Otherwise \
+             write the peer's key into the URL (a gateway prints it with `weida-gateway identity \
              show`), or correct its host.",
         ),
         Error::ConnectionLost(LossCause::IdleTimeout) => Some(remedy::START_SERVER),

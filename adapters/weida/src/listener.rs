@@ -246,7 +246,8 @@ impl Listener {
             .map(|(binding, _)| binding.connection_count())
             .sum();
         for (binding, metrics) in bindings() {
-            metrics.refresh(binding, sessions);
+            let failed = metrics.refresh(binding, sessions);
+            self.namespace.acl.record_handshakes(failed);
         }
     }
 

@@ -67,8 +67,8 @@ pub(crate) const WATCHED: &[WatchedCounter] = &[
                 code = "WEI005",
                 listener,
                 connections,
-                "handshakes failed: the peer has no key, is not in identity.trust, or is not a \
-                 weida client"
+                "handshakes failed: the peer expects another key, has no key, is not in \
+                 identity.trust, or is not a weida client"
             );
         },
     },
@@ -108,16 +108,26 @@ impl<T> MirroredCounter<T> {
     }
 
     pub(crate) fn refresh(&self, source: &T) {
+        self.advance(source);
+    }
+
+    /// Like [`refresh`](Self::refresh), and returns the increase.
+    fn advance(&self, source: &T) -> u64 {
         let total = (self.read)(source);
-        let last = self.last.fetch_max(total, Ordering::Relaxed);
-        self.counter.inc_by(total.saturating_sub(last));
+        let increase = total.saturating_sub(self.last.fetch_max(total, Ordering::Relaxed));
+        self.counter.inc_by(increase);
+        increase
     }
 }
 
 /// The metrics of one listener's socket.
 pub(crate) struct BindingMetrics {
     sessions: Gauge,
-    totals: [MirroredCounter<BindingStats>; 7],
+    totals: [MirroredCounter<BindingStats>; 6],
+    /// The handshakes in which the peer rejected our key.
+    distrusted: MirroredCounter<BindingStats>,
+    /// The other failed handshakes.
+    failed: MirroredCounter<BindingStats>,
 }
 
 impl BindingMetrics {
@@ -146,23 +156,39 @@ impl BindingMetrics {
                 total(metrics::LISTENER_REFUSED, AT_LIMIT, |stats| {
                     stats.refused_at_limit
                 }),
-                total(metrics::LISTENER_REFUSED, HANDSHAKE_FAILED, |stats| {
-                    // After an outage, a site abandons all its attempts but one.
-                    stats.handshakes_failed - stats.handshakes_abandoned
-                }),
                 closed("idle", |stats| stats.closed_idle),
                 closed("peer", |stats| stats.closed_by_peer),
                 closed("here", |stats| stats.closed_locally),
                 closed("broken", |stats| stats.closed_by_error),
             ],
+            distrusted: total(metrics::LISTENER_REFUSED, HANDSHAKE_FAILED, |stats| {
+                stats.handshakes_distrusted
+            }),
+            failed: total(metrics::LISTENER_REFUSED, HANDSHAKE_FAILED, |stats| {
+                // After an outage, a site abandons all its attempts but one.
+                stats.handshakes_failed - stats.handshakes_abandoned - stats.handshakes_distrusted
+            }),
         }
     }
 
-    pub(crate) fn refresh(&self, binding: &Binding, sessions: usize) {
+    /// Updates the series, and returns the handshakes that have failed since the last call.
+    pub(crate) fn refresh(&self, binding: &Binding, sessions: usize) -> FailedHandshakes {
         self.sessions.set(sessions.try_into().unwrap_or(i64::MAX));
         let stats = binding.stats();
         self.totals.iter().for_each(|total| total.refresh(&stats));
+        FailedHandshakes {
+            distrusted: self.distrusted.advance(&stats),
+            others: self.failed.advance(&stats),
+        }
     }
+}
+
+/// Numbers of failed handshakes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FailedHandshakes {
+    /// Those in which the peer rejected our key.
+    pub(crate) distrusted: u64,
+    pub(crate) others: u64,
 }
 
 /// The metrics of all incoming and outgoing connections.

@@ -17,6 +17,7 @@
 mod adapter;
 pub mod config;
 mod framing;
+mod handshake_errors;
 mod listener;
 pub mod metrics;
 mod output;

@@ -140,6 +140,7 @@ fn render(screen: Screen, detail: &Value, probed_state: &str, endpoint: String) 
         problems(screen, status),
     ];
     sections.extend(tables::all(screen, status));
+    sections.push(problems::refusals(screen, status));
     sections.push(hints(screen, status));
     let mut facts = facts(status);
     facts.push(("admin", endpoint));

@@ -23,7 +23,8 @@ use weida_login::Credentials;
 
 use self::routes::SlowestClients;
 pub use self::table::{AlarmCode, Severity};
-use self::timers::{Delays, EventCounts, has_elapsed, is_recent};
+pub(super) use self::timers::has_elapsed;
+use self::timers::{Delays, EventCounts, is_recent};
 use super::GatewayState;
 use crate::config::{Config, current_tokens};
 use crate::telemetry::process_metrics::near_file_limit;
@@ -102,6 +103,7 @@ impl Alarms {
         current.extend(topology_alarms(state, now));
         current.extend(pause_alarms(state, now));
         current.extend(state.sample_fill_levels(now));
+        current.extend(state.sample_refusals(now));
         let refused = state.metrics.value(&STORE_ERRORS, &[("kind", "full")]);
         let refused = refused.unwrap_or_default() as u64;
         let refused = self

@@ -182,6 +182,10 @@ impl AnyComponent for Unbuilt {
         Vec::new()
     }
 
+    fn messages_served(&self, _: &str) -> Option<u64> {
+        None
+    }
+
     fn refresh_metrics(&self) {}
 }
 

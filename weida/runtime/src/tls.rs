@@ -416,6 +416,12 @@ pub(crate) fn is_transient_failure(error: &quinn::ConnectionError) -> bool {
     }
 }
 
+/// Returns whether the peer sent an alert about our certificate (RFC 8446 §6.2).
+pub(crate) fn is_distrusted(error: &quinn::ConnectionError) -> bool {
+    matches!(error, quinn::ConnectionError::ConnectionClosed(close)
+        if matches!(alert(close.error_code), Some(42..=46 | 48 | 49)))
+}
+
 /// The generic TLS `handshake_failure` alert.
 const HANDSHAKE_FAILURE: u64 = 40;
 

@@ -117,6 +117,8 @@ pub struct BindingStats {
     pub handshakes_failed: u64,
     /// Those of the failed attempts that timed out, or that the client gave up without an error.
     pub handshakes_abandoned: u64,
+    /// Those of the failed attempts in which the client rejected this side's key or certificate.
+    pub handshakes_distrusted: u64,
     /// Connections closed by the idle timeout.
     pub closed_idle: u64,
     /// Connections closed by the peer.

@@ -85,6 +85,12 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns how many messages a listener has taken from clients or sent to them. Only a listener
+    /// whose clients exchange messages without a route needs this.
+    fn messages_served(&self, _listener: &str) -> Option<u64> {
+        None
+    }
+
     /// Updates the gauges that are computed on demand, before a scrape.
     fn refresh_metrics(&self) {}
 }

@@ -481,6 +481,9 @@ pub trait AnyComponent: Send + Sync {
     /// See [`Component::incidents`].
     fn incidents(&self) -> Vec<Incident>;
 
+    /// See [`Component::messages_served`].
+    fn messages_served(&self, listener: &str) -> Option<u64>;
+
     /// See [`Component::refresh_metrics`].
     fn refresh_metrics(&self);
 }
@@ -551,6 +554,10 @@ impl<A: Adapter> AnyComponent for Erased<A> {
 
     fn incidents(&self) -> Vec<Incident> {
         self.0.incidents()
+    }
+
+    fn messages_served(&self, listener: &str) -> Option<u64> {
+        self.0.messages_served(listener)
     }
 
     fn refresh_metrics(&self) {

@@ -1,7 +1,9 @@
 //! Rejected client operations, as the admin API shows them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use crate::Reason;
 use crate::metrics::RefusedOp;
 
 /// A rejected client operation. Only `principal` is authenticated.
@@ -25,6 +27,11 @@ pub struct Rejection {
     pub name: Option<String>,
     /// The protocol's reason code or error that the client received.
     pub response: Option<String>,
+    /// A fixed text that says more than `cause`, with its remedy. `status` counts the rejections
+    /// with each reason, so a listener that sets it must record every one of them.
+    pub reason: Option<Reason>,
+    /// The longest pause that such a client makes before it tries again, if that is known.
+    pub retry_within: Option<Duration>,
 }
 
 impl Rejection {
@@ -41,6 +48,8 @@ impl Rejection {
             address: None,
             name: None,
             response: None,
+            reason: None,
+            retry_within: None,
         }
     }
 }

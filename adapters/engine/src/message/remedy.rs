@@ -52,6 +52,12 @@ pub const CORRECT_EXPRESSION: &str = "Correct the expression, or exclude such me
 /// A template gives no valid name for a message.
 pub const CORRECT_TEMPLATE: &str = "Give the route a template that suits these messages, or exclude \
                                     them with `when`. `weida-gateway tap {route}` shows them.";
+/// A listener does not accept the credentials of its clients.
+pub const ACCEPT_CREDENTIALS: &str = "Give the clients valid credentials, or change the listener's \
+                                      login settings to accept those that they have.";
+/// A listener refuses banned clients.
+pub const LIFT_BAN: &str =
+    "If the clients are yours, lift the ban that `weida-gateway bans` shows.";
 
 /// Returns the remedy that follows from a sink's outcome alone.
 #[must_use]

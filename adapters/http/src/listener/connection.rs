@@ -16,10 +16,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
+use weida_engine::Rejection;
 use weida_engine::access::auth::Permit;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::TlsClient;
-use weida_net::accept::{ProxyError, SocketWatch, admit, wait_for_turn};
+use weida_net::accept::{ProxyError, SocketWatch, admit, tls_rejection, wait_for_turn};
 
 use super::handler;
 use super::login::Session;
@@ -117,7 +118,7 @@ pub(super) async fn serve(
                 connection.tls = Some(client);
                 connection.serve(Box::new(stream), &stop).await;
             }
-            Err(error) => connection.count_malformed(&error),
+            Err(error) => connection.record_tls_failure(&error),
         }
     });
     tokio::select! {
@@ -194,6 +195,17 @@ impl Connection {
                 _ => sleep_until(deadline.unwrap_or(now + IDLE_TIMEOUT)).await,
             }
         }
+    }
+
+    fn record_tls_failure(&self, error: &std::io::Error) {
+        let listener = &self.listener;
+        debug!(listener = %listener.name, address = %self.address, %error, "TLS handshake failed");
+        let cause = RefusedCause::NotAuthenticated;
+        listener.record_rejection(&Rejection {
+            address: Some(self.address.to_string()),
+            reason: Some(tls_rejection(error)),
+            ..Rejection::new(&listener.name, RefusedOp::Connect, cause.as_str())
+        });
     }
 
     fn count_malformed(&self, error: &dyn std::error::Error) {

@@ -18,7 +18,9 @@ use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 use weida_engine::access::acl::Pattern;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Envelope, HeaderNames, HeadersError, Principal, Rejection, Topic, Trace};
+use weida_engine::{
+    Envelope, HeaderNames, HeadersError, Principal, Reason, Rejection, Topic, Trace,
+};
 use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
@@ -87,6 +89,30 @@ impl RequestError {
             Self::TooSlow => (StatusCode::REQUEST_TIMEOUT, Cause::Limit),
             Self::NoMemory => (StatusCode::SERVICE_UNAVAILABLE, Cause::Limit),
         }
+    }
+
+    /// Returns the description for the operator, where the cause alone would mislead.
+    const fn reason(&self) -> Option<Reason> {
+        Some(match self {
+            Self::Method(_) => Reason::advised(
+                "no route takes the request's method",
+                "Change the senders' method, or add it to the route's `from.methods`.",
+            ),
+            Self::CrossSite => Reason::advised(
+                "a browser sent the request for a page of another site",
+                "Send the messages from a server, or serve the page from the listener's origin.",
+            ),
+            Self::Signature => Reason::advised(
+                "the signature of the body is missing or not valid",
+                "Give the route's `from.signature` the secret and the header that the sender uses.",
+            ),
+            Self::NoRoute => Reason::advised(
+                "no route takes the request's path",
+                "Correct the senders' URL, or the `from` of the route that should take it.",
+            ),
+            Self::TooSlow => Reason::new("the body did not arrive in time"),
+            _ => return None,
+        })
     }
 }
 
@@ -321,6 +347,7 @@ impl Connection {
             address: client.address.clone(),
             name: Some(head.uri.path().to_owned()),
             response: Some(status.to_string()),
+            reason: error.reason(),
             ..Rejection::new(&self.listener.name, RefusedOp::Publish, cause.as_str())
         });
         let mut response = response::text(status, error);

@@ -18,12 +18,15 @@ use weida_engine::access::auth::{
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistration};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Principal, Rejection, SessionRef};
+use weida_engine::{Principal, Reason, Rejection, SessionRef, remedy};
 
 use super::connection::Connection;
 use super::server::{SessionSlot, Settings};
 use crate::routes::source::response::{self, Response};
 use crate::routes::topic::Filter;
+
+const NO_CREDENTIALS: Reason =
+    Reason::advised("the request has no credentials", remedy::ACCEPT_CREDENTIALS);
 
 /// Returns the user name and the password of `Basic` (RFC 7617), or an empty name and the token of
 /// `Bearer` (RFC 6750).
@@ -285,6 +288,11 @@ impl Connection {
             user: user.filter(|user| !user.is_empty()).map(str::to_owned),
             address: Some(self.address.to_string()),
             response: Some(status.to_string()),
+            reason: match failure {
+                Login(error) => Some(error.to_reason()),
+                NoCredentials => Some(NO_CREDENTIALS),
+                Revoked(_) | NoPermission | Full => None,
+            },
             ..Rejection::new(&listener.name, RefusedOp::Connect, cause.as_str())
         });
         let mut response = response::closing(response::text(status, text));

@@ -244,6 +244,12 @@ impl Component<MqttListener> for MqttServer {
         self.session_table().journal().health() != crate::broker::session::StoreHealth::Failing
     }
 
+    fn messages_served(&self, listener: &str) -> Option<u64> {
+        let mut listeners = self.metrics().into_iter();
+        let (_, metrics) = listeners.find(|(name, _)| **name == *listener)?;
+        Some(metrics.messages_served())
+    }
+
     fn incidents(&self) -> Vec<Incident> {
         let listeners = self.metrics().into_iter();
         let incidents = listeners.flat_map(|(listener, metrics)| {

@@ -119,7 +119,9 @@ impl<'a> Handshake<'a> {
         if let Ok(permit) = &permit
             && let Err(cause) = transport::wait_for_turn(&stream, permit, self.deadline, stop).await
         {
-            server.count_rejected_connect(cause);
+            if let Some(cause) = cause {
+                server.count_rejected_connect(cause);
+            }
             return None;
         }
         let eviction = evicted(&permit);
@@ -143,6 +145,7 @@ impl<'a> Handshake<'a> {
         permit: Result<Permit, AdmitError>,
         stop: &CancellationToken,
     ) -> Option<(ServedConnection, AdmittedClient)> {
+        self.remote = Some(remote);
         let transport = timeout_at(self.deadline, self.open(stream, &permit)).await;
         let Ok(transport) = transport else {
             self.server
@@ -150,7 +153,6 @@ impl<'a> Handshake<'a> {
             return None;
         };
         let (mut stream, _rejection_slot) = transport?;
-        self.remote = Some(remote);
         let connect = tokio::select! {
             biased;
             () = stop.cancelled() => {

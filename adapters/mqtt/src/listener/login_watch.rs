@@ -95,7 +95,8 @@ impl LoginWatch {
             );
             connection.close(match reason {
                 CertificateRejected::Expired => DisconnectRequest::Expired,
-                CertificateRejected::Revoked
+                CertificateRejected::NotValidYet
+                | CertificateRejected::Revoked
                 | CertificateRejected::Untrusted
                 | CertificateRejected::Missing => DisconnectRequest::Revoked,
             });

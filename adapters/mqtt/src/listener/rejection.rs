@@ -1,12 +1,13 @@
 //! Logs and records rejected connections and operations.
 
-use std::fmt;
+use std::{fmt, io};
 
 use data_encoding::HEXLOWER;
 use tracing::info;
 use weida_engine::access::auth::{AdmitError, LoginError, Revocation};
 use weida_engine::metrics::RefusedOp;
 use weida_engine::{Rejection, Untrusted};
+use weida_net::accept::tls_rejection;
 
 use super::context::ServerContext;
 use crate::broker::auth::{ClientAddr, ClientCertificate};
@@ -19,8 +20,8 @@ use crate::metrics::{Operation, RejectionCause};
 pub(crate) struct ConnectRejection {
     pub(super) reason: ReasonCode,
     pub(super) cause: RejectionCause,
-    /// Why a login failed. It is only logged.
-    pub(super) detail: Option<&'static str>,
+    /// Why a login failed. The client is not told.
+    login: Option<LoginError>,
 }
 
 impl ConnectRejection {
@@ -34,7 +35,7 @@ impl ConnectRejection {
         Self {
             reason,
             cause,
-            detail: None,
+            login: None,
         }
     }
 
@@ -56,7 +57,7 @@ impl ConnectRejection {
         info!(
             cause = self.cause.as_str(),
             code = %HexCode(self.reason),
-            reason = self.detail,
+            reason = self.login.map(LoginError::reason),
             claimed_user = user.as_ref().map(tracing::field::debug),
             claimed_id = id.as_ref().map(tracing::field::debug),
             certificate_key = key.as_ref().map(tracing::field::display),
@@ -85,7 +86,19 @@ impl ServerContext {
             client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
             address: remote.map(|remote| remote.to_string()),
             response: Some(HexCode(rejection.reason).to_string()),
+            reason: rejection.login.map(LoginError::to_reason),
             ..Rejection::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
+        });
+    }
+
+    /// Counts a failed TLS handshake, and records it for the admin API.
+    pub(super) fn record_tls_failure(&self, error: &io::Error, remote: Option<ClientAddr>) {
+        let cause = RejectionCause::NotAuthenticated;
+        self.count_rejected_connect(cause);
+        self.cx.record_rejection(&Rejection {
+            address: remote.map(|remote| remote.to_string()),
+            reason: Some(tls_rejection(error)),
+            ..Rejection::new(&self.name, RefusedOp::Connect, cause.as_str())
         });
     }
 
@@ -134,7 +147,7 @@ impl From<LoginError> for ConnectRejection {
             LoginError::Unavailable(_) => (ReasonCode::ServerUnavailable, RejectionCause::Internal),
         };
         Self {
-            detail: Some(error.reason()),
+            login: Some(error),
             ..Self::new(reason, cause)
         }
     }

@@ -225,6 +225,15 @@ impl ListenerMetrics {
             .sum()
     }
 
+    /// Returns the number of messages that were sent, or received and not refused.
+    pub(crate) fn messages_served(&self) -> u64 {
+        let by_qos = self.traffic.published_in.iter();
+        let taken = by_qos.flat_map(|results| {
+            [PublishResult::Ok, PublishResult::NoSubscriber].map(|one| results[one.index()].get())
+        });
+        taken.sum::<u64>() + self.messages_out()
+    }
+
     /// Returns the number of messages of QoS 1 and 2 that full queues dropped.
     pub(crate) fn queue_overflows(&self) -> u64 {
         self.queue_dropped.iter().map(Counter::get).sum()

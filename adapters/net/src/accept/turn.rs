@@ -1,6 +1,7 @@
 //! Watches a client's socket without reading it, while the client waits for the listener.
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,10 +14,23 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use weida_engine::access::auth::Permit;
 
 /// Calls [`Permit::wait_for_turn`] for a TCP connection on which the client sends first.
+///
+/// Also returns `false` if the client has closed without sending a byte, as a health check does.
 pub async fn wait_for_turn(socket: &TcpStream, permit: &Permit) -> bool {
-    permit
-        .wait_for_turn(socket.readable(), input_closed(socket))
-        .await
+    let mut has_sent = false;
+    // A new socket can count as readable before it has any input.
+    let first_bytes = async { has_sent = matches!(socket.peek(&mut [0]).await, Ok(1..)) };
+    let has_turn = permit
+        .wait_for_turn(first_bytes, input_closed(socket))
+        .await;
+    has_turn && has_sent
+}
+
+/// Returns whether the socket has unread input.
+#[must_use]
+pub fn has_input(socket: &TcpStream) -> bool {
+    let peeked = SockRef::from(socket).peek(&mut [MaybeUninit::uninit()]);
+    matches!(peeked, Ok(1..))
 }
 
 /// Waits until the peer has closed its half of the connection, even behind unread input.

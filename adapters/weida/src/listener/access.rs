@@ -178,7 +178,7 @@ impl ListenerAccess {
         let identity = Identity::new(principal.clone());
         let registration = self.security.register(&identity, client, close);
         let registration = registration.map_err(|why| Refusal {
-            cause: RefusedCause::NotAuthorized,
+            cause: RefusedCause::Banned,
             reason: why.reason().to_owned(),
         })?;
         let (permit, tunnel) = self.permit(connection)?;

@@ -25,6 +25,8 @@ use weida_engine::config::NamedPeer;
 use weida_engine::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
 use weida_engine::{Rejection, RouteTable, Untrusted};
 
+use crate::errors::{MAX_REFUSED_PAUSE, OWN_KEY_REJECTED, PEER_KEY_REJECTED};
+use crate::metrics::FailedHandshakes;
 use crate::sites;
 use crate::sites::Sites;
 
@@ -166,6 +168,26 @@ impl ListenerAcl {
     /// Counts a rejected operation.
     pub(crate) fn count_rejection(&self, op: RefusedOp, cause: RefusedCause) {
         self.0.rejections[op as usize][cause as usize].inc();
+    }
+
+    /// Records failed handshakes, which are already counted, for the admin API.
+    pub(crate) fn record_handshakes(&self, failed: FailedHandshakes) {
+        /// The runtime reports only numbers, so further records would add nothing.
+        const MAX_RECORDS: u64 = 1000;
+
+        let cause = RefusedCause::NotAuthenticated.as_str();
+        for (count, reason, retry_within) in [
+            (failed.distrusted, OWN_KEY_REJECTED, Some(MAX_REFUSED_PAUSE)),
+            (failed.others, PEER_KEY_REJECTED, None),
+        ] {
+            for _ in 0..count.min(MAX_RECORDS) {
+                self.0.route_table.record_rejection(&Rejection {
+                    reason: Some(reason.clone()),
+                    retry_within,
+                    ..Rejection::new(self.listener(), RefusedOp::Connect, cause)
+                });
+            }
+        }
     }
 
     /// Returns whether a subscriber may receive messages. A denial is logged and counted.

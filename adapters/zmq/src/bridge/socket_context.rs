@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,11 +21,12 @@ use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
     Completer, ConnectionState, Delivery, DropCause, Outcome, Reason, Rejection, SessionRef,
-    SourceHandle, Untrusted, remedy,
+    SourceHandle, Untrusted,
 };
 
 use super::config::settings::{Side, SocketSettings};
 use super::framing::routing_id::{RoutingId, RoutingIdOwners};
+use super::handshake_errors::{self, CHECK_HANDSHAKE, remedy_for};
 use super::listener::acl::Permissions;
 use super::listener::client::{PeerClient, PeerSession};
 use super::listener::gate::{PeerLogin, SocketGate};
@@ -35,11 +36,12 @@ use super::{BATCH_MESSAGES, SocketPattern};
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
 use crate::engine::context::{Context, ContextOptions};
+use crate::engine::handshake::NOTHING_SENT;
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorStream};
 use crate::socket::handle::{SocketHandle, into_message};
-use crate::zmtp::{ProtocolCode, SocketType};
+use crate::zmtp::SocketType;
 
 /// Interval at which permanently failed endpoints are checked.
 const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -289,6 +291,7 @@ impl SocketContext {
             activity: Activity::new(Instant::now()),
             disconnected: CancellationToken::new(),
             login,
+            was_denied: AtomicBool::new(false),
         }
     }
 
@@ -340,6 +343,28 @@ impl SocketContext {
             incidents.push(Incident::slow_subscriber(socket, name.as_deref(), missed));
         }
         incidents
+    }
+
+    /// Counts a message that the ACL denies, and records a peer's first one for the admin API.
+    pub(super) fn record_denied_message(&self, peer: &PeerSession, topic: &[u8]) {
+        /// The first frame can be a whole message.
+        const MAX_BYTES: usize = 256;
+
+        let op = RefusedOp::Publish;
+        let cause = RefusedCause::NotAuthorized;
+        self.metrics.refused(op, cause).inc();
+        if peer.was_denied.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let has_topic = self.config.pattern.has_topics();
+        let topic = &topic[..topic.len().min(MAX_BYTES)];
+        self.component_context.lock().record_rejection(&Rejection {
+            principal: peer.session.principal.as_ref().map(ToString::to_string),
+            client_id: peer.routing_id.as_ref().map(RoutingId::to_hex),
+            address: peer.session.address.clone(),
+            name: has_topic.then(|| topic.escape_ascii().to_string()),
+            ..Rejection::new(&self.config.name, op, cause.as_str())
+        });
     }
 
     /// Counts and logs a rejection, and records it for the admin API.
@@ -613,14 +638,16 @@ impl SocketContext {
                 }
                 record_refusal(RefusedCause::ClientIdInUse);
             }
-            EventKind::HANDSHAKE_FAILED_PROTOCOL
-                if event.value == ProtocolCode::MECHANISM_MISMATCH.value()
-                    || event.value == ProtocolCode::CRYPTOGRAPHIC.value() =>
-            {
-                record_refusal(RefusedCause::NotAuthenticated);
-            }
+            EventKind::HANDSHAKE_FAILED_NO_DETAIL if event.detail == NOTHING_SENT => {}
             EventKind::HANDSHAKE_FAILED_PROTOCOL | EventKind::HANDSHAKE_FAILED_NO_DETAIL => {
-                record_refusal(RefusedCause::Malformed);
+                let (cause, reason) = handshake_errors::at_listener(event);
+                record_refusal(cause);
+                if matches!(self.config.side, Side::Listener(_)) {
+                    self.component_context.lock().record_rejection(&Rejection {
+                        reason: Some(reason),
+                        ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
+                    });
+                }
             }
             _ => {}
         }
@@ -633,20 +660,6 @@ impl fmt::Debug for SocketContext {
             .field("name", &self.config.name)
             .field("pattern", &self.config.pattern)
             .finish_non_exhaustive()
-    }
-}
-
-/// The remedy for a peer that accepts the connection, but not the handshake.
-const CHECK_HANDSHAKE: &str =
-    "Check that the port serves ZeroMQ, and that `pattern` and the login or keys suit the peer.";
-
-/// Returns the remedy for a failed attempt to connect.
-pub(super) fn remedy_for(event: &MonitorEvent) -> &'static str {
-    match event.kind {
-        // The error of a resolver has no code.
-        EventKind::CLOSED if event.detail.contains("lookup address") => remedy::CORRECT_HOST,
-        EventKind::CLOSED => remedy::START_SERVER,
-        _ => CHECK_HANDSHAKE,
     }
 }
 

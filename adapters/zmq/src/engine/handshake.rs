@@ -97,11 +97,20 @@ pub(crate) async fn run(
     let limit = shared.options.handshake_ivl;
     let remote = stream.remote_address();
     let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
+    let mut has_input = false;
     let result = timeout(
         limit,
-        drive(shared, stream, gated, accepted, &mut handshake),
+        drive(
+            shared,
+            stream,
+            gated,
+            accepted,
+            &mut handshake,
+            &mut has_input,
+        ),
     )
     .await;
+    let is_silent = gated.is_some() && accepted && !has_input;
     let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);
     let mut fatal = None;
     match result {
@@ -118,6 +127,9 @@ pub(crate) async fn run(
         Ok(Err(HandshakeError::DuplicateRoutingId(routing_id))) => {
             report_duplicate_id(shared, endpoint, &routing_id, remote);
         }
+        Ok(Err(HandshakeError::Io(_))) | Err(_) if is_silent => {
+            emit(EventKind::HANDSHAKE_FAILED_NO_DETAIL, 0, NOTHING_SENT);
+        }
         Ok(Err(HandshakeError::Io(detail))) => {
             emit(EventKind::HANDSHAKE_FAILED_NO_DETAIL, 0, detail)
         }
@@ -125,6 +137,9 @@ pub(crate) async fn run(
     }
     Err(HandshakeFailure { fatal })
 }
+
+/// The detail of the event for a connection that has ended without a byte, at a socket with a gate.
+pub(crate) const NOTHING_SENT: &str = "the peer sent nothing";
 
 fn fatal_reason(violation: Violation) -> String {
     match violation {
@@ -195,6 +210,7 @@ async fn drive(
     gated: Option<&dyn GatedConnection>,
     accepted: bool,
     handshake: &mut Handshake,
+    has_input: &mut bool,
 ) -> Result<HandshakeSuccess, HandshakeError> {
     let mut buffer = BytesMut::with_capacity(512);
     let mut user_id = None;
@@ -204,7 +220,9 @@ async fn drive(
         flush(stream, handshake).await?;
         let first_bytes = Box::pin(poll_fn(|cx| stream.poll_readable(cx).map(drop)));
         let closed = Box::pin(closed(stream, &mut buffer));
-        if !gated.wait_for_turn(first_bytes, closed).await {
+        let has_turn = gated.wait_for_turn(first_bytes, closed).await;
+        *has_input = !buffer.is_empty();
+        if !has_turn {
             return Err(HandshakeError::Io("too many handshakes"));
         }
     }
@@ -231,7 +249,7 @@ async fn drive(
                 buffer.reserve(512);
                 match stream.read(&mut buffer).await {
                     Ok(0) => return Err(HandshakeError::Io("closed by the peer")),
-                    Ok(_) => {}
+                    Ok(_) => *has_input = true,
                     Err(_) => return Err(HandshakeError::Io("connection lost")),
                 }
                 continue;

@@ -19,7 +19,7 @@ export function routeProblem(route) {
 const ALARM_LOOKS = { critical: ["failing", 9], warning: ["warning", 8], info: ["idle", 0] };
 
 /** Shows the parts of `text` that are in backticks as code. */
-const withCode = (text) =>
+export const withCode = (text) =>
   visible(text ?? "")
     .split("`")
     .map((part, index) => (index % 2 === 1 ? h("code", {}, part) : part));
@@ -89,6 +89,7 @@ function routeEntry(route) {
 function alarmSubject(alarm) {
   const { code, subject: name } = alarm;
   const notes = [humanize(code)];
+  if (code === "clients_refused") return { kind: "Listener", name, href: "#connections", notes };
   if (code.startsWith("site_")) return { kind: "Site", name, href: "#sites", notes };
   const broker = store.status.brokers.find((one) => isAbout(alarm, one));
   const route = routes().find((one) => isAbout(alarm, one));

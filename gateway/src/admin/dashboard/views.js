@@ -1,6 +1,7 @@
 // The views for connections, sessions, rejections, dead letters, queues, sites and the cluster.
 
 import { h, bytes, compact, count, humanize, time } from "./dom.js";
+import { withCode } from "./problems.js";
 import { protocolName, routes, store } from "./store.js";
 import {
   brokerIcon,
@@ -83,6 +84,7 @@ export function connections() {
       ),
       partButtons("listeners"),
     ),
+    recentRefusals(),
     // All anonymous peers share one row.
     panel(
       "weida peers",
@@ -238,6 +240,25 @@ export function sessionDetail() {
       partButtons("subscriptions"),
     ),
   ];
+}
+
+/** Draws what each listener has refused lately, by cause. */
+function recentRefusals() {
+  const byName = new Map(store.status.listeners.map((one) => [one.name, one.recent_refusals ?? []]));
+  const rows = [...byName].flatMap(([name, causes]) =>
+    causes.map((cause, rank) => ({ name, rank, ...cause })),
+  );
+  if (rows.length === 0) return null;
+  return panel(
+    "Refused in the last ten minutes",
+    null,
+    table("Recent refusals", rows, (row) => `${row.name} ${row.rank}`, [
+      ["Listener", (row) => row.name],
+      ["Refused", (row) => visible(row.message), "text"],
+      ["Last", (row) => `${time(row.last_seen_seconds)} ago`],
+      ["If the clients are yours", (row) => withCode(row.remedy), "text"],
+    ]),
+  );
 }
 
 export function rejections() {

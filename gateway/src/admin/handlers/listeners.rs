@@ -11,7 +11,7 @@ use weida_engine::metrics::{self, MetricsScope, label};
 
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::monitor::{BoundAddress, GatewayState};
+use crate::monitor::{BoundAddress, GatewayState, RecentRefusals};
 
 /// Bound address of a listener.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -19,11 +19,14 @@ pub(crate) struct BoundView {
     pub(crate) name: String,
     pub(crate) protocol: String,
     address: String,
+    /// What it has refused in the last ten minutes, the commonest cause first.
+    recent_refusals: Vec<RecentRefusals>,
 }
 
 impl BoundView {
-    pub(crate) fn new(bound: &BoundAddress) -> Self {
+    pub(crate) fn new(state: &GatewayState, bound: &BoundAddress) -> Self {
         Self {
+            recent_refusals: state.recent_refusals(&bound.name),
             name: bound.name.to_string(),
             protocol: bound.protocol.to_owned(),
             address: bound.address.to_string(),

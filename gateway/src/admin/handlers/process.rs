@@ -94,6 +94,7 @@ impl Status {
         let links = state.peers().links();
         let mut sites: Vec<&SiteInfo> = links.sites.iter().collect();
         sites.sort_by_key(|site| (!site.gone, !site.unhealthy, site.online));
+        let addresses = state.bound_addresses();
         let alarms = state.alarms();
         let mut recent_alarms = state.monitor().recent_alarms();
         recent_alarms.sort_by(|a, b| b.since.cmp(&a.since));
@@ -112,7 +113,7 @@ impl Status {
             memory_pressure: state.pressure() as u8,
             store_usage: state.fill_levels(),
             cluster: state.cluster(),
-            listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
+            listeners: Vec::from_iter(addresses.iter().map(|bound| BoundView::new(state, bound))),
             brokers: broker_infos(state),
             routes: RouteView::all(state, now),
             paths: PathView::all(state),

@@ -143,6 +143,28 @@ fn denial(denied: &Value) -> (String, Problem) {
     (path, Problem::new("denied", message))
 }
 
+/// Formats the commonest causes for which each listener has recently refused something.
+pub(super) fn refusals(screen: Screen, status: &Value) -> String {
+    const MAX_CAUSES: usize = 3;
+
+    let mut listeners = Vec::from_iter(as_array(&status["listeners"]));
+    listeners.dedup_by_key(|listener| listener["name"].clone());
+    let mut lines = Vec::new();
+    for listener in listeners {
+        let name = sanitize(&listener["name"]);
+        for refusals in as_array(&listener["recent_refusals"])
+            .iter()
+            .take(MAX_CAUSES)
+        {
+            let ago = short_duration(refusals["last_seen_seconds"].as_u64().unwrap_or_default());
+            let message = sanitize(&refusals["message"]);
+            let text = format!("listener {name}, until {ago} ago, {message}");
+            lines.push(screen.paragraph(BOLD, "refused:", &text, 2));
+        }
+    }
+    lines.join("\n")
+}
+
 /// Formats a hint for each route that has matched nothing.
 pub(in crate::cli) fn hints(screen: Screen, status: &Value) -> String {
     let hints = as_array(&status["routes"]).iter().filter_map(|route| {

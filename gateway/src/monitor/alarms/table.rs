@@ -429,6 +429,12 @@ alarms! {
         "Raise the limit that the message names, or stop the clients that use it up.",
     )
     .lasting(60),
+    ClientsRefused = warning(
+        "clients_refused",
+        "A listener has [refused everyone](troubleshooting.md#a-client-cannot-connect-publish-or-\
+         subscribe) for a minute. It ends when a client is served, or the attempts stop.",
+        OF_CAUSE,
+    ),
     SessionsEvicted = warning(
         "sessions_evicted",
         "Stored sessions of a removed or banned login were deleted, because a limit was reached.",

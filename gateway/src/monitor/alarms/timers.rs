@@ -11,7 +11,7 @@ use super::{Alarm, AlarmCode};
 /// Returns whether `timer` has run out since `start`.
 ///
 /// In a debug build, `WEIDA_ALARM_TIMER` caps every timer, so that the drills need not wait.
-pub(super) fn has_elapsed(timer: Duration, start: Instant, now: Instant) -> bool {
+pub(in crate::monitor) fn has_elapsed(timer: Duration, start: Instant, now: Instant) -> bool {
     static CAP: LazyLock<Duration> = LazyLock::new(|| match std::env::var("WEIDA_ALARM_TIMER") {
         Ok(text) if cfg!(debug_assertions) => {
             humantime::parse_duration(&text).unwrap_or(Duration::MAX)

@@ -171,6 +171,8 @@ async fn serve(
             stats.handshakes_failed += 1;
             if is_abandoned(&error) {
                 stats.handshakes_abandoned += 1;
+            } else if tls::is_distrusted(&error) {
+                stats.handshakes_distrusted += 1;
             }
             drop(stats);
             tracing::debug!(binding = %binding.local_addr, %error, "handshake failed");

@@ -12,7 +12,7 @@ use tracing::{Instrument, Span, debug, field, info, info_span};
 use weida_engine::access::auth::{LimitReached, Permit};
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
-use weida_net::accept::{AcceptLimits, AcceptLoop, admit, wait_for_turn};
+use weida_net::accept::{AcceptLimits, AcceptLoop, admit, tls_rejection, wait_for_turn};
 
 use super::connection::Driver;
 use super::shared::ListenerShared;
@@ -81,7 +81,7 @@ async fn run_connection(
     let peer_addr = client.address;
     Span::current().record("addr", field::display(peer_addr));
     let Ok(permit) = client.permit else {
-        shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+        shared.reject_connection(peer_addr, RefusedCause::Limit);
         return;
     };
     if !shared.sessions.has_room(shared.config.max_sessions()) {
@@ -96,7 +96,7 @@ async fn run_connection(
         waited = timeout_at(deadline, room) => waited.is_ok(),
     };
     if !has_room {
-        shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+        shared.reject_connection(peer_addr, RefusedCause::Limit);
         shared.metrics.closed(CloseReason::Handshake).inc();
         return;
     }
@@ -107,7 +107,7 @@ async fn run_connection(
     };
     if turn != Ok(true) {
         if permit.is_evicted() {
-            shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+            shared.reject_connection(peer_addr, RefusedCause::Limit);
         }
         shared.metrics.closed(CloseReason::Handshake).inc();
         return;
@@ -157,6 +157,12 @@ async fn serve(
                 }
                 Err(error) => {
                     debug!(%error, "TLS handshake failed");
+                    if permit.is_evicted() {
+                        shared.reject_connection(peer_addr, RefusedCause::Limit);
+                    } else {
+                        let cause = RefusedCause::NotAuthenticated;
+                        shared.reject_login(peer_addr, cause, None, Some(tls_rejection(&error)));
+                    }
                     CloseReason::Handshake
                 }
             }

@@ -9,7 +9,7 @@ use weida_engine::access::acl::AclRule;
 use weida_engine::access::auth::{Admission, Identity, LimitReached};
 use weida_engine::config::{AuthMethod, Count};
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{ComponentContext, Principal, Rejection};
+use weida_engine::{ComponentContext, Principal, Reason, Rejection};
 use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
 use super::uploads::UploadSlots;
@@ -76,15 +76,22 @@ impl ListenerShared {
     }
 
     /// Records a rejected connection in the metrics and the admin API.
-    pub(super) fn reject_connection(
+    pub(super) fn reject_connection(&self, peer_addr: SocketAddr, cause: RefusedCause) {
+        self.reject_login(peer_addr, cause, None, None);
+    }
+
+    /// Like [`reject_connection`](Self::reject_connection), for a failed TLS or SASL handshake.
+    pub(super) fn reject_login(
         &self,
         peer_addr: SocketAddr,
         cause: RefusedCause,
         user: Option<String>,
+        reason: Option<Reason>,
     ) {
         self.metrics.count_rejection(RefusedOp::Connect, cause);
         self.cx.record_rejection(&Rejection {
             user,
+            reason,
             address: Some(peer_addr.to_string()),
             ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
         });

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::scram::Verifier;
 use super::{Guess, Identity};
-use crate::BoxFuture;
 use crate::config::AuthMethod;
+use crate::{BoxFuture, Reason};
 
 /// The facts about a connection that are known without authentication.
 #[derive(Debug, Clone, Copy, Default)]
@@ -70,6 +70,23 @@ impl LoginError {
             Self::Throttled => "too many wrong passwords for this user from this address",
             Self::Banned => "banned",
         }
+    }
+
+    /// Returns the description, with the remedy for an operator whose own clients get this error.
+    #[must_use]
+    pub fn to_reason(self) -> Reason {
+        let remedy = match self {
+            _ if self == Self::WRONG_PASSWORD || self == Self::Throttled => {
+                "Check that the password file has these users, and that the clients have their \
+                 current passwords. `weida-gateway passwd` sets one."
+            }
+            Self::Denied(_) | Self::Throttled => crate::remedy::ACCEPT_CREDENTIALS,
+            Self::Banned => crate::remedy::LIFT_BAN,
+            Self::Unavailable(_) => {
+                "Check the password file, token keys or authentication server in `[[credential]]`."
+            }
+        };
+        Reason::advised(self.reason(), remedy)
     }
 }
 

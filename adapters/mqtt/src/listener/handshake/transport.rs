@@ -44,12 +44,14 @@ pub(super) async fn admit(
 }
 
 /// Waits until the client has sent something, and the listener has room for its handshake.
+///
+/// The error has no cause for a client that has sent nothing, unless it was evicted.
 pub(super) async fn wait_for_turn(
     stream: &Stream,
     permit: &Permit,
     deadline: Instant,
     stop: &CancellationToken,
-) -> Result<(), RejectionCause> {
+) -> Result<(), Option<RejectionCause>> {
     let turn = async {
         match stream {
             Stream::Plain(socket) => accept::wait_for_turn(socket, permit).await,
@@ -61,12 +63,19 @@ pub(super) async fn wait_for_turn(
             Stream::Tls(_) | Stream::WebSocket(_) => true,
         }
     };
-    tokio::select! {
+    let cause = tokio::select! {
         biased;
-        has_turn = turn => has_turn.then_some(()).ok_or(RejectionCause::RateLimited),
-        () = stop.cancelled() => Err(RejectionCause::Draining),
-        () = sleep_until(deadline) => Err(RejectionCause::Malformed),
-    }
+        has_turn = turn => {
+            if has_turn {
+                return Ok(());
+            }
+            RejectionCause::RateLimited
+        }
+        () = stop.cancelled() => RejectionCause::Draining,
+        () = sleep_until(deadline) => RejectionCause::Malformed,
+    };
+    let has_input = matches!(stream, Stream::Plain(socket) if accept::has_input(socket));
+    Err((has_input || permit.is_evicted()).then_some(cause))
 }
 
 impl Handshake<'_> {
@@ -152,8 +161,7 @@ impl Handshake<'_> {
             }
             Err(error) => {
                 info!(%error, "TLS handshake failed");
-                self.server
-                    .count_rejected_connect(RejectionCause::NotAuthenticated);
+                self.server.record_tls_failure(&error, self.remote);
                 None
             }
         }
@@ -205,6 +213,8 @@ impl Handshake<'_> {
                         RejectionCause::Malformed,
                     )));
                 }
+                // The client has left between packets, as a health check does.
+                Ok(0) | Err(_) if self.read.bytes.is_empty() => return Err(None),
                 Ok(0) | Err(_) => {
                     self.server
                         .count_rejected_connect(RejectionCause::Malformed);

@@ -8,7 +8,7 @@ use weida_engine::config::Secret;
 
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{Side, SocketSettings};
-use crate::bridge::socket_context::remedy_for;
+use crate::bridge::handshake_errors::remedy_for;
 use crate::monitor::EventKind;
 use crate::socket::handle::SocketHandle;
 use crate::{Context, ContextOptions};

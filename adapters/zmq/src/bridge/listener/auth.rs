@@ -16,7 +16,7 @@ use weida_engine::access::auth::{
     ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{BoxFuture, Principal, Rejection, Untrusted};
+use weida_engine::{BoxFuture, Principal, Reason, Rejection, Untrusted};
 
 use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};
@@ -51,7 +51,7 @@ pub(crate) struct PeerAuthenticator {
 /// The reason for rejecting a peer in the handshake.
 struct Denial {
     cause: RefusedCause,
-    reason: &'static str,
+    reason: Reason,
     principal: Option<Principal>,
 }
 
@@ -59,7 +59,7 @@ impl Denial {
     const fn new(cause: RefusedCause, reason: &'static str) -> Self {
         Self {
             cause,
-            reason,
+            reason: Reason::new(reason),
             principal: None,
         }
     }
@@ -72,7 +72,11 @@ impl From<LoginError> for Denial {
             LoginError::Banned => RefusedCause::Banned,
             LoginError::Throttled | LoginError::Unavailable(_) => RefusedCause::Limit,
         };
-        Self::new(cause, error.reason())
+        Self {
+            cause,
+            reason: error.to_reason(),
+            principal: None,
+        }
     }
 }
 
@@ -228,7 +232,7 @@ impl PeerAuthenticator {
         info!(
             listener,
             cause,
-            reason = denial.reason,
+            reason = &*denial.reason,
             principal = denial.principal.as_ref().map(tracing::field::display),
             claimed_user = user.as_deref().map(Untrusted).map(tracing::field::debug),
             claimed_id = ?Untrusted(&request.identity.escape_ascii().to_string()),
@@ -240,6 +244,7 @@ impl PeerAuthenticator {
             user,
             client_id: client_id(&request.identity),
             address: self.remote.map(|remote| remote.to_string()),
+            reason: Some(denial.reason.clone()).filter(|reason| reason.remedy().is_some()),
             ..Rejection::new(listener, RefusedOp::Connect, cause)
         };
         self.gate.record_rejection(denial.cause, &rejection);

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -74,4 +75,6 @@ pub(crate) struct PeerSession {
     pub(crate) disconnected: CancellationToken,
     pub(crate) activity: Activity,
     pub(crate) login: Arc<PeerLogin>,
+    /// Whether the ACL has denied one of its messages.
+    pub(crate) was_denied: AtomicBool,
 }

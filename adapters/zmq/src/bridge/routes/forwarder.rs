@@ -155,7 +155,7 @@ impl SourceForwarder {
     ) -> Result<Self, RouteTableError> {
         let socket = &*socket_context.config;
         let inputs = routes.sources.iter();
-        let inputs = inputs.map(|end| RouteInput::new(end.clone(), socket, cx));
+        let inputs = inputs.map(|end| RouteInput::new(end.clone(), socket_context, cx));
         let mut inputs = inputs.collect::<Result<Vec<_>, _>>()?;
         let socket_context = Arc::clone(socket_context);
         if socket.pattern.has_topics() && !inputs.is_empty() {

@@ -57,7 +57,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         };
         let claimed_user = user.as_deref().map(Untrusted).map(tracing::field::debug);
         info!(from = %self.peer_addr, claimed_user, reason = %error, "authentication failed");
-        self.shared.reject_connection(self.peer_addr, cause, user);
+        let reason = Some(error.to_reason());
+        self.shared
+            .reject_login(self.peer_addr, cause, user, reason);
         self.connection.finish_login(code);
     }
 
@@ -194,7 +196,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     pub(super) fn record_rejection(&self, cause: RefusedCause) {
-        self.shared.reject_connection(self.peer_addr, cause, None);
+        self.shared.reject_connection(self.peer_addr, cause);
     }
 
     /// Closes the connection with `resource-limit-exceeded`, so that the client may retry later.

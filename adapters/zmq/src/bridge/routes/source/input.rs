@@ -14,11 +14,12 @@ use weida_engine::{
 };
 
 use crate::bridge::SocketPattern;
-use crate::bridge::config::settings::{OVERHEAD_BYTES, SocketSettings, SourceRoute};
+use crate::bridge::config::settings::{OVERHEAD_BYTES, SourceRoute};
 use crate::bridge::framing::cbor::MAX_FRAMES;
 use crate::bridge::framing::frames::FEED_HEADER;
 use crate::bridge::framing::parsed::{ParsedMessage, SHAPE_HEADER, Shape};
 use crate::bridge::listener::client::PeerSession;
+use crate::bridge::socket_context::SocketContext;
 use crate::core::has_prefix;
 
 /// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
@@ -33,6 +34,7 @@ pub(crate) struct RouteInput {
     pub(crate) config: SourceRoute,
     pub(crate) source: SourceHandle,
     socket: Arc<str>,
+    socket_context: Arc<SocketContext>,
     /// Maximum payload size. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
     pattern: SocketPattern,
@@ -62,10 +64,12 @@ impl ConversionError {
 impl RouteInput {
     pub(crate) fn new(
         config: SourceRoute,
-        socket: &SocketSettings,
+        socket_context: &Arc<SocketContext>,
         cx: &ComponentContext,
     ) -> Result<Self, RouteTableError> {
+        let socket = &socket_context.config;
         Ok(Self {
+            socket_context: Arc::clone(socket_context),
             source: cx.source(&config.route.id)?,
             socket: Arc::clone(&socket.name),
             max_message_bytes: socket.max_message_bytes,
@@ -141,11 +145,15 @@ impl RouteInput {
         now: Instant,
     ) -> Result<Envelope, ConversionError> {
         let converted = self.convert(peer, frames, body, now);
-        if let Err(ConversionError { cause, reason }) = &converted
-            && *cause != DropCause::NotAuthorized
-            && self
-                .last_warning
-                .is_none_or(|last| now >= last + WARNING_INTERVAL)
+        let Err(ConversionError { cause, reason }) = &converted else {
+            return converted;
+        };
+        if *cause == DropCause::NotAuthorized {
+            let topic = body.first().map_or(&[][..], |frame| frame);
+            self.socket_context.record_denied_message(peer, topic);
+        } else if self
+            .last_warning
+            .is_none_or(|last| now >= last + WARNING_INTERVAL)
         {
             self.last_warning = Some(now);
             let route = &self.config.route.name;

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{DropCause, Outcome};
 
 use super::input::RouteInput;
@@ -105,19 +104,18 @@ impl SubSource {
         let inputs = &mut self.inputs;
         socket_context.read_batch(first, |peer, frames, now| {
             let topic = frames.first().map_or(&[][..], |topic| topic);
-            if !peer.login.permissions.read().may_publish(topic) {
-                let cause = RefusedCause::NotAuthorized;
-                socket_context
-                    .metrics
-                    .refused(RefusedOp::Publish, cause)
-                    .inc();
+            let is_allowed = peer.login.permissions.read().may_publish(topic);
+            if !is_allowed {
+                socket_context.record_denied_message(peer, topic);
             }
             for input in inputs
                 .iter_mut()
                 .filter(|input| matches_route(input, topic))
             {
                 let source = &input.source;
-                if source.backlog() < MAX_BACKLOG && !source.is_window_full() {
+                if !is_allowed {
+                    input.discard(frames, &Outcome::Dropped(DropCause::NotAuthorized));
+                } else if source.backlog() < MAX_BACKLOG && !source.is_window_full() {
                     input.push(peer, frames, now);
                 } else {
                     input.discard(frames, &Outcome::Dropped(DropCause::QueueFull));
