@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 use weida_engine::ComponentContext;
@@ -120,6 +120,42 @@ impl MqttServer {
             (name, handle.address.clone())
         };
         self.0.listeners().iter().map(address).collect()
+    }
+
+    /// Reports every client as disconnected, and ends the events. A shutdown stops the routes before
+    /// it closes the connections, so their own events would be too late.
+    pub(crate) async fn report_shutdown(&self) {
+        /// How long a full route may take to admit one event. A paused one never does.
+        const ADMIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+        let sessions = &self.0.sessions;
+        let mut contexts = self.0.current_contexts();
+        contexts.retain(|context| context.routes.has_event_routes());
+        // In a cluster, the clients move to another gateway as their connections close.
+        if contexts.is_empty() || sessions.stores_all_wills {
+            return;
+        }
+        let clients = {
+            let mut has_reported = sessions.has_reported_shutdown.write();
+            *has_reported = true;
+            sessions.connections()
+        };
+        let mut may_wait = true;
+        for client in clients {
+            let name = &client.session_ref().listener;
+            let Some(context) = contexts.iter().find(|context| *context.name == **name) else {
+                continue;
+            };
+            let event = ClientEvent::Disconnected(CloseCause::Shutdown);
+            for mut source in context.routes.publish_event(&client, event) {
+                let admitted = async {
+                    while source.backlog() > 0 {
+                        source.acks(&mut Vec::new()).await;
+                    }
+                };
+                may_wait = may_wait && timeout(ADMIT_TIMEOUT, admitted).await.is_ok();
+            }
+        }
     }
 
     pub(crate) fn session_table(&self) -> &SessionTable {

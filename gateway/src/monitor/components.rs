@@ -100,7 +100,7 @@ impl GatewayState {
         self.components.load().is_some()
     }
 
-    pub(super) fn components(&self) -> Arc<Vec<ComponentEntry>> {
+    pub(crate) fn components(&self) -> Arc<Vec<ComponentEntry>> {
         self.components.load_full().unwrap_or_default()
     }
 

@@ -186,6 +186,10 @@ impl AnyComponent for Unbuilt {
         None
     }
 
+    fn before_drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+
     fn refresh_metrics(&self) {}
 }
 

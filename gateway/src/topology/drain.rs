@@ -3,7 +3,7 @@
 //! | Step | Until | Action |
 //! | --- | --- | --- |
 //! | 1 | `drain_delay` | The gateway reports that it is not ready, but keeps serving. |
-//! | 2 | half of the remaining time | Routes to brokers, clients and other routes stop reading, and deliver their buffered messages. |
+//! | 2 | half of the remaining time | Listeners report their clients as disconnected. Routes to brokers, clients and other routes stop reading, and deliver their buffered messages. |
 //! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
 //! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
 //!
@@ -115,6 +115,9 @@ impl Shutdown {
         let halfway = deadline - timeout / 2;
         let soft_deadline = deadline - DISCONNECT_TIME.min(timeout / 2);
 
+        for component in state.components().iter() {
+            wait_until(start + timeout / 4, abort, component.handle.before_drain()).await;
+        }
         let routes = [&state.routes()[..], &self.removed_routes].concat();
         let routes = writers_first(&routes);
         let (readers, rest): (Vec<_>, Vec<_>) =

@@ -91,6 +91,11 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
         None
     }
 
+    /// Runs at the start of a shutdown, while the routes still take messages.
+    fn before_drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(ready(()))
+    }
+
     /// Updates the gauges that are computed on demand, before a scrape.
     fn refresh_metrics(&self) {}
 }

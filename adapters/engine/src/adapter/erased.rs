@@ -484,6 +484,9 @@ pub trait AnyComponent: Send + Sync {
     /// See [`Component::messages_served`].
     fn messages_served(&self, listener: &str) -> Option<u64>;
 
+    /// See [`Component::before_drain`].
+    fn before_drain(&self) -> BoxFuture<'_, ()>;
+
     /// See [`Component::refresh_metrics`].
     fn refresh_metrics(&self);
 }
@@ -558,6 +561,10 @@ impl<A: Adapter> AnyComponent for Erased<A> {
 
     fn messages_served(&self, listener: &str) -> Option<u64> {
         self.0.messages_served(listener)
+    }
+
+    fn before_drain(&self) -> BoxFuture<'_, ()> {
+        self.0.before_drain()
     }
 
     fn refresh_metrics(&self) {

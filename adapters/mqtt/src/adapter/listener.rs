@@ -244,6 +244,10 @@ impl Component<MqttListener> for MqttServer {
         self.session_table().journal().health() != crate::broker::session::StoreHealth::Failing
     }
 
+    fn before_drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.report_shutdown())
+    }
+
     fn messages_served(&self, listener: &str) -> Option<u64> {
         let mut listeners = self.metrics().into_iter();
         let (_, metrics) = listeners.find(|(name, _)| **name == *listener)?;

@@ -281,3 +281,21 @@ fn client_event_reaches_a_webhook_over_mutual_tls() {
     );
     gateway.stop();
 }
+
+#[test]
+fn shutdown_reports_each_client_as_disconnected_once() {
+    let mut gateway = BlockingGateway::run(&format!(
+        "{MQTT}[[route]]\nname = 'presence'\n\
+         from = {{ listener = 'mqtt', topic = '$SYS/gateway/clients/+/disconnected' }}\n\
+         to = {{ listener = 'mqtt', topic = 'gone/{{1}}', qos = 0 }}"
+    ));
+    let mut watcher = gateway.client("watcher");
+    watcher.send(0x82, b"\0\x01\0\0\x0cgone/press-7\0");
+    watcher.receive(0x90);
+    let mut device = gateway.client("press-7");
+    device.ping();
+    gateway.terminate();
+    let event = String::from_utf8_lossy(&watcher.receive(0x30)).into_owned();
+    assert!(event.contains(r#""reason":"shutdown""#), "{event}");
+    watcher.receive(0xE0);
+}

@@ -12,7 +12,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::Instant;
 use tracing::debug;
 use weida_engine::adapter::ClientSession;
@@ -41,6 +41,9 @@ pub(crate) struct SessionTable {
     pub(crate) stores_all_wills: bool,
     /// The connections that were lost with the previous gateway, until their events are published.
     pub(crate) interrupted: Mutex<Vec<Arc<ConnectionHandle>>>,
+    /// Whether all clients have been reported as disconnected for a shutdown. A connection holds the
+    /// read lock while it publishes an event, so that none follows that report.
+    pub(crate) has_reported_shutdown: RwLock<bool>,
     pub(super) revoked: Mutex<RevokedSessions>,
     pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
@@ -127,6 +130,7 @@ impl SessionTable {
             deadlines: Arc::default(),
             stores_all_wills: false,
             interrupted: Mutex::default(),
+            has_reported_shutdown: RwLock::default(),
             revoked: Mutex::default(),
             transient: Persister::new(journal, None),
             takeovers_per_minute: limits.takeovers_per_minute.get(),
@@ -436,6 +440,19 @@ impl SessionTable {
     /// Closes all connections.
     pub(crate) fn close_connections(&self, reason: DisconnectRequest) {
         self.close_matching(reason, |_| true);
+    }
+
+    /// Returns the open connections.
+    pub(crate) fn connections(&self) -> Vec<Arc<ConnectionHandle>> {
+        let mut connections = Vec::new();
+        for stripe in &self.stripes {
+            for entry in stripe.lock().values() {
+                if let SessionState::Online(client_handle) = &entry.state {
+                    connections.push(Arc::clone(client_handle));
+                }
+            }
+        }
+        connections
     }
 
     /// Closes the connections of one listener.

@@ -86,12 +86,7 @@ impl ServedClient {
             // The shutdown may have been broadcast before this session was registered.
             client.handle().close(DisconnectRequest::Shutdown);
         }
-        publish_event(
-            &client.server,
-            &client.connected,
-            &client.stop,
-            ClientEvent::Connected,
-        );
+        publish_event(&client.server, &client.connected, ClientEvent::Connected);
         client
     }
 
@@ -124,15 +119,10 @@ impl ServedClient {
     }
 }
 
-/// Passes an event to the current routes. A shutdown causes none, except in a cluster, where the
-/// clients move to another gateway.
-fn publish_event(
-    server: &ServerContext,
-    connected: &AdmittedClient,
-    stop: &CancellationToken,
-    event: ClientEvent,
-) {
-    if !stop.is_cancelled() || server.sessions.stores_all_wills {
+/// Passes an event to the current routes, unless a shutdown has already reported the client.
+fn publish_event(server: &ServerContext, connected: &AdmittedClient, event: ClientEvent) {
+    let has_reported_shutdown = server.sessions.has_reported_shutdown.read();
+    if !*has_reported_shutdown {
         let successor = server.successor();
         let client = &connected.session_guard.client_handle;
         let current = successor.as_deref().unwrap_or(server);
@@ -185,7 +175,7 @@ async fn clean_up(
     let acks = (!handler.is_idle()).then_some(acks);
     // A takeover waits for the session guard, so this event precedes that of the next connection.
     let event = ClientEvent::Disconnected(close_reason.cause);
-    publish_event(&server, &connected, &stop, event);
+    publish_event(&server, &connected, event);
     drop((connected.session_guard, connected.gauge));
     if let Some(acks) = acks {
         Box::pin(finish(&server.shared.finisher, handler, acks)).await;

@@ -109,9 +109,14 @@ impl IngressRoutes {
         !self.event_routes.is_empty()
     }
 
-    /// Passes an event to the routes that ask for it, without waiting for them.
-    pub(crate) fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
-        events::publish(&self.event_routes, client, event);
+    /// Passes an event to the routes that ask for it, without waiting for them. Returns a handle for
+    /// each route that has no room yet. Dropping it drops the event.
+    pub(crate) fn publish_event(
+        &self,
+        client: &ConnectionHandle,
+        event: ClientEvent,
+    ) -> Vec<SourceHandle> {
+        events::publish(&self.event_routes, client, event)
     }
 
     /// Moves a connection's handler, with its publishes in flight, to this configuration after a

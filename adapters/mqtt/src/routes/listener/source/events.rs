@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
-use weida_engine::{Envelope, Principal, SourceMode, Topic};
+use weida_engine::{Envelope, Principal, SourceHandle, SourceMode, Topic};
 
 use super::RouteSource;
 use crate::broker::session::ConnectionHandle;
@@ -35,10 +35,15 @@ pub(crate) fn may_receive(source: &RouteSource) -> bool {
 }
 
 /// Offers an event to the matching `routes`. A client never waits for its event, so a route that is
-/// full or paused counts it as dropped.
-pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, event: ClientEvent) {
+/// full or paused counts it as dropped, once the returned handle of that route is dropped.
+pub(crate) fn publish(
+    routes: &[Arc<RouteSource>],
+    client: &ConnectionHandle,
+    event: ClientEvent,
+) -> Vec<SourceHandle> {
+    let mut waiting = Vec::new();
     if routes.is_empty() {
-        return;
+        return waiting;
     }
     let (name, reason) = match event {
         ClientEvent::Connected => ("connected", None),
@@ -50,7 +55,7 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
     MQTT.encode(client_id, &mut level);
     // This fails only for a client ID of nearly 64 KiB.
     let Ok(topic) = TopicName::parse(&format!("{PREFIX}{level}/{name}")) else {
-        return;
+        return waiting;
     };
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut payload = json!({
@@ -86,6 +91,10 @@ pub(crate) fn publish(routes: &[Arc<RouteSource>], client: &ConnectionHandle, ev
             handle.push(None, envelope);
             let mut cx = Context::from_waker(Waker::noop());
             while handle.poll_acks(&mut cx, &mut Vec::new()).is_ready() {}
+            if handle.backlog() > 0 {
+                waiting.push(handle);
+            }
         }
     }
+    waiting
 }
