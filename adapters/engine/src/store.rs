@@ -100,6 +100,11 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
         None
     }
 
+    /// Returns the operating system's error, if that caused the last refusal for lack of room.
+    fn space_error(&self) -> Option<String> {
+        None
+    }
+
     /// Changes the size limit, if the store has one. A store that is above the new limit keeps its
     /// entries, and rejects growth until it has shrunk.
     fn set_max_bytes(&self, _max_bytes: u64) {}
@@ -236,6 +241,10 @@ pub enum StoreError {
         /// The space that must stay free, in bytes.
         min_free_bytes: u64,
     },
+    /// The operating system has refused a write for lack of blocks, inodes or quota. The text is its
+    /// error.
+    #[error("the disk has no room: {0}")]
+    NoSpace(String),
     /// The disk is mounted read-only. Removals with a deferred sync last until the process ends.
     #[error("store I/O error: the disk is read-only")]
     ReadOnly,
@@ -265,7 +274,10 @@ impl StoreError {
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
-            Self::Full { .. } | Self::TooLarge { .. } | Self::DiskFull { .. } => "full",
+            Self::Full { .. }
+            | Self::TooLarge { .. }
+            | Self::DiskFull { .. }
+            | Self::NoSpace(_) => "full",
             Self::Closed | Self::Io(_) | Self::ReadOnly => "io",
             Self::Corrupt { .. } | Self::Version { .. } => "corrupt",
         }
@@ -276,7 +288,11 @@ impl StoreError {
     pub const fn is_refusal(&self) -> bool {
         matches!(
             self,
-            Self::Full { .. } | Self::TooLarge { .. } | Self::DiskFull { .. } | Self::ReadOnly
+            Self::Full { .. }
+                | Self::TooLarge { .. }
+                | Self::DiskFull { .. }
+                | Self::NoSpace(_)
+                | Self::ReadOnly
         )
     }
 
@@ -309,6 +325,7 @@ impl StoreError {
                 free_bytes: *free_bytes,
                 min_free_bytes: *min_free_bytes,
             },
+            Self::NoSpace(cause) => Self::NoSpace(cause.clone()),
             Self::Closed => Self::Closed,
             Self::ReadOnly => Self::ReadOnly,
             Self::Io(error) => Self::Io(io::Error::new(error.kind(), error.to_string())),

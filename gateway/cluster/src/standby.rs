@@ -196,7 +196,9 @@ impl Standby {
             match member.write_copy(batch.clone()).await {
                 Ok(()) => break,
                 // A restart would not free any space, so the standby waits for the operator.
-                Err(error @ StoreError::DiskFull { .. }) if id.is_some() => {
+                Err(error @ (StoreError::DiskFull { .. } | StoreError::NoSpace(_)))
+                    if id.is_some() =>
+                {
                     let problem = format!("cannot write the local copy: {error}");
                     member.status.lock().problem = Some(problem);
                     sleep(DISK_FULL_PAUSE).await;

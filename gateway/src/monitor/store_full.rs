@@ -19,10 +19,18 @@ impl GatewayState {
     pub(super) fn store_full_alarms(&self, has_refused: bool) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         let routes = self.routes();
+        let registry = self.started_registry();
+        let persistence = registry.as_ref().and_then(|routes| routes.persistence());
+        let space_error = persistence.and_then(|routes| routes.store().space_error());
+        let space_error = space_error.as_deref();
         for route in routes.iter() {
             let Some(limit) = route.storage().and_then(RouteStorage::reached_limit) else {
                 continue;
             };
+            if let (StoreLimit::Disk, Some(error)) = (limit, space_error) {
+                alarms.push(no_space(route.name().as_str(), error));
+                continue;
+            }
             let others = routes.iter().filter(|other| {
                 other.name() != route.name() && may_share_session(route.config(), other.config())
             });
@@ -34,9 +42,12 @@ impl GatewayState {
             }
             alarms.push(alarm(AlarmCode::StoreFull, name, message).with_remedy(remedy(limit)));
         }
-        let registry = self.started_registry();
-        if let Some(persistence) = registry.as_ref().and_then(|routes| routes.persistence()) {
+        if let Some(persistence) = persistence {
             for (name, limit) in persistence.full_queues() {
+                if let (StoreLimit::Disk, Some(error)) = (limit, space_error) {
+                    alarms.push(no_space(name.as_str(), error));
+                    continue;
+                }
                 let message = describe(&format!("`{name}`"), Vec::new());
                 alarms.push(
                     alarm(AlarmCode::StoreFull, name.as_str(), message).with_remedy(remedy(limit)),
@@ -44,7 +55,7 @@ impl GatewayState {
             }
             // The alarm of a route or queue already names the limit.
             let space = persistence.store().space();
-            let of_store = space.and_then(|space| store_alarm(space, has_refused));
+            let of_store = space.and_then(|space| store_alarm(space, has_refused, space_error));
             let is_first = alarms.is_empty();
             alarms.extend(of_store.filter(|alarm| is_first || alarm.code == AlarmCode::DiskFull));
         }
@@ -52,10 +63,23 @@ impl GatewayState {
     }
 }
 
-fn store_alarm(space: StoreSpace, has_refused: bool) -> Option<Alarm> {
+/// Returns the alarm for a write that the operating system has refused with `error`.
+fn no_space(subject: &str, error: &str) -> Alarm {
+    let message =
+        format!("the disk has refused a write, so the source may be discarding messages: {error}");
+    alarm(AlarmCode::StoreFull, subject, message).with_remedy(
+        "Free disk space or inodes (`df -h` and `df -i` show which is short), or raise the disk \
+         quota.",
+    )
+}
+
+fn store_alarm(space: StoreSpace, has_refused: bool, space_error: Option<&str>) -> Option<Alarm> {
     if space.available_disk_bytes == 0 {
         let message = "the disk is full down to `store.min_free_disk`, so the store cannot grow";
         return Some(alarm(AlarmCode::DiskFull, "store", message.to_owned()));
+    }
+    if has_refused && let Some(error) = space_error {
+        return Some(no_space("store", error));
     }
     let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
     let (limit, max_bytes) = if on_disk < space.max_bytes {
@@ -110,4 +134,23 @@ fn describe(subject: &str, mut others: Vec<String>) -> String {
         "{subject} has used its share of the store and waits, so the source may be discarding \
          messages.{others}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_by_the_system_is_quoted_although_bytes_are_free() {
+        let space = StoreSpace {
+            bytes: 1 << 20,
+            max_bytes: 1 << 30,
+            available_disk_bytes: 1 << 30,
+        };
+        let error = Some("No space left on device");
+        let raised = store_alarm(space, true, error).unwrap();
+        assert!(raised.message.ends_with("No space left on device"));
+        assert!(raised.remedy.contains("df -i"));
+        assert_eq!(store_alarm(space, false, error), None);
+    }
 }

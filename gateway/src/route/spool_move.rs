@@ -42,7 +42,7 @@ impl MoveError {
     const fn is_temporary(&self) -> bool {
         matches!(
             self,
-            Self::Store(StoreError::DiskFull { .. } | StoreError::Io(_))
+            Self::Store(StoreError::DiskFull { .. } | StoreError::NoSpace(_) | StoreError::Io(_))
         )
     }
 }

@@ -127,7 +127,9 @@ impl ScopedStore {
         let written = async { self.store.batch(batch).await?.await }.await;
         match &written {
             Err(StoreError::Full { .. }) => self.record_refusal(StoreLimit::Size, bytes),
-            Err(StoreError::DiskFull { .. }) => self.record_refusal(StoreLimit::Disk, bytes),
+            Err(StoreError::DiskFull { .. } | StoreError::NoSpace(_)) => {
+                self.record_refusal(StoreLimit::Disk, bytes);
+            }
             Err(_) => {}
             Ok(()) => {
                 if let Some(refused) = &mut *self.refused.lock() {

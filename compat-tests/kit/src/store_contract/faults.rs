@@ -277,7 +277,10 @@ pub async fn full_disk<M: BoundedMedium>(medium: &mut M) {
         assert!(acked < 100, "writes keep succeeding on a full disk");
     };
     assert!(
-        matches!(error, StoreError::Io(_) | StoreError::DiskFull { .. }),
+        matches!(
+            error,
+            StoreError::Io(_) | StoreError::DiskFull { .. } | StoreError::NoSpace(_)
+        ),
         "unexpected error for a full disk: {error:?}"
     );
     medium.set_free_space(None);

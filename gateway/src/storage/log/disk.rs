@@ -43,6 +43,7 @@ pub(super) struct DiskStore {
     /// Shared with the writer thread.
     max_bytes: Arc<AtomicU64>,
     write_error: Arc<Mutex<Option<String>>>,
+    space_error: Arc<Mutex<Option<String>>>,
     min_free_disk: u64,
     capacity: Arc<Semaphore>,
     is_damaged_copy: Arc<AtomicBool>,
@@ -57,6 +58,7 @@ impl DiskStore {
         let metrics = Arc::clone(&config.metrics);
         let max_bytes = Arc::clone(&config.max_bytes);
         let write_error = Arc::clone(&config.write_error);
+        let space_error = Arc::clone(&config.space_error);
         let min_free_disk = config.min_free_disk;
         let is_copy = config.is_copy;
         let is_damaged_copy = Arc::<AtomicBool>::default();
@@ -93,6 +95,7 @@ impl DiskStore {
             metrics,
             max_bytes,
             write_error,
+            space_error,
             min_free_disk,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             is_damaged_copy,
@@ -247,6 +250,10 @@ impl Store for DiskStore {
 
     fn write_error(&self) -> Option<String> {
         self.write_error.lock().clone()
+    }
+
+    fn space_error(&self) -> Option<String> {
+        self.space_error.lock().clone()
     }
 
     fn set_max_bytes(&self, max_bytes: u64) {

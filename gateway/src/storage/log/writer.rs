@@ -53,6 +53,8 @@ pub(super) struct WriterConfig {
     pub(super) is_lazy: bool,
     /// The I/O error because of which writes are failing.
     pub(super) write_error: Arc<Mutex<Option<String>>>,
+    /// See [`Store::space_error`](weida_engine::Store::space_error).
+    pub(super) space_error: Arc<Mutex<Option<String>>>,
     pub(super) metrics: Arc<StoreMetrics>,
 }
 
@@ -63,6 +65,7 @@ impl WriterConfig {
             is_copy: settings.is_copy,
             is_lazy: settings.sync == SyncMode::Off && !settings.is_copy,
             write_error: Arc::default(),
+            space_error: Arc::default(),
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,
@@ -396,10 +399,7 @@ impl WriterThread {
         let result = result.map_err(|error| match error {
             error if error.is_disk_full() => {
                 self.disk_full_at = Some(Instant::now());
-                StoreError::DiskFull {
-                    free_bytes: 0,
-                    min_free_bytes: self.config.min_free_disk,
-                }
+                StoreError::NoSpace(error.to_string())
             }
             error if error.is_read_only() => StoreError::ReadOnly,
             weida_store::Error::SyncFailed(error) => {
@@ -434,6 +434,11 @@ impl WriterThread {
                 .is_none()
         {
             error!(code = "STO001", err = %cause, "failed to write to the store");
+        }
+        if let StoreError::NoSpace(cause) = error {
+            *self.config.space_error.lock() = Some(cause.clone());
+        } else if error.kind() == "full" {
+            *self.config.space_error.lock() = None;
         }
         if error.kind() == "full"
             && (self.full_logged_at).is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL)
