@@ -85,6 +85,7 @@ const PSS_HASH: u8 = 0xa0;
 /// The encoded fields of a `TBSCertificate` (RFC 5280 §4.1).
 struct Fields<'a> {
     has_version: bool,
+    issuer: &'a [u8],
     validity: &'a [u8],
     subject: &'a [u8],
     public_key: &'a [u8],
@@ -98,10 +99,10 @@ impl<'a> Fields<'a> {
         if has_version {
             fields.remove(0);
         }
-        let [_serial, _algorithm, _issuer, validity, subject, public_key] =
-            *fields.first_chunk()?;
+        let [_serial, _algorithm, issuer, validity, subject, public_key] = *fields.first_chunk()?;
         Some(Self {
             has_version,
+            issuer,
             validity,
             subject,
             public_key,
@@ -125,6 +126,17 @@ impl<'a> Fields<'a> {
 /// Returns the `SubjectPublicKeyInfo` of a DER certificate of any version.
 pub(crate) fn public_key(der: &[u8]) -> Option<&[u8]> {
     Some(Fields::of(der)?.public_key)
+}
+
+/// Returns the common name of the issuer of a DER certificate.
+pub(crate) fn issuer_name(der: &[u8]) -> Option<Box<str>> {
+    common_name(Fields::of(der)?.issuer)
+}
+
+/// Returns whether a DER certificate names `other` as its issuer. This verifies nothing.
+pub(crate) fn names_as_issuer(der: &[u8], other: &[u8]) -> bool {
+    let both = Fields::of(der).zip(Fields::of(other));
+    both.is_some_and(|(own, other)| own.issuer == other.subject)
 }
 
 /// Returns the `notBefore` field of a DER certificate.

@@ -14,8 +14,11 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use weida_engine::config::ClientTlsConfig;
+use weida_engine::message::untrusted::escape;
 
-use crate::certificate::{has_alternative_name, is_version_1, not_after, public_key};
+use crate::certificate::{
+    has_alternative_name, is_version_1, issuer_name, names_as_issuer, not_after, public_key,
+};
 use crate::pin::Pin;
 use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
@@ -23,6 +26,8 @@ const EXPIRED: &str = "the server's certificate has expired";
 const NOT_VALID_YET: &str = "the server's certificate is not valid yet; check the system clock";
 const WRONG_PIN: &str = "the server's certificate does not match `tls.pin`";
 const WRONG_NAME: &str = "the server's certificate does not match the host name";
+const UNKNOWN_ISSUER: &str = "the server's certificate is not trusted, because its issuer is not \
+                              among the CAs (`tls.ca_file`)";
 pub(crate) const TRUST_SERVER: &str = "Check that `url` has a name in the server's certificate, and \
                                        that `tls.ca_file` has its issuer or `tls.pin` its key.";
 
@@ -129,6 +134,9 @@ impl ServerCertVerifier for BrokerVerifier {
                 ),
                 None => "renew the certificate of its issuer".to_owned(),
             }
+        } else if reason == UNKNOWN_ISSUER {
+            let issuer = describe_issuer(certificate, intermediates);
+            format!("{issuer}; or, if this is your server's key, set tls.pin = '{pin}'")
         } else {
             format!("if this is your server's key, set tls.pin = '{pin}'{cause}")
         };
@@ -137,6 +145,10 @@ impl ServerCertVerifier for BrokerVerifier {
             EXPIRED => {
                 "Renew the certificate at the server. If it is still valid, correct this \
                  machine's clock."
+            }
+            UNKNOWN_ISSUER => {
+                "Make the server send its whole chain, with any intermediate certificate, and check \
+                 that `tls.ca_file` has the root. Only without a CA, put its key into `tls.pin`."
             }
             WRONG_PIN => "If the server has a new key, put that into `tls.pin`.",
             WRONG_NAME => {
@@ -195,6 +207,26 @@ impl ServerCertVerifier for BrokerVerifier {
     }
 }
 
+/// Names the issuer at which the chain that a server has sent ends.
+fn describe_issuer(certificate: &[u8], intermediates: &[CertificateDer<'_>]) -> String {
+    /// The log shortens a long detail, which must keep its pin.
+    const MAX_NAME_CHARS: usize = 64;
+
+    let mut last = certificate;
+    for _ in intermediates {
+        let mut sent = intermediates.iter();
+        let issuer = sent.find(|other| names_as_issuer(last, other));
+        last = issuer.map_or(last, |issuer| issuer);
+    }
+    let name = issuer_name(last).unwrap_or_else(|| "without a common name".into());
+    let name = escape(&String::from_iter(name.chars().take(MAX_NAME_CHARS)));
+    if names_as_issuer(last, last) {
+        format!("the issuer is '{name}'")
+    } else {
+        format!("the issuer is '{name}', which may be a missing intermediate")
+    }
+}
+
 /// Returns why webpki refused a certificate, and its own words where they add names or dates.
 fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<String>) {
     use CertificateError as Cause;
@@ -220,11 +252,7 @@ fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<S
             }
             WRONG_NAME
         }
-        Cause::UnknownIssuer => {
-            let reason = "the server's certificate is not trusted, because its issuer is not among \
-                          the CAs (`tls.ca_file`)";
-            return (reason, None);
-        }
+        Cause::UnknownIssuer => return (UNKNOWN_ISSUER, None),
         Cause::Other(OtherError(other))
             if matches!(other.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
         {
