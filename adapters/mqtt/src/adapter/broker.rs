@@ -15,7 +15,8 @@ use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
-use crate::config::{BrokerOptions, BrokerSourceConfig, SinkConfig, filter, intersects};
+use crate::config::{BrokerOptions, BrokerSourceConfig, QosCap, SinkConfig, filter, intersects};
+use crate::routes::client::negotiate;
 
 const NOT_CONNECTED: &str = "the broker was not reached yet";
 
@@ -215,11 +216,23 @@ impl Adapter for MqttBroker {
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
         let result = Box::pin(client::probe(&broker(spec.instance()))).await;
-        let result = result.map(|version| format!("connected, MQTT {version}"));
-        vec![ProbeResult {
+        let mut routes = Vec::new();
+        if let Ok((_, granted)) = &result {
+            let config = config(spec);
+            let may_lower_qos = config.broker.mqtt().qos_cap == QosCap::Lower;
+            routes.extend(config.sinks.iter().filter_map(|sink| {
+                let reason = negotiate(sink, granted, may_lower_qos).err()?;
+                Some(ProbeResult {
+                    route: Some(sink.route.name.clone()),
+                    result: Err(ComponentError::from_reason(&reason)),
+                })
+            }));
+        }
+        let connection = ProbeResult {
             route: None,
-            result,
-        }]
+            result: result.map(|(version, _)| format!("connected, MQTT {version}")),
+        };
+        [vec![connection], routes].concat()
     }
 }
 

@@ -9,12 +9,16 @@ use super::dialect::Dialect;
 use super::handshake::{connect_packet, handshake};
 use crate::codec::{ClientId, Connect, ReasonCode};
 use crate::config::client::Broker;
+use crate::state::NegotiatedParams;
 
-/// Logs in at the first address that accepts, and returns the protocol version.
+/// Logs in at the first address that accepts, and returns the protocol version and what the broker
+/// offers.
 ///
 /// The connection has a random client ID, no session and no will, so it cannot disturb a gateway
 /// that is running.
-pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentError> {
+pub(crate) async fn probe(
+    broker: &Broker,
+) -> Result<(&'static str, NegotiatedParams), ComponentError> {
     let mut dialects = Dialect::candidates(broker, 0);
     dialects.retain(|dialect| dialect.is_plain());
     let client_id = ClientId::parse(&format!("weida-check-{:08x}", rand::random::<u32>()))?;
@@ -25,8 +29,9 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
                 will: None,
                 ..connect_packet(broker, &client_id, dialect, false)
             };
-            let Err(close_reason) = Box::pin(log_in(broker, url, (request, dialect))).await else {
-                return Ok(dialect.name());
+            let close_reason = match Box::pin(log_in(broker, url, (request, dialect))).await {
+                Ok(granted) => return Ok((dialect.name(), granted)),
+                Err(close_reason) => close_reason,
             };
             failure = Some((close_reason.disconnect(), url));
             if close_reason.is_login_rejected() {
@@ -48,12 +53,13 @@ async fn log_in(
     broker: &Broker,
     url: &BrokerUrl,
     request: (Connect, Dialect),
-) -> Result<(), CloseReason> {
+) -> Result<NegotiatedParams, CloseReason> {
     let stream = Tcp
         .dial(broker, url)
         .await
         .map_err(CloseReason::from_transport)?;
     let accepted = handshake(stream, broker, request, 0).await?;
+    let granted = accepted.granted;
     accepted.disconnect().await;
-    Ok(())
+    Ok(granted)
 }

@@ -28,7 +28,7 @@ use weida_engine::{
 pub(crate) use self::held::HeldValuesRow;
 use self::requests::BrokerRequests;
 use self::sink::{BrokerRouteSink, BrokerSinks};
-pub(crate) use self::sink::{PendingDelivery, outcome_of};
+pub(crate) use self::sink::{PendingDelivery, negotiate, outcome_of};
 use self::source::{BrokerRouteSource, BrokerSources};
 pub(crate) use self::source::{
     Disposition, IncomingPublish, Novelty, PublishDefect, RoutingResult,

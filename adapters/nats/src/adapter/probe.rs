@@ -236,6 +236,17 @@ impl ServerChecker {
         })
     }
 
+    /// Returns another consumer of the route's subjects, if the user may list them.
+    async fn competing_consumer(&self, spec: &ConsumerSpec) -> Option<String> {
+        let request = format!("CONSUMER.LIST.{}", spec.stream);
+        let list = self.api.request(&request, &json!({})).await.ok()?;
+        list["consumers"].as_array()?.iter().find_map(|consumer| {
+            let name = consumer["name"].as_str()?;
+            let competes = spec.competes_with(name, &consumer["config"]);
+            competes.then(|| name.to_owned())
+        })
+    }
+
     async fn check_consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
         let name = &spec.stream;
         let config = &spec.config;
@@ -279,6 +290,14 @@ impl ServerChecker {
             && let Some(error) = uncaptured_subject_error(name, &stream, &filters)
         {
             return Ok(Err(error));
+        }
+        if stream["retention"] == "workqueue"
+            && let Some(other) = self.competing_consumer(spec).await
+        {
+            return Ok(check_failure(
+                format!("stream `{name}` is a work queue, and consumer {other:?} has its subjects"),
+                "delete that consumer, or name it in `from.consumer`".to_owned(),
+            ));
         }
         let Some(consumer) = &config.consumer else {
             return Ok(Ok(format!(

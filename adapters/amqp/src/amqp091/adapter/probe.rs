@@ -62,15 +62,13 @@ impl ConnectorConfig {
             )
         });
         for (route_name, topology, object) in objects {
-            let is_unbound =
-                matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());
             let is_source = |source: &QueueSource| {
                 source.route.name == *route_name && object == BrokerObject::Queue(&source.queue)
             };
-            let is_unbound_source = is_unbound && self.sources.iter().any(is_source);
+            let is_source = self.sources.iter().any(is_source);
             results.push(ProbeResult {
                 route: Some(route_name.clone()),
-                result: verify(&connection, topology, object, is_unbound_source).await,
+                result: verify(&connection, topology, object, is_source).await,
             });
         }
         connection.close().await;
@@ -82,8 +80,13 @@ async fn verify(
     connection: &Connection,
     topology: &Topology,
     object: BrokerObject<'_>,
-    is_unbound_source: bool,
+    is_source: bool,
 ) -> Result<String, ComponentError> {
+    let is_unbound_source = is_source
+        && matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());
+    // The owner may then be this route in a running gateway.
+    let declares_exclusive = (topology.declared())
+        .is_some_and(|declared| declared.queues.iter().any(|queue| queue.exclusive));
     let Err(error) = object.check(connection).await else {
         return Ok(format!("{object} exists"));
     };
@@ -109,6 +112,11 @@ async fn verify(
                 ),
             };
             Err(ComponentError::new(format!("{object} does not exist")).with_help(help))
+        }
+        ClientError::Exception { code: 405, .. } if is_source && !declares_exclusive => {
+            let message = format!("{object} is exclusive to another connection");
+            let help = "read another queue, or have its owner declare it without `exclusive`";
+            Err(ComponentError::new(message).with_help(help))
         }
         ClientError::Exception { code: 405, .. } => Ok(format!(
             "{object} exists, and is exclusive to another connection"

@@ -43,6 +43,26 @@ pub(crate) struct BrokerRouteSink {
     is_closed: bool,
 }
 
+/// Returns the QoS to use with this broker, or why the route cannot use it.
+pub(crate) fn negotiate(
+    config: &BrokerSink,
+    granted: &NegotiatedParams,
+    may_lower_qos: bool,
+) -> Result<QoS, Reason> {
+    let configured = QoS::from_bits(config.to.qos.as_u8()).unwrap_or_default();
+    if config.awaits_replies() && !granted.version.is_v5() {
+        Err(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
+    } else if config.to.retain && !granted.retain {
+        Err(Reason::new("the broker does not support retained messages")
+            .or_remedy(for_code(ReasonCode::RetainNotSupported)))
+    } else if configured > granted.max_qos && !may_lower_qos {
+        Err(Reason::new("the broker does not support the route's QoS")
+            .or_remedy(for_code(ReasonCode::QosNotSupported)))
+    } else {
+        Ok(configured.min(granted.max_qos))
+    }
+}
+
 impl BrokerRouteSink {
     pub(crate) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
         Self {
@@ -53,22 +73,6 @@ impl BrokerRouteSink {
             qos: None,
             results: Vec::new(),
             is_closed: false,
-        }
-    }
-
-    /// Returns the QoS to use with this broker, or why the route cannot use it.
-    fn negotiate(&self, granted: &NegotiatedParams, may_lower_qos: bool) -> Result<QoS, Reason> {
-        let configured = QoS::from_bits(self.config.to.qos.as_u8()).unwrap_or_default();
-        if self.config.awaits_replies() && !granted.version.is_v5() {
-            Err(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
-        } else if self.config.to.retain && !granted.retain {
-            Err(Reason::new("the broker does not support retained messages")
-                .or_remedy(for_code(ReasonCode::RetainNotSupported)))
-        } else if configured > granted.max_qos && !may_lower_qos {
-            Err(Reason::new("the broker does not support the route's QoS")
-                .or_remedy(for_code(ReasonCode::QosNotSupported)))
-        } else {
-            Ok(configured.min(granted.max_qos))
         }
     }
 
@@ -233,7 +237,7 @@ impl BrokerSinks {
         }
         self.pending = 0;
         for sink in &mut self.sinks {
-            sink.set_qos(sink.negotiate(granted, may_lower_qos));
+            sink.set_qos(negotiate(&sink.config, granted, may_lower_qos));
         }
     }
 
@@ -274,7 +278,7 @@ impl BrokerSinks {
             if sink.config.awaits_replies() {
                 let qos = match &rejection {
                     Some(reason) => Err(reason.clone()),
-                    None => sink.negotiate(granted, may_lower_qos),
+                    None => negotiate(&sink.config, granted, may_lower_qos),
                 };
                 sink.set_qos(qos);
             }

@@ -86,6 +86,21 @@ impl ConsumerSpec {
         Some(SourceState::AtBroker(consumer))
     }
 
+    /// Returns whether the consumer `name` with this configuration is not the route's, and reads some
+    /// of its subjects. The gateway's ID need not be known.
+    pub(crate) fn competes_with(&self, name: &str, config: &Value) -> bool {
+        let may_be_own = match &self.config.consumer {
+            Some(own) => own == name,
+            None => without_gateway_id(name)
+                .is_some_and(|route| Some(route) == without_gateway_id(&self.name)),
+        };
+        let others = filter_subjects(config);
+        let is_read = |filter: &Subject| others.iter().any(|other| overlap(other, filter.as_str()));
+        // No filter stands for the whole stream.
+        !may_be_own
+            && (others.is_empty() || self.filters.is_empty() || self.filters.iter().any(is_read))
+    }
+
     /// Returns a hash of the stream, the consumer's name and its filters.
     pub(crate) fn fingerprint(&self) -> [u8; 16] {
         let mut fields =
@@ -433,6 +448,11 @@ fn filter_subjects(config: &Value) -> Vec<&str> {
     let mut all: Vec<&str> = all.filter(|filter| !filter.is_empty()).collect();
     all.sort_unstable();
     all
+}
+
+/// Returns the route's part of a [`default_name`].
+fn without_gateway_id(name: &str) -> Option<&str> {
+    Some(name.strip_prefix("weida-")?.split_once('-')?.1)
 }
 
 /// Returns the configuration keys that the route requires. The start position is only set at
