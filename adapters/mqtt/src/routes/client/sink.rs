@@ -4,6 +4,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::warn;
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal,
     Reply, Resent, RouteId, SinkHandle, Via,
@@ -18,6 +19,7 @@ use crate::broker::session::message::seconds_left;
 use crate::codec::{Publish, QoS, ReasonCode};
 use crate::config::client::BrokerSink;
 use crate::remedy::{USE_MQTT_5, for_code};
+use crate::routes::headers::is_retained;
 use crate::routes::outgoing::{PublishConverter, ReceiverLimits};
 use crate::state::NegotiatedParams;
 
@@ -183,6 +185,7 @@ pub(crate) struct BrokerSinks {
     /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
     retain_available: bool,
+    has_warned_of_retain: bool,
     pub(crate) accepted: AcceptedTopics,
     pub(crate) held: HeldValues,
     pub(crate) resync: ResyncBackoff,
@@ -200,6 +203,7 @@ impl BrokerSinks {
             pending: 0,
             is_suspect_pending: false,
             retain_available: false,
+            has_warned_of_retain: false,
             accepted: AcceptedTopics::default(),
             held: HeldValues::default(),
             resync: ResyncBackoff::default(),
@@ -357,6 +361,17 @@ impl BrokerSinks {
                 return None;
             }
         };
+        if !(self.retain_available || self.has_warned_of_retain)
+            && sink.converter.keeps_retain()
+            && is_retained(&delivery.envelope)
+        {
+            self.has_warned_of_retain = true;
+            warn!(
+                code = "MQT011",
+                route = %sink.config.route.name,
+                "broker does not support retained messages, sending them as ordinary ones"
+            );
+        }
         if publish.retain && Resent::of(&delivery.envelope).is_some() {
             // Publishing it would repeat the value to the broker's subscribers, or overwrite the
             // value of one of its clients.
