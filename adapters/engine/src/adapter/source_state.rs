@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::context::ComponentContext;
 use crate::engine::route::Route;
@@ -236,18 +236,29 @@ impl StateRecorder {
         self.new_id_folder.is_some()
     }
 
-    /// Logs a warning if the gateway's ID is new. Call this when the source creates a durable object
+    /// Logs that the gateway's ID is new, if it is. Call this when the source creates a durable object
     /// whose name contains that ID, and before it [records](Self::record) the object.
-    pub fn warn_if_id_is_new(&self, state: &SourceState) {
-        if let Some(folder) = &self.new_id_folder
-            && let SourceState::AtBroker(object) = state
-            && !self.contains(state)
-        {
+    ///
+    /// It is a warning only if the source `has_history` that an earlier ID may have read.
+    pub fn log_if_id_is_new(&self, state: &SourceState, has_history: bool) {
+        let (Some(folder), SourceState::AtBroker(object)) = (&self.new_id_folder, state) else {
+            return;
+        };
+        if self.contains(state) {
+            return;
+        }
+        if has_history {
             warn!(
                 code = "RTE030", route = %self.name, broker = self.broker, object,
                 volume = %folder.display(),
                 "gateway has a new ID, which is normal at the very first start; otherwise its data \
                  folder and spool were lost, and the folder belongs on a named volume"
+            );
+        } else {
+            info!(
+                code = "RTE030", route = %self.name, broker = self.broker, object,
+                volume = %folder.display(),
+                "gateway has a new ID; keep its data folder to continue after a restart"
             );
         }
     }

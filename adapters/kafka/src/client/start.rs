@@ -45,6 +45,19 @@ pub(crate) async fn skip_old_records(
     }
 }
 
+/// Returns whether one of the topics that `entries` select is known to have had a record.
+pub(crate) async fn has_records(client: &Client, entries: &[String]) -> bool {
+    if client.find_topics(entries).await.is_err() {
+        return false;
+    }
+    let topics = Topics::select(client, entries);
+    if topics.is_empty() {
+        return false;
+    }
+    let ends = Box::pin(read_ends(client, &topics)).await;
+    ends.is_ok_and(|ends| ends.iter().any(|(_, end)| *end > 0))
+}
+
 async fn commit_ends(client: &Client, group: &str, topics: &Topics) -> krafka::Result<bool> {
     let partitions = Vec::from_iter(topics.numbers());
     // The ends are read first. If two gateways start the group at once, the second commit then

@@ -209,7 +209,13 @@ impl Source {
             }
         }
         if self.config.group.is_none() {
-            self.recorder.warn_if_id_is_new(&state);
+            if self.recorder.is_id_new() && !self.recorder.contains(&state) {
+                let lookup = Box::pin(start::has_records(session.client, session.entries));
+                let Some(has_records) = session.stop.run_until_cancelled(lookup).await else {
+                    return Disconnect::SHUTDOWN;
+                };
+                self.recorder.log_if_id_is_new(&state, has_records);
+            }
             self.recorder.record(state);
         } else {
             self.recorder.record_no_object();

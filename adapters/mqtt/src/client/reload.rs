@@ -197,7 +197,7 @@ impl ClientSessions {
             && let Some(source) = sources.iter().find(|source| is_reliable(source))
         {
             StateRecorder::new(&self.cx, &source.route, &broker.name, &broker.urls)
-                .warn_if_id_is_new(&backlog);
+                .log_if_id_is_new(&backlog, false);
         }
         // These routes receive or dead-letter the backlog of every removed route.
         self.cx

@@ -169,7 +169,7 @@ impl QueueConsumer {
                 let state = SourceState::AtBroker(queue);
                 self.had_own_queue
                     .get_or_insert_with(|| recorder.contains(&state));
-                recorder.warn_if_id_is_new(&state);
+                recorder.log_if_id_is_new(&state, false);
                 recorder.record(state);
             } else {
                 recorder.record_no_object();

@@ -175,7 +175,7 @@ impl NodeReader {
         let (link, response) = connection.attach(request).await?;
         if is_durable {
             if self.is_named_by_id {
-                self.recorder.warn_if_id_is_new(&state);
+                self.recorder.log_if_id_is_new(&state, false);
             }
             self.recorder.record(state);
         } else {

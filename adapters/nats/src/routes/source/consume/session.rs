@@ -151,9 +151,7 @@ impl<'a> ConsumerSession<'a> {
                 let is_unused = progress.await?.is_ok_and(|progress| {
                     progress.last_stream_seq == 0 && progress.undelivered == 0
                 });
-                if !is_unused {
-                    consumer.recorder.warn_if_id_is_new(&state);
-                }
+                consumer.recorder.log_if_id_is_new(&state, !is_unused);
             }
             consumer.recorder.record(state);
         } else {
