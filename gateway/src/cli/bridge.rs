@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::setup::{EndSetup, Field, Selection};
+use weida_engine::adapter::source_state::SourceStates;
 
 use self::progress::Progress;
 use super::check::guarantee;
@@ -610,6 +611,8 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         reachable(started.admin),
         file.display()
     ));
+    let registry = started.state.started_registry();
+    let states = registry.map(|registry| registry.process().shared::<SourceStates>());
     let mut progress = Progress::new(&started.state, draft);
     let report = loop {
         tokio::select! {
@@ -619,5 +622,11 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         }
     };
     progress.finish();
+    for kept in states.iter().flat_map(|states| states.kept_at_brokers()) {
+        terminal::out(format!(
+            "{kept}\n  to continue, run the same command; to end it: {}",
+            kept.remedy().unwrap_or_default()
+        ));
+    }
     finish(&report)
 }

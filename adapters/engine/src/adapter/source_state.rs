@@ -19,6 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::context::ComponentContext;
 use crate::engine::route::Route;
+use crate::message::reason::Reason;
 use crate::message::route_id::RouteId;
 use crate::store::{Batch, KeyRange, Store, StoreError, Table, key_hash, record};
 
@@ -27,6 +28,8 @@ const KEY: Bytes = Table::Gateway.fixed(b"!sources");
 const VERSION: u8 = 1;
 /// Maximum number of entries per route. An edit of `from` can add one, which replaces the oldest.
 const MAX_ENTRIES: usize = 16;
+/// Maximum number of sessions at brokers that are described.
+const MAX_SESSIONS: usize = 256;
 /// Maximum number of rows that are deleted at once.
 const BATCH_ROWS: usize = 1024;
 /// The pause after a failed write.
@@ -105,6 +108,8 @@ pub struct SourceStates {
     /// By route ID. The entry that was reported last comes last.
     routes: Mutex<BTreeMap<String, Vec<Entry>>>,
     changed: Notify,
+    /// See [`record_session`](Self::record_session). By broker and client ID.
+    sessions: Mutex<BTreeMap<(String, String), Reason>>,
 }
 
 impl SourceStates {
@@ -133,6 +138,33 @@ impl SourceStates {
         let row = record::encode(&KEY, VERSION, &*self.routes.lock());
         let batch = Batch::new().put(KEY, row).with_reserve();
         store.batch(batch.with_deferred_sync()).await?.await
+    }
+
+    /// Records that a broker keeps a session after the gateway stops. The remedy of `description`
+    /// says how to end it. This is not stored.
+    pub fn record_session(&self, broker: &str, client_id: &str, description: Reason) {
+        let mut sessions = self.sessions.lock();
+        // Reloads can keep changing the client ID.
+        if sessions.len() >= MAX_SESSIONS {
+            sessions.pop_first();
+        }
+        sessions.insert((broker.to_owned(), client_id.to_owned()), description);
+    }
+
+    /// Describes what stays at the brokers when the gateway stops, and how to remove it.
+    #[must_use]
+    pub fn kept_at_brokers(&self) -> Vec<Reason> {
+        let sessions = self.sessions.lock();
+        let has_session =
+            |entry: &Entry| sessions.keys().any(|(broker, _)| *broker == entry.broker);
+        let routes = self.routes.lock();
+        let entries = routes.values().flatten();
+        let objects = entries.filter(|entry| entry.is_at_broker() && !has_session(entry));
+        let objects = objects.map(|entry| {
+            Reason::from(format!("{entry} stays there, with its unread messages"))
+                .with_remedy("delete it with the broker's own tools")
+        });
+        sessions.values().cloned().chain(objects).collect()
     }
 
     /// Describes the state of each route whose ID `select` accepts.

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_engine::adapter::source_state::SourceStates;
 use weida_engine::{ConnectionState, Reason};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, Retry, ServerPool,
@@ -379,6 +380,42 @@ impl<D: Dial> BrokerConnection<D> {
                 wanted_secs, "broker limits the session expiry, a longer outage will lose messages"
             );
         }
+        if is_persistent && granted_secs > 0 {
+            self.record_session(granted_secs);
+        }
+    }
+
+    /// Records what stays at the broker after a shutdown, and how to end it.
+    fn record_session(&self, expiry_secs: u32) {
+        let broker = &self.session.broker;
+        let Some(url) = broker.urls.first() else {
+            return;
+        };
+        let id = self.client_id.as_str();
+        let period = match expiry_secs {
+            u32::MAX => "without a time limit".to_owned(),
+            secs @ 172_800.. => format!("for {} days", secs / 86_400),
+            secs => format!("for {} minutes", secs.div_ceil(60)),
+        };
+        let effect = if self.session.subscriptions.filters().next().is_some() {
+            ", and queues new messages for it"
+        } else {
+            ""
+        };
+        let has_login = url.tls || broker.common.username.is_some();
+        let login = if has_login {
+            " (add your login and TLS options)"
+        } else {
+            ""
+        };
+        let text = format!("{url} keeps the session {id} {period}{effect}");
+        // Any connection with Clean Start ends the session [MQTT-3.1.2-4].
+        let remedy = format!(
+            "mosquitto_sub -h {} -p {} -i {id} -t none -E{login}",
+            url.host, url.port
+        );
+        let states = self.sessions.lock().cx.shared::<SourceStates>();
+        states.record_session(&broker.name, id, Reason::from(text).with_remedy(remedy));
     }
 }
 

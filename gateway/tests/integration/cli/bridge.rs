@@ -162,6 +162,8 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
         bridge.signal(Signal::Int).unwrap();
         assert!(bridge.wait(TIMEOUT).await.unwrap().unwrap().success());
         assert_prints(&bridge, "stopped: received 1, delivered 1").await;
+        assert_prints(&bridge, "and queues new messages for it").await;
+        assert_prints(&bridge, "to end it: mosquitto_sub -h 127.0.0.1 -p ").await;
         assert!(
             ![bridge.stdout(), bridge.stderr()]
                 .concat()
