@@ -48,6 +48,10 @@ pub(super) fn read(
     let known = names(root, "listener");
     let mut listeners: Vec<&AnyInstance> = instances.iter().collect();
     listeners.retain(|instance| instance.listener().is_some());
+    let routes = root.sections("route");
+    let ends =
+        (routes.iter()).flat_map(|route| ["from.weida", "to.weida"].map(|end| route.text(end)));
+    let paths: Vec<&str> = ends.flatten().collect();
     let errors = out.error_count();
     let mut rules: Vec<AclRule> = Vec::new();
     for section in root.sections("acl") {
@@ -86,7 +90,7 @@ pub(super) fn read(
             check_patterns(&rule, &rule_listeners, adapters, out);
             check_optional_keys(&rule, &rule_listeners, out);
             if parsed_without_errors {
-                check_principals(&rule, &rule_listeners, out);
+                check_principals(&rule, &rule_listeners, &paths, out);
             }
         }
         rules.push(rule);
@@ -225,14 +229,30 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
     }
 }
 
-/// Warns about principals that cannot log in.
-fn check_principals(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagnostics) {
+/// Warns about principals that cannot log in. `paths` are the weida paths of the routes.
+fn check_principals(
+    rule: &AclRule,
+    listeners: &[&AnyInstance],
+    paths: &[&str],
+    out: &mut Diagnostics,
+) {
+    let mut patterns = rule.publish.iter().chain(&rule.subscribe).peekable();
+    let has_only_paths =
+        patterns.peek().is_some() && patterns.all(|pattern| paths.contains(&pattern.as_str()));
+    let serves_paths = |listener: &&AnyInstance| listener.adapter.end_key.is_some();
+    let mut listeners = listeners.to_vec();
+    // That another listener admits the principal is of no use for these paths.
+    if rule.listener.is_none() && has_only_paths && listeners.iter().any(serves_paths) {
+        listeners.retain(serves_paths);
+    }
+    let mut kinds = rule.principals.iter().map(|principal| principal.kind());
+    let has_anonymous = kinds.any(|kind| kind == PrincipalKind::Anonymous);
     for (index, principal) in rule.principals.iter().enumerate() {
         let location = rule.section.item("principals", index);
         let name = principal.to_string();
-        // Any weida listener counts as accepting `peer:` principals, so that a rule can list both
-        // `peer:*` and `anonymous` and work whether or not peers must authenticate.
-        let is_peer = principal.kind() == PrincipalKind::Peer;
+        // A rule can list both `peer:*` and `anonymous`, and work whether or not peers must
+        // authenticate.
+        let is_peer = has_anonymous && principal.kind() == PrincipalKind::Peer;
         let accepts_principal = |listener: &&&AnyInstance| {
             listener.caps.principals.contains(&principal.kind())
                 || (is_peer && listener.adapter.end_key.is_some())
@@ -262,7 +282,7 @@ const fn required_listener_config(kind: PrincipalKind) -> &'static str {
         PrincipalKind::Cert | PrincipalKind::CertSubject => "`auth = [\"client-cert\"]`",
         PrincipalKind::Uid => "a Unix socket and `auth = [\"unix-peer\"]`",
         PrincipalKind::CurveKey => "a `curve` table",
-        PrincipalKind::Peer => "`protocol = \"weida\"`",
+        PrincipalKind::Peer => "`protocol = \"weida\"` that requires a client identity",
         PrincipalKind::Anonymous => {
             "`auth = [\"anonymous\"]` (for weida, `require_client_identity = false`)"
         }

@@ -300,3 +300,29 @@ fn diagnostics_never_contain_a_secret() {
         assert!(excerpt.is_empty(), "{excerpt:?}");
     }
 }
+
+#[test]
+fn rule_for_a_path_needs_a_principal_of_a_weida_listener() {
+    let folder = tempfile::tempdir().unwrap();
+    for (needs_key, principal, warns) in [
+        (true, "anonymous", true),
+        (true, "peer:*", false),
+        (false, "anonymous", false),
+        (false, "peer:*", true),
+    ] {
+        let config = format!(
+            "listener = [
+               {{ name = 'm', protocol = 'mqtt', bind = '127.0.0.1:1', auth = ['anonymous'] }},
+               {{ name = 'w', protocol = 'weida', bind = '127.0.0.1:2', \
+                  require_client_identity = {needs_key} }},
+             ]
+             acl = [{{ principals = ['{principal}'], subscribe = ['/plant'] }}]
+             route = [{{ name = 'r', from = {{ listener = 'm', topic = '#' }}, to.weida = '/plant' }}]"
+        );
+        std::fs::write(folder.path().join("acl.toml"), config).unwrap();
+        let output = check(folder.path(), &["--config", "acl.toml"]);
+        let printed = stderr(&output);
+        assert!(output.status.success(), "{printed}");
+        assert_eq!(printed.contains("W010"), warns, "{principal}: {printed}");
+    }
+}
