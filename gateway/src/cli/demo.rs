@@ -180,10 +180,12 @@ impl Demo {
             let step = if seconds < 60 { 10 } else { 60 };
             sleep(Duration::from_secs(step)).await;
             seconds += step;
-            let counts = self.flows.iter().map(|flow| {
-                let paused = flow.is_paused(&self.state).then_some(" (paused)");
-                let received = flow.progress.received.get();
-                format!("{} {received}{}", flow.name(), paused.unwrap_or_default())
+            // A flow counts only its own topic, so it would show less than `status` does.
+            let routes = self.state.routes();
+            let counts = routes.iter().map(|route| {
+                let paused = route.engine().is_paused().then_some(" (paused)");
+                let delivered = route.engine().counters().delivered;
+                format!("{} {delivered}{}", route.name(), paused.unwrap_or_default())
             });
             let counts = counts.collect::<Vec<_>>().join(", ");
             terminal::out(format!("delivered: {counts}"));
