@@ -3,6 +3,7 @@
 
 mod readers;
 mod routes;
+mod subscriptions;
 mod table;
 mod timers;
 
@@ -386,6 +387,9 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
                 message.to_owned(),
             ));
         }
+    }
+    for queue in state.queues().all() {
+        current.extend(subscriptions::abandoned(&queue.describe()));
     }
     current.extend(site_alarms(&state.peers().links().sites));
     for (name, message) in state.orphans() {

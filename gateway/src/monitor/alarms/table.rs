@@ -292,6 +292,13 @@ alarms! {
         "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
     )
     .lasting(10 * 60),
+    SubscriptionAbandoned = warning(
+        "subscription_abandoned",
+        "A durable subscription has no consumer, and is half full or has a message that is an hour \
+         old.",
+        "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
+    )
+    .after(30),
     QueueTimeout = warning(
         "queue_timeout",
         "Messages have expired in a queue, such as a site's, whose route has a `timeout`.",
