@@ -60,7 +60,9 @@ pub use self::key_order::ordered_schema;
 pub use de::invalid;
 pub use diagnostics::{Diagnostic, Diagnostics, Location, Severity, nearest};
 pub use document::Document;
-pub use mask::{is_public_parameter, is_secret, mask_query, mask_urls, redact};
+pub use mask::{
+    is_public_parameter, is_secret, mask_query, mask_urls, outside_placeholders, redact,
+};
 pub use reader::Reader;
 pub use secret::Secret;
 pub use section::{Context, Section};

@@ -114,19 +114,14 @@ fn mask_target(target: &str) -> String {
 /// ```
 #[must_use]
 pub fn mask_query(path: &str) -> String {
-    let outside_placeholders = |separator| {
-        let mut is_inside = false;
-        move |symbol: char| {
-            is_inside = symbol == '{' || is_inside && symbol != '}';
-            symbol == separator && !is_inside
-        }
-    };
     let Some((path, query)) = path.split_once(outside_placeholders('?')) else {
         return path.to_owned();
     };
     let parameters = query.split(outside_placeholders('&')).map(|parameter| {
         let (_, value) = parameter.split_once('=').unwrap_or_default();
-        let is_placeholder = value.starts_with('{') && value.find('}') == Some(value.len() - 1);
+        let is_placeholder = value.starts_with('{')
+            && !value.starts_with("{{")
+            && value.find('}') == Some(value.len() - 1);
         if is_placeholder || is_public_parameter(parameter) {
             parameter
         } else {
@@ -136,6 +131,21 @@ pub fn mask_query(path: &str) -> String {
     let mut parameters = Vec::from_iter(parameters);
     parameters.dedup();
     format!("{path}?{}", parameters.join("&"))
+}
+
+/// Returns a pattern for `str::find` or `str::split` that matches `separator` in a template, except
+/// inside a placeholder.
+pub fn outside_placeholders(separator: char) -> impl FnMut(char) -> bool {
+    let mut is_inside = false;
+    move |symbol| {
+        // The second brace of `{{` ends what the first has begun.
+        is_inside = match symbol {
+            '{' => !is_inside,
+            '}' => false,
+            _ => is_inside,
+        };
+        symbol == separator && !is_inside
+    }
 }
 
 /// Hides URL passwords and the values of secret keys in a line of TOML, which may be invalid.

@@ -45,26 +45,33 @@ impl Query {
         };
         let mut placeholders = Vec::new();
         let mut is_in_value = false;
+        let mut before = String::new();
         let mut rest = text;
-        while let Some(start) = rest.find('{') {
-            let (before, after) = rest.split_at(start);
-            let end = after.find('}').ok_or(InvalidQuery::Character)?;
-            let (placeholder, after) = after.split_at(end + 1);
-            if let Some(delimiter) = before.rfind(['&', '=']) {
-                is_in_value = before[delimiter..].starts_with('=');
+        while let Some(start) = rest.find(['{', '}']) {
+            let (text, after) = rest.split_at(start);
+            before += &fixed(text)?;
+            if let Some(delimiter) = text.rfind(['&', '=']) {
+                is_in_value = text[delimiter..].starts_with('=');
             }
+            if after.starts_with("{{") || after.starts_with("}}") {
+                percent::encode(&after[..1], |_| false, &mut before);
+                rest = &after[2..];
+                continue;
+            }
+            let end = after.find('}').filter(|end| *end > 0);
+            let (placeholder, after) = after.split_at(end.ok_or(InvalidQuery::Character)? + 1);
             // A sender could otherwise choose which parameter it sets.
             if !is_in_value {
                 return Err(InvalidQuery::NotInValue);
             }
             let template = Template::parse(placeholder, &TEXT)
                 .map_err(|_| InvalidQuery::Placeholder(placeholder.to_owned()))?;
-            placeholders.push((fixed(before)?, template));
+            placeholders.push((std::mem::take(&mut before), template));
             rest = after;
         }
         Ok(Self {
             placeholders,
-            end: fixed(rest)?,
+            end: before + &fixed(rest)?,
         })
     }
 
@@ -133,4 +140,21 @@ impl MaskedQuery {
 pub(crate) fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     pairs.find_map(|(other, value)| (other == name).then_some(value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn double_braces_are_literal() {
+        let query = Query::parse("q={{a}}&b={{").unwrap();
+        assert_eq!(query.as_fixed(), Some("q=%7Ba%7D&b=%7B"));
+        let query = Query::parse("q={{id:{1}}}").unwrap();
+        assert_eq!(query.placeholders[0].0, "q=%7Bid:");
+        assert_eq!(query.end, "%7D");
+        for invalid in ["q=}", "q={", "q={{a}"] {
+            assert_eq!(Query::parse(invalid).unwrap_err(), InvalidQuery::Character);
+        }
+    }
 }

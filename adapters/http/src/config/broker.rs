@@ -16,7 +16,7 @@ use tracing::warn;
 use weida_engine::adapter::{ComponentError, TextTemplate};
 use weida_engine::config::{
     BrokerConfig, ClientTlsConfig, Count, Diagnostics, HOUR, KIB, MIB, MINUTE, SECOND, Secret,
-    Section, Size, Time, is_secret,
+    Section, Size, Time, is_secret, outside_placeholders,
 };
 use weida_engine::report;
 use weida_net::http::{HttpProxy, URLS};
@@ -287,15 +287,7 @@ impl SinkConfig {
     /// Splits `path` at the first `?` outside a placeholder. The query may be empty.
     pub(crate) fn path_and_query(&self) -> Option<(&str, &str)> {
         let path = self.path.as_deref()?;
-        let mut depth = 0;
-        let query = path.bytes().position(|byte| {
-            match byte {
-                b'{' => depth += 1,
-                b'}' => depth -= 1,
-                _ => {}
-            }
-            byte == b'?' && depth == 0
-        });
+        let query = path.find(outside_placeholders('?'));
         Some(query.map_or((path, ""), |at| (&path[..at], &path[at + 1..])))
     }
 
