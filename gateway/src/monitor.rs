@@ -1,6 +1,7 @@
 //! The observable state of the process, which the admin API, the metrics and the shutdown read.
 
 mod active_config;
+pub(crate) mod advice;
 mod alarms;
 mod bans;
 mod commands;

@@ -131,6 +131,7 @@ impl Alarms {
         remove_implied(&mut current);
         for alarm in &mut current {
             self.slowest.name_in(alarm, state, now);
+            routes::limit_advice(alarm, &state.routes());
         }
         self.update(state, current);
     }

@@ -18,7 +18,7 @@ use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
-use crate::monitor::{GatewayState, LastError, Unmatched, remedy_of};
+use crate::monitor::{GatewayState, LastError, Unmatched, advice, remedy_of};
 use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
@@ -168,6 +168,8 @@ impl RouteView {
         };
         let reason = status.reason.as_ref();
         let remedy = reason.and_then(|reason| remedy_of(reason, route.name().as_str()));
+        let remedy = remedy.map(|remedy| advice::for_route(&remedy, route.config()));
+        let remedy = remedy.filter(|remedy| !remedy.is_empty());
         Self {
             delivery: delivery.to_string(),
             state: status.state.as_str().to_owned(),

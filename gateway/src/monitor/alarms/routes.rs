@@ -1,6 +1,7 @@
 //! The alarms that follow from the state and the counters of a route.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ use weida_engine::{DropCause, Reason, Untrusted};
 
 use super::timers::{EventCounts, has_elapsed};
 use super::{ALARM_DELAY, Alarm, AlarmCode, alarm};
-use crate::monitor::GatewayState;
+use crate::monitor::{GatewayState, advice};
 use crate::route::RouteHandle;
 
 /// How often the slowest subscribers are looked up, which visits every session.
@@ -26,11 +27,21 @@ pub(super) const BEHIND: Reason = Reason::advised("the destination has not caugh
 /// Returns the alarm of a route that is failing or broken.
 pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
     let reason = route.engine().failure(now)?;
-    Some(alarm(
-        AlarmCode::RouteFailing,
-        route.name().as_str(),
-        reason,
-    ))
+    let mut failing = alarm(AlarmCode::RouteFailing, route.name().as_str(), reason);
+    failing.remedy = advice::for_route(&failing.remedy, route.config());
+    Some(failing)
+}
+
+/// Removes the advice that the route of an alarm cannot follow.
+pub(super) fn limit_advice(alarm: &mut Alarm, routes: &[Arc<RouteHandle>]) {
+    // A listener can have the name of a route.
+    if alarm.code != AlarmCode::ClientsRefused
+        && let Some(route) = routes
+            .iter()
+            .find(|route| route.name().as_str() == alarm.subject)
+    {
+        alarm.remedy = advice::for_route(&alarm.remedy, route.config());
+    }
 }
 
 /// Returns the alarms for messages that do not move.
@@ -112,8 +123,8 @@ fn dropped_messages(route: &str, dropped: &[(DropCause, u64)]) -> Alarm {
     let most = dropped.iter().max_by_key(|(_, count)| *count);
     let remedy = most.and_then(|(cause, _)| match cause {
         DropCause::QueueFull => Some(
-            "To keep the messages that the destination cannot take yet, set `overflow = \"spill\"` \
-             on the route.",
+            "Speed up the destination, or send less. To keep what it cannot take yet, set \
+             `overflow = \"spill\"` on the route.",
         ),
         DropCause::TooLarge => Some(
             "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages.",

@@ -1,0 +1,84 @@
+//! Removes from a remedy the advice that its route cannot follow.
+//!
+//! An adapter chooses a remedy from an error alone. Whether `check` accepts the key that the remedy
+//! names also depends on the route's other end, and on its other keys.
+
+use weida_engine::AckOn;
+use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow};
+
+use crate::config::RouteConfig;
+
+/// A key of `[[route]]` that remedies name.
+struct AdvisedKey {
+    /// The start of its mention in a remedy.
+    mention: &'static str,
+    is_accepted: fn(&RouteConfig) -> bool,
+}
+
+const KEYS: [AdvisedKey; 7] = [
+    AdvisedKey {
+        mention: "`overflow = \"spill\"`",
+        is_accepted: |route| has_table(route) && can_spill(route),
+    },
+    AdvisedKey {
+        mention: "`ordering_key`",
+        is_accepted: |route| has_table(route) && route.settings.ordering != Ordering::Total,
+    },
+    AdvisedKey {
+        mention: "`timeout`",
+        is_accepted: |route| has_table(route) && !route.sink.completes_immediately,
+    },
+    AdvisedKey {
+        mention: "`on_unroutable`",
+        is_accepted: has_table,
+    },
+    AdvisedKey {
+        mention: "`rate_limit`",
+        is_accepted: has_table,
+    },
+    AdvisedKey {
+        mention: "`when`",
+        is_accepted: has_table,
+    },
+    // A route of dead letters has the limit of its origin.
+    AdvisedKey {
+        mention: "`max_message_bytes`",
+        is_accepted: |_| true,
+    },
+];
+
+fn has_table(route: &RouteConfig) -> bool {
+    route.dead_letter_origin().is_none()
+}
+
+fn can_spill(route: &RouteConfig) -> bool {
+    route.sink.spool.is_yes()
+        && !route.route.is_request
+        && route.settings.overflow != Overflow::Spill
+        && route.route.ack_on != AckOn::Processed
+        && route.settings.dead_letter != DeadLetterTarget::Source
+}
+
+/// Returns `remedy` without each sentence, or alternative after ", or", whose key `route` cannot have.
+pub(crate) fn for_route(remedy: &str, route: &RouteConfig) -> String {
+    let refused = KEYS.iter().filter(|key| !(key.is_accepted)(route));
+    without(remedy, &Vec::from_iter(refused.map(|key| key.mention)))
+}
+
+fn without(remedy: &str, mentions: &[&str]) -> String {
+    let is_possible = |text: &&str| !mentions.iter().any(|mention| text.contains(mention));
+    if is_possible(&remedy) {
+        return remedy.to_owned();
+    }
+    let sentences = remedy
+        .trim_end_matches('.')
+        .split(". ")
+        .filter_map(|sentence| {
+            let alternatives = Vec::from_iter(sentence.split(", or ").take_while(is_possible));
+            (!alternatives.is_empty()).then(|| alternatives.join(", or ") + ".")
+        });
+    Vec::from_iter(sentences).join(" ")
+}
+
+#[cfg(test)]
+mod tests;
