@@ -14,7 +14,7 @@ use crate::storage::log::spool_capacity;
 /// Describes a route's guarantee and, on a last line, what an outage of its destination does. For a
 /// route that reads a path, the lines between have the guarantees from the outer sources.
 pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
-    let mut lines = vec![guarantee(route)];
+    let mut lines = vec![guarantee(route, may_reach_peers(route, config))];
     lines.extend(through_path(route, &config.routes));
     lines.push(format!(
         "during an outage, {}",
@@ -119,8 +119,15 @@ fn is_in_memory(path: &Path) -> bool {
     mount.is_some_and(|mount| i128::from(mount.f_type) == TMPFS_MAGIC)
 }
 
+/// Returns whether the destination is a weida peer, or a path that a weida listener serves.
+fn may_reach_peers(route: &RouteConfig, config: &Config) -> bool {
+    let is_path = (route.weida_address.iter()).any(|address| address.starts_with('/'));
+    let mut listeners = config.listeners();
+    route.is_to_peer() && (!is_path || listeners.any(|listener| listener.adapter.end_key.is_some()))
+}
+
 /// Describes the delivery guarantee and the ordering of a route.
-fn guarantee(config: &RouteConfig) -> String {
+fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
     let spec = &config.spec;
     let delivery = match spec.route.delivery() {
         DeliveryClass::AtMostOnce => format!(
@@ -158,7 +165,7 @@ fn guarantee(config: &RouteConfig) -> String {
     format!(
         "route {}: {delivery}{caveat}; {}{note}{subscription}",
         spec.route.name,
-        ordering(config)
+        ordering(config, may_reach_peers)
     )
 }
 
@@ -181,7 +188,7 @@ fn ack_event(spec: &RouteSpec) -> &'static str {
     }
 }
 
-fn ordering(config: &RouteConfig) -> String {
+fn ordering(config: &RouteConfig, may_reach_peers: bool) -> String {
     let spec = &config.spec;
     let scope = match spec.settings.ordering {
         _ if spec.route.is_request => return "requests are not ordered".to_owned(),
@@ -193,7 +200,7 @@ fn ordering(config: &RouteConfig) -> String {
     match spec
         .source
         .out_of_order_reason
-        .or_else(|| sink_ordering_exception(config))
+        .or_else(|| sink_ordering_exception(config, may_reach_peers))
     {
         Some(limit) => format!("{scope}, except {limit}"),
         None => scope,
@@ -201,11 +208,11 @@ fn ordering(config: &RouteConfig) -> String {
 }
 
 /// Returns the case in which the destination does not keep messages in order.
-fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
+fn sink_ordering_exception(config: &RouteConfig, may_reach_peers: bool) -> Option<&'static str> {
     let spec = &config.spec;
     // Each weida message is a stream of its own, and streams can overtake each other. This runtime's
     // receivers restore the order, and so does every consumer of a queue.
-    if !config.is_to_peer() || spec.sink.acks_from_store {
+    if !may_reach_peers || spec.sink.acks_from_store {
         return None;
     }
     let awaits_peer_report =
