@@ -51,7 +51,8 @@ pub(crate) struct SourceConfig {
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
     /// the rest. The default is `"#"`. Messages and requests on other topics are rejected.
     pub(crate) topic: Option<OneOrMany<String>>,
-    /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
+    /// How the gateway receives. The default is `subscribe` for a URL and for a path at which routes
+    /// publish, and `pull` for any other path.
     pub(crate) pattern: Option<SourcePattern>,
     /// The name of a durable subscription to register at the path or URL. It belongs to this
     /// gateway's key, and collects the messages that match `topic` while the route takes none.

@@ -13,6 +13,7 @@ mod expressions;
 mod guarantee;
 mod otherwise;
 pub(crate) mod paths;
+mod readers;
 mod replies;
 mod settings;
 mod table;
@@ -62,7 +63,7 @@ pub(super) fn load(
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
     let mut loader = derive::RouteLoader::new(scope);
-    let sections = scope.root.sections("route");
+    let sections = readers::with_default_patterns(&scope.root.sections("route"));
     let routes = loader.routes(&sections, out).into_iter();
     let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|(_, options)| options.enabled);
     let return_routes = routes

@@ -326,3 +326,29 @@ fn rule_for_a_path_needs_a_principal_of_a_weida_listener() {
         assert_eq!(printed.contains("W010"), warns, "{principal}: {printed}");
     }
 }
+
+#[test]
+fn reader_of_a_path_needs_no_pattern_and_no_word_about_peers() {
+    let folder = tempfile::tempdir().unwrap();
+    let check_with = |writer_keys: &str| {
+        let config = format!(
+            "broker = [{{ name = 'plant', url = 'mqtt://localhost' }}]
+             [[route]]
+             name = 'out'
+             from.weida = '/plant'
+             to = {{ broker = 'plant', topic = 'copy/{{topic}}' }}
+             [[route]]
+             name = 'in'
+             from = {{ broker = 'plant', topic = 'a/#' }}
+             to.weida = '/plant'
+             {writer_keys}"
+        );
+        std::fs::write(folder.path().join("path.toml"), config).unwrap();
+        check(folder.path(), &["--config", "path.toml"])
+    };
+    let printed = stdout(&check_with(""));
+    assert!(printed.contains("through /plant"), "{printed}");
+    assert!(!printed.contains("crate"), "{printed}");
+    let errors = stderr(&check_with("enabled = false"));
+    assert!(errors.contains("no weida listener serves"), "{errors}");
+}

@@ -257,6 +257,26 @@ impl Section {
         section
     }
 
+    /// Returns a copy in which the table at `path` has the further `key` with this `text`.
+    #[must_use]
+    pub fn with_text(&self, path: &str, key: &str, text: &str) -> Self {
+        let mut section = self.clone();
+        if let Some(entry) = Arc::make_mut(&mut section.table).find_mut(path)
+            && let Value::Table(table) = &mut entry.node.value
+        {
+            let origin = entry.node.origin.clone();
+            Arc::make_mut(table).entries.push(Entry {
+                key: key.to_owned(),
+                origin: origin.clone(),
+                node: Node {
+                    value: Value::Text(text.to_owned()),
+                    origin,
+                },
+            });
+        }
+        section
+    }
+
     /// Reports error E045 for each of these keys that is set, because it has no effect on
     /// `subject`, such as "a source without acknowledgements".
     pub fn reject(&self, paths: &[&str], subject: &str, out: &mut Diagnostics) {

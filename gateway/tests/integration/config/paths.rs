@@ -151,7 +151,11 @@ fn mistakes_at_a_path_are_reported() {
         (&[(A, WRITE), (READ, TO_A)], &["W024"]),
         (&[(A, WRITE), (B, WRITE), (READ, TO_A)], &[]),
         (&[(A, WRITE), (&slashes, TO_B)], &["W022"]),
-        (&[(A, WRITE), (WRITE, TO_B)], &["E034"]),
+        (&[(A, WRITE), (WRITE, TO_B)], &[]),
+        (
+            &[(A, WRITE), ("weida = '/p', pattern = 'pull'", TO_B)],
+            &["E034"],
+        ),
         (&[(A, WRITE), (queue, TO_B)], &["E034"]),
         (&[(A, queue), (READ, TO_B)], &["E034"]),
         (

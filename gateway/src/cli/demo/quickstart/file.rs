@@ -101,13 +101,13 @@ delivery = "at-most-once"          # admits senders that settle their messages i
 # Routes read the path as peers do. ZeroMQ subscribers receive two frames: topic and payload.
 [[route]]
 name = "plant-to-zmq"
-from = { weida = "/plant", pattern = "subscribe" }
+from = { weida = "/plant" }
 to = { listener = "zmq" }
 
 # The topic plant.7.temp reaches MQTT subscribers as copy/plant/7/temp.
 [[route]]
 name = "plant-to-mqtt"
-from = { weida = "/plant", pattern = "subscribe" }
+from = { weida = "/plant" }
 to = { listener = "mqtt", topic = "copy/{topic}" }
 "##;
 
