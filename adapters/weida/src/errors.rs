@@ -61,6 +61,9 @@ pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
         Error::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
             Some(remedy::CORRECT_HOST)
         }
+        Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => Some(
+            "Correct the port in the URL, because this one serves another protocol than weida.",
+        ),
         Error::Untrusted(_) => Some(
             "If the peer has lost its key, restore its `identity.key` from a backup. Otherwise \
              write the peer's key into the URL (a gateway prints it with `weida-gateway identity \

@@ -92,7 +92,7 @@ pub(super) fn remedy_for(event: &MonitorEvent) -> &'static str {
             "Set `pattern` to the gateway's own socket type, such as `sub` for a PUB peer."
         }
         (_, Some(Mistake::Mechanism)) => {
-            "Use the peer's mechanism: `username` and a password for PLAIN, a `curve` table for \
+            "Use the peer's mechanism: `plain = true` with a login for PLAIN, a `curve` table for \
              CURVE, or neither."
         }
         (_, Some(Mistake::ServerKey) | None) => CHECK_HANDSHAKE,

@@ -484,9 +484,12 @@ impl SocketContext {
         let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
             (BrokerState::Running, ConnectionState::Connected)
         } else if let Some(reason) = self.refusal_reason() {
+            let remedy = last_error
+                .and_then(Reason::remedy)
+                .unwrap_or(CHECK_HANDSHAKE);
             (
                 BrokerState::Broken,
-                ConnectionState::Failed(Reason::from(reason).with_remedy(CHECK_HANDSHAKE)),
+                ConnectionState::Failed(Reason::from(reason).with_remedy(remedy.to_owned())),
             )
         } else {
             let name = &self.config.name;

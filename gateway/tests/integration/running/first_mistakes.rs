@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, TIMEOUT, TestCa};
+use weida_testkit::{Gateway, TIMEOUT, TestCa, free_address};
 
 /// The protocol, its schemes without and with TLS, and the keys of a route to it.
 const PROTOCOLS: [(&str, [&str; 2], &str); 7] = [
@@ -252,5 +252,83 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
             unconfirmed.is_empty() || may_retry,
             "{unconfirmed:?}: {errors}"
         );
+    }
+}
+
+/// These two protocols have no `tls` table, and other first mistakes.
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_and_weida_name_the_mistake_and_its_remedy() {
+    let mut tasks = JoinSet::new();
+    let other = Server {
+        protocol: "nats",
+        tls: None,
+        upgrades: false,
+    };
+    let other = format!("127.0.0.1:{}", other.start(&mut tasks).await);
+    let [null, plain] = [(); 2].map(|()| free_address());
+    let hub = format!(
+        "[[listener]]\nname = 'null'\nprotocol = 'zmq'\npattern = 'pub'\nbind = 'tcp://{null}'
+        auth = ['anonymous']
+        [[listener]]\nname = 'plain'\nprotocol = 'zmq'\npattern = 'pull'\nbind = 'tcp://{plain}'
+        auth = ['password']\n[[credential]]\nfile = 'users'
+        [[listener]]\nname = 'peers'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+        [[acl]]\nprincipals = ['peer:*']\nlistener = 'peers'\npublish = ['*']
+        [[route]]\nname = 'in'\nfrom.weida = '/in'\nto.listener = 'null'"
+    );
+    let hub = Gateway::builder().config(&base_config(&hub));
+    hub.write("users", "");
+    let hub = hub.start().await;
+    let (key, address) = hub.weida.split_once('@').unwrap();
+    let stranger = format!("weida://sha256:{}", "ab".repeat(32));
+    let mistakes = [
+        (format!("tcp://{other}"), "not a ZMTP", "another protocol"),
+        (format!("tcp://{null}"), "socket type", "Set `pattern`"),
+        (format!("tcp://{plain}"), "mechanism", "`plain = true`"),
+        (format!("{key}@{other}/in"), "over TCP", "another protocol"),
+        (format!("{stranger}@{address}/in"), "untrusted", "restore"),
+        (
+            format!("{key}@{address}/typo"),
+            "no route",
+            "correct the path",
+        ),
+    ];
+    let mut config = String::new();
+    for (number, (url, ..)) in mistakes.iter().enumerate() {
+        config += &format!(
+            "[[route]]\nname = 'r{number}'\nfrom = {{ listener = 'mqtt', topic = 'a' }}\n"
+        );
+        config += &if url.starts_with("tcp") {
+            format!(
+                "to.broker = 'r{number}'
+                [[broker]]\nname = 'r{number}'\nprotocol = 'zmq'\npattern = 'push'\nurl = '{url}'\n"
+            )
+        } else {
+            format!("to.weida = '{url}'\n")
+        };
+    }
+    let gateway = Gateway::builder()
+        .config(&base_config(&config))
+        .start()
+        .await;
+    let mut client = weida_testkit::raw_mqtt::Client::connect(gateway.mqtt_port, "a").await;
+    client
+        .send(&weida_testkit::raw_mqtt::packet(0x32, b"\0\x01a\0\x01a"))
+        .await;
+    let mut check = tokio::process::Command::from(gateway.command("check --connect"));
+    let errors = String::from_utf8(check.output().await.unwrap().stderr).unwrap();
+    let lines = Vec::from_iter(errors.lines());
+    for (number, (url, cause, remedy)) in mistakes.iter().enumerate() {
+        let explains = |pair: &[&str]| pair[0].contains(cause) && pair[1].contains(remedy);
+        assert!(lines.windows(2).any(explains), "{url}: {errors}");
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let route = gateway.get(&format!("routes/r{number}")).await;
+            let [reason, advice] = ["reason", "remedy"].map(|key| route[key].to_string());
+            if explains(&[&reason, &advice]) {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{url}: {reason} {advice}");
+            sleep(Duration::from_millis(100)).await;
+        }
     }
 }

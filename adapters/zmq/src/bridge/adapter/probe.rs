@@ -8,7 +8,7 @@ use weida_engine::config::Secret;
 
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{Side, SocketSettings};
-use crate::bridge::handshake_errors::remedy_for;
+use crate::bridge::handshake_errors::{CHECK_HANDSHAKE, remedy_for};
 use crate::monitor::EventKind;
 use crate::socket::handle::SocketHandle;
 use crate::{Context, ContextOptions};
@@ -54,7 +54,8 @@ async fn handshake(settings: &SocketSettings, endpoint: &str) -> Result<String, 
     );
     socket.connect(endpoint, None)?;
     let Ok(Some(event)) = timeout(settings.options.connect_timeout, events.next()).await else {
-        return Err(ComponentError::new(format!("{endpoint} does not answer")));
+        let error = ComponentError::new(format!("{endpoint} does not answer"));
+        return Err(error.with_help(CHECK_HANDSHAKE));
     };
     if event.kind == EventKind::HANDSHAKE_SUCCEEDED {
         return Ok(format!("connected to {endpoint}"));
