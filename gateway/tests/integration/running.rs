@@ -10,6 +10,7 @@ mod operators;
 mod paths;
 mod probe;
 mod queues;
+mod refusals;
 mod renames;
 mod reserved;
 mod secrets;
