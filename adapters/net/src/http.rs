@@ -218,7 +218,7 @@ impl HttpClient {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future closes its HTTP/1.1 connection. The request may have arrived.
+    /// Dropping the future resets its HTTP/1.1 connection. The request may have arrived.
     pub fn send(
         &self,
         request: Request<RequestBody>,
@@ -242,6 +242,9 @@ impl HttpClient {
             .map_request(|request| self.add_origin_and_agent(request))
             .service(&pool.client)
             .call(request);
+        let response = pin!(demand::in_request(response));
+        // This is dropped before `response`, whose end makes hyper shut the socket down.
+        let mut unanswered = GiveUpOnDrop(Some(connection.clone()));
         // The time starts with the connection, so that a slow dial counts as "not sent".
         let timeout = async {
             drop(connection.wait_for_connection_metadata().await);
@@ -254,7 +257,7 @@ impl HttpClient {
         };
         let result = tokio::select! {
             biased;
-            result = demand::in_request(response) => result.map_err(|error| classify(&error)),
+            result = response => result.map_err(|error| classify(&error)),
             () = timeout => Err(HttpError::TimedOut(limit)),
         };
         let mut response = result.inspect_err(|error| match error {
@@ -265,6 +268,7 @@ impl HttpClient {
                 self.reset();
             }
         })?;
+        unanswered.0 = None;
         self.uploads.on_response(bytes, started_at.elapsed());
         if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
             self.record_use(connection, &usage);
@@ -416,6 +420,18 @@ fn progress(connection: &CaptureConnection) -> Option<Progress> {
         .as_ref()?
         .get_extras(&mut extras);
     extras.get::<Arc<Usage>>()?.progress.clone()
+}
+
+/// Gives up the connection of a request that ends without a response, because the caller may send
+/// it again and continue with newer ones.
+struct GiveUpOnDrop(Option<CaptureConnection>);
+
+impl Drop for GiveUpOnDrop {
+    fn drop(&mut self) {
+        if let Some(progress) = self.0.as_ref().and_then(progress) {
+            progress.give_up();
+        }
+    }
 }
 
 /// Holds `permit` until the request that started at `since` has left.

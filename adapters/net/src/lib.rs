@@ -8,6 +8,7 @@
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
+//! | Reset a connection that is given up | [`Socket`], [`Progress::give_up`] |
 //! | Keep rare events off the path of a message | [`WakeFilter`], [`when_woken`], [`DeadlineTimer`] |
 //! | Send HTTP requests | [`http::HttpClient`] |
 //! | Log in with OAuth 2 client credentials | [`oauth::TokenSource`] |

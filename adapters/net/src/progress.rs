@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,6 +19,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Sending counts only if a write had to wait for the peer to acknowledge earlier bytes. A ping
 /// that merely enters the kernel's buffer is therefore no progress. The default value belongs to no
 /// socket and never has any.
+///
+/// A client also uses this handle to say how the [`Socket`](crate::Socket) ends.
 #[derive(Debug, Clone, Default)]
 pub struct Progress(Arc<Shared>);
 
@@ -26,6 +29,8 @@ struct Shared {
     times: Mutex<Times>,
     sent: Notify,
     flushed: Notify,
+    is_finished: AtomicBool,
+    is_given_up: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -108,6 +113,25 @@ impl Progress {
                 return None;
             }
         }
+    }
+
+    /// Lets the kernel deliver what was written after the socket is dropped, as a shutdown does.
+    pub fn finish(&self) {
+        self.0.is_finished.store(true, Ordering::Release);
+    }
+
+    /// Makes the socket end with a reset, even after a shutdown. Call this before the socket is
+    /// dropped, if messages that it may still hold will be sent again.
+    pub fn give_up(&self) {
+        self.0.is_given_up.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.is_finished.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_given_up(&self) -> bool {
+        self.0.is_given_up.load(Ordering::Acquire)
     }
 
     /// Waits until a large write has left the kernel's buffer after `since`.

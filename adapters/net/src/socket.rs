@@ -6,6 +6,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
@@ -21,10 +22,27 @@ use crate::Progress;
 pub(crate) const MAX_UNSENT: usize = 16 << 10;
 
 /// The TCP socket below a [`Stream`](crate::Stream).
+///
+/// After an orderly close, the kernel retransmits for minutes, so old messages could arrive after
+/// those of the next connection. A reset discards them. The first row that applies decides what
+/// dropping the socket does:
+///
+/// | State | End |
+/// | --- | --- |
+/// | The peer has closed the connection. | orderly |
+/// | The client has called [`Progress::give_up`]. | reset |
+/// | The client has shut the socket down, or called [`Progress::finish`]. | orderly |
+/// | Nothing has arrived since the last write. | reset |
+/// | Any other | orderly |
+///
+/// The end of the process resets a socket that was not dropped.
 #[derive(Debug)]
 pub struct Socket {
     stream: TcpStream,
     is_write_blocked: bool,
+    /// Whether nothing has arrived since the last write.
+    is_unanswered: bool,
+    is_closed_by_peer: bool,
     progress: Progress,
     user_timeout: UserTimeout,
     /// The bytes written since the last flush, if a flush waits for them to leave.
@@ -36,13 +54,31 @@ impl From<TcpStream> for Socket {
         if let Err(error) = limit_unsent(&socket) {
             debug!(%error, "failed to limit the send buffer");
         }
+        set_linger(&socket, Some(Duration::ZERO));
         Self {
             stream: socket,
             is_write_blocked: false,
+            is_unanswered: false,
+            is_closed_by_peer: false,
             progress: Progress::default(),
             user_timeout: UserTimeout::new(),
             unflushed: None,
         }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if self.ends_in_order() {
+            set_linger(&self.stream, None);
+        }
+    }
+}
+
+/// With a time of zero, closing the socket resets the connection.
+fn set_linger(socket: &TcpStream, time: Option<Duration>) {
+    if let Err(error) = SockRef::from(socket).set_linger(time) {
+        debug!(%error, "failed to set SO_LINGER");
     }
 }
 
@@ -95,6 +131,16 @@ impl Socket {
         self.unflushed = Some(0);
     }
 
+    fn ends_in_order(&self) -> bool {
+        if self.is_closed_by_peer {
+            return true;
+        }
+        if self.progress.is_given_up() {
+            return false;
+        }
+        self.progress.is_finished() || !self.is_unanswered
+    }
+
     /// Records whether a write or a flush has to wait.
     fn set_write_blocked(&mut self, is_blocked: bool) {
         if self.is_write_blocked && !is_blocked {
@@ -105,6 +151,7 @@ impl Socket {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         self.user_timeout.poll(self.stream.as_fd(), cx);
+        self.is_unanswered = true;
         let stream = Pin::new(&mut self.stream);
         let written = match data {
             [bytes] => stream.poll_write(cx, bytes),
@@ -128,7 +175,10 @@ impl AsyncRead for Socket {
         this.user_timeout.poll(this.stream.as_fd(), cx);
         let room = buf.remaining();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-        this.progress.record_received(room - buf.remaining());
+        let received = room - buf.remaining();
+        this.is_unanswered = false;
+        this.is_closed_by_peer |= received == 0 && room > 0;
+        this.progress.record_received(received);
         Poll::Ready(Ok(()))
     }
 }
@@ -169,6 +219,68 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.progress.finish();
         Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use weida_testkit::{TIMEOUT, eventually};
+
+    use super::*;
+
+    /// Returns a socket that has written a request, and its peer, which has read it.
+    async fn after_request() -> (Socket, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let mut socket = Socket::from(stream.unwrap());
+        let (mut peer, _) = listener.accept().await.unwrap();
+        socket.write_u8(1).await.unwrap();
+        peer.read_u8().await.unwrap();
+        (socket, peer)
+    }
+
+    async fn is_reset(socket: Socket, mut peer: TcpStream) -> bool {
+        drop(socket);
+        peer.read(&mut [0]).await.is_err()
+    }
+
+    #[tokio::test]
+    async fn unanswered_socket_is_reset() {
+        let (socket, peer) = after_request().await;
+        assert!(is_reset(socket, peer).await);
+    }
+
+    #[tokio::test]
+    async fn answered_or_finished_socket_ends_in_order() {
+        let (mut socket, mut peer) = after_request().await;
+        peer.write_u8(2).await.unwrap();
+        socket.read_u8().await.unwrap();
+        assert!(!is_reset(socket, peer).await);
+
+        let (socket, peer) = after_request().await;
+        socket.progress().finish();
+        assert!(!is_reset(socket, peer).await);
+    }
+
+    #[tokio::test]
+    async fn socket_that_is_given_up_is_reset_after_a_shutdown() {
+        let (mut socket, peer) = after_request().await;
+        socket.progress().give_up();
+        socket.shutdown().await.unwrap();
+        drop(socket);
+        assert!(eventually(|| peer.take_error().unwrap().is_some(), TIMEOUT).await);
+    }
+
+    #[tokio::test]
+    async fn socket_that_the_peer_has_closed_ends_in_order() {
+        let (mut socket, mut peer) = after_request().await;
+        socket.progress().give_up();
+        peer.shutdown().await.unwrap();
+        assert_eq!(socket.read(&mut [0]).await.unwrap(), 0);
+        assert!(!is_reset(socket, peer).await);
     }
 }

@@ -530,6 +530,14 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         };
         let made_progress = driver.made_progress();
         let (stream, write) = driver.into_closing_parts(&close_reason);
+        let is_planned = matches!(
+            close_reason.kind,
+            DisconnectKind::Shutdown | DisconnectKind::Requested
+        );
+        // The close stays orderly if the broker reacts to the DISCONNECT.
+        if !is_planned || self.session.outbox.on_wire() > 0 {
+            progress.give_up();
+        }
         self.report_if_first(|first| first.disconnected(close_reason.kind));
         self.history.trial.disconnected(close_reason.kind);
 

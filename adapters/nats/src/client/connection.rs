@@ -59,6 +59,8 @@ pub(crate) struct Connection {
     write_blocked: bool,
     pings: u64,
     pongs: u64,
+    /// The ping whose `PONG` confirms the last publish.
+    confirming_ping: u64,
     keepalive: Interval,
     silent_intervals: u32,
     hang: HangDetector,
@@ -77,6 +79,15 @@ pub(crate) enum Event<'a> {
     /// The response to the [`ping`](Connection::ping) with this number.
     Pong(u64),
     Notice(ServerNotice),
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // NATS has no closing handshake, and the last write can be a `PONG`, which has no answer.
+        if self.pongs >= self.confirming_ping && self.silent_intervals <= MAX_SILENT_INTERVALS {
+            self.progress().finish();
+        }
+    }
 }
 
 impl Connection {
@@ -104,6 +115,7 @@ impl Connection {
             write_blocked: false,
             pings: 0,
             pongs: 0,
+            confirming_ping: 0,
             keepalive: ticks(broker.nats.ping_interval.get()),
             silent_intervals: 0,
             hang: HangDetector::new(hang_tick),
@@ -120,6 +132,7 @@ impl Connection {
         }
         let before = self.write.len();
         publish.encode(&mut self.write);
+        self.confirming_ping = self.next_ping();
         self.hang.on_publish(self.write.len() - before);
         Ok(())
     }

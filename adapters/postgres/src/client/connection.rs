@@ -166,7 +166,10 @@ impl Connection {
             }
             match self.progress.last() {
                 Some(moved_at) if moved_at > active_at => active_at = moved_at,
-                Some(_) | None => return Err(Failure::Disconnected(SILENT)),
+                Some(_) | None => {
+                    self.progress.give_up();
+                    return Err(Failure::Disconnected(SILENT));
+                }
             }
         }
     }

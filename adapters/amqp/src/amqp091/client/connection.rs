@@ -127,6 +127,12 @@ impl Connection {
         }
     }
 
+    /// Resets the connection. `lapin` would keep it until its heartbeats fail.
+    pub(crate) fn give_up(&self) {
+        self.progress.give_up();
+        self.heartbeat.expire();
+    }
+
     /// Closes the connection gracefully.
     pub(crate) async fn close(&self) {
         // The connection may be closed already.

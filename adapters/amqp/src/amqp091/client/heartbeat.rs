@@ -176,6 +176,13 @@ impl HeartbeatMonitor {
         }
     }
 
+    /// Fails the stream now.
+    pub(super) fn expire(&self) {
+        let mut state = self.state.lock();
+        state.has_expired = true;
+        state.read_waker.wake_by_ref();
+    }
+
     fn expire_if_silent(&self, since: Instant) -> bool {
         let mut state = self.state.lock();
         let expects_data = self.pace == Pace::Normal || state.download.is_some();

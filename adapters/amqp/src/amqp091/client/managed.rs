@@ -187,7 +187,9 @@ impl weida_net::Connector for &ManagedConnection {
             snapshot.state = disconnect.route_state(link.url);
         });
         // A broker that has blocked the connection does not read the close.
-        timeout(CLOSE_TIMEOUT, connection.close()).await.ok();
+        if timeout(CLOSE_TIMEOUT, connection.close()).await.is_err() {
+            connection.give_up();
+        }
         disconnect
     }
 

@@ -130,6 +130,8 @@ impl weida_net::Connector for Dialer {
         };
         if matches!(result, Ok(ServeEnd::Stopped | ServeEnd::Halted)) {
             connection.end_sessions().await;
+        } else if matches!(result, Err(ClientError::Silent | ClientError::Timeout)) {
+            connection.progress().give_up();
         }
         connection.close().await;
         if result.as_ref().is_err_and(ClientError::lacks_replica) {

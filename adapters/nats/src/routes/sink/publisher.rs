@@ -115,6 +115,7 @@ impl Publisher {
             if let Some(disconnect) =
                 draining.take_if(|_| buffered == 0 && connection.buffered() == 0)
             {
+                connection.progress().finish();
                 return Err(disconnect);
             }
             let can_receive =
@@ -240,7 +241,11 @@ impl ConnectionHandler for Publisher {
         mut connection: Connection,
         context: &ConnectionContext,
     ) -> Disconnect {
-        into_disconnect(self.run(&mut connection, context).await)
+        let ended = self.run(&mut connection, context).await;
+        if !self.outbox.in_flight.is_empty() {
+            connection.progress().give_up();
+        }
+        into_disconnect(ended)
     }
 
     fn set_state(&self, state: ConnectionState) {

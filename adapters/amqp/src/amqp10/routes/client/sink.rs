@@ -128,6 +128,9 @@ impl NodeWriter {
             Some(Err(error)) => Err(error),
             Some(Ok(mut sending)) => {
                 let result = sending.run(connection, stop, drain).await;
+                if !sending.in_flight.is_empty() {
+                    connection.progress().give_up();
+                }
                 sending.end(result)
             }
         };
