@@ -3,6 +3,7 @@
 pub(crate) mod auth;
 pub(crate) mod connect;
 pub(crate) mod context;
+mod dead_peer;
 pub(crate) mod driver;
 mod exit;
 pub(crate) mod gate;

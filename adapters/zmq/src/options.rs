@@ -401,4 +401,6 @@ pub struct SocketOptions {
     pub unbind_closes_peers: bool,
     /// Whether the kernel takes only a few unsent bytes, so that writes show the line's progress.
     pub(crate) limits_unsent: bool,
+    /// How long the TCP peer of a connect endpoint may acknowledge nothing that is sent to it.
+    pub(crate) dead_peer_timeout: Option<Duration>,
 }

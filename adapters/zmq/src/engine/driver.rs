@@ -14,10 +14,11 @@ use bytes::BytesMut;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::dead_peer;
 use super::gate::{self, GatedConnection};
 use super::handshake::{self, HandshakeFailure, HandshakeSuccess};
 use super::heartbeat::HeartbeatMonitor;
-use super::stream::Stream;
+use super::stream::{Stream, Transport};
 use super::write::Writer;
 use super::{
     CLOSE_GRACE, EndpointPhase, SharedSocket, YieldCounter, is_lingering, linger_expired,
@@ -75,7 +76,8 @@ pub(crate) enum ConnectionOutcome {
 enum StopReason {
     Eof,
     Io,
-    HeartbeatExpired(&'static str),
+    /// A heartbeat has expired, or the peer acknowledges nothing.
+    Unresponsive(&'static str),
     Violation(Violation),
     Drained,
     Close(CloseAction),
@@ -226,8 +228,9 @@ impl Connection {
             reason = write_loop(shared, key, &signals, &mut writer, phase.clone()) => reason,
             reason = &mut reading => reason,
             cause = heartbeat.run(&shared.options, info.is_zmtp_3_1, ping) => {
-                StopReason::HeartbeatExpired(cause)
+                StopReason::Unresponsive(cause)
             }
+            () = self.peer_died() => StopReason::Unresponsive("the peer stopped responding"),
         };
         let is_displaced = matches!(stop_reason, StopReason::Close(CloseAction::Close));
         // Otherwise this frees the read buffer.
@@ -270,6 +273,17 @@ impl Connection {
         pending().await
     }
 
+    /// Resolves if the socket has opened this connection, and its peer acknowledges nothing.
+    async fn peer_died(&self) {
+        if self.pipe.is_some()
+            && let Some(limit) = self.shared.options.dead_peer_timeout
+            && let Transport::Tcp(stream) = &self.stream.transport
+        {
+            return dead_peer::detected(stream, limit).await;
+        }
+        pending().await
+    }
+
     async fn finish(
         &self,
         stop_reason: StopReason,
@@ -281,7 +295,13 @@ impl Connection {
         match stop_reason {
             StopReason::Eof => CloseReason::Closed("closed by the peer".to_owned()),
             StopReason::Io => CloseReason::Closed("connection lost".to_owned()),
-            StopReason::HeartbeatExpired(reason) => CloseReason::Closed(reason.to_owned()),
+            StopReason::Unresponsive(reason) => {
+                // Only this side reconnects.
+                if self.pipe.is_some() {
+                    self.stream.reset_on_close();
+                }
+                CloseReason::Closed(reason.to_owned())
+            }
             StopReason::Evicted => CloseReason::Closed("refused: evicted".to_owned()),
             StopReason::Stale => CloseReason::Closed(String::new()),
             StopReason::LingerExpired => CloseReason::Stopped,

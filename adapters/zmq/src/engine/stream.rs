@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use socket2::{SockRef, TcpKeepalive};
@@ -190,6 +191,16 @@ impl Stream {
     #[cfg(not(target_os = "linux"))]
     pub(crate) const fn set_max_unsent(&self, _bytes: u32) {}
 
+    /// Makes the close discard what the kernel still holds. It would otherwise be retransmitted for
+    /// minutes, and could arrive after the messages of the next connection.
+    pub(crate) fn reset_on_close(&self) {
+        if let Transport::Tcp(stream) = &self.transport
+            && let Err(error) = SockRef::from(stream).set_linger(Some(Duration::ZERO))
+        {
+            tracing::debug!(%error, "failed to set SO_LINGER");
+        }
+    }
+
     /// Shuts down the write half.
     pub(crate) fn shutdown_write(&self) {
         let result = match &self.transport {
@@ -270,8 +281,6 @@ pub(crate) fn apply_tcp_options(stream: &TcpStream, options: &SocketOptions) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::options::Keepalive;
 

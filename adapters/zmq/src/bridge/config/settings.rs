@@ -14,6 +14,9 @@ use crate::bridge::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
 
+/// A little longer than TCP keepalive needs on an idle connection.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
 /// message that exceeds `max_message_bytes` by more than this.
 pub(crate) const OVERHEAD_BYTES: usize = 64 * 1024;
@@ -79,6 +82,9 @@ impl SocketSettings {
         let mut options = self.options.clone().unbind_closes_peers(false);
         options.max_message_bytes = (self.max_message_bytes + OVERHEAD_BYTES) as u64;
         options.max_frames = MAX_FRAMES;
+        if options.heartbeat_ivl.is_zero() {
+            options.dead_peer_timeout = Some(DEAD_PEER_TIMEOUT);
+        }
         if let Side::Listener(auth) = &self.side {
             options.security = match auth {
                 ListenerAuth::Anonymous => Security::Null,
