@@ -18,6 +18,7 @@ mod request;
 pub(crate) mod start;
 pub(crate) mod topics;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub(crate) use krafka::{
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use weida_net::{Disconnect, DisconnectKind};
 
 pub(crate) use self::connect::Broker;
@@ -52,6 +53,8 @@ pub(crate) struct Client {
     nodes: Mutex<Vec<BrokerInfo>>,
     /// Ends the wait for the next periodic refresh.
     refresh_requested: Notify,
+    /// Connections from before this time are dead, and this client has none of them.
+    connected_at: Mutex<Instant>,
 }
 
 impl Drop for Client {
@@ -80,6 +83,7 @@ impl Client {
         let metadata = kafka_metadata(&self.kafka);
         let fetching = async {
             match metadata.force_refresh(topics).await {
+                Err(error) if is_timeout(&error) => self.refresh_on_new_connections(topics).await,
                 // The library has asked one broker, and now knows that its connection is broken.
                 Err(error) if error.is_retriable() => metadata.force_refresh(topics).await,
                 result => result,
@@ -174,5 +178,14 @@ impl Client {
             .with_remedy("Start that broker. If it runs, correct its `advertised.listeners`."),
             Some(_) | None => problem,
         })
+    }
+}
+
+/// Returns whether a request, or one before it on its connection, has had no response in time.
+fn is_timeout(error: &KrafkaError) -> bool {
+    match error {
+        KrafkaError::Timeout { .. } => true,
+        KrafkaError::Network(cause) => cause.kind() == io::ErrorKind::TimedOut,
+        _ => false,
     }
 }

@@ -9,6 +9,7 @@ use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
 use krafka::{Kafka, KrafkaError, MetadataRecoveryStrategy};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
 use weida_net::oauth::{Token, TokenSource};
@@ -23,6 +24,9 @@ use crate::config::{BrokerOptions, Mechanism, URLS};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time that a request may take. A longer `connect_timeout` raises it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The idle time before the first TCP keepalive probe. Linux gives up 45 s later, which ends a long
+/// download from a broker that is gone.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1800);
 /// How often the certificate files are read again, for the connections that the library opens.
 const TLS_RELOAD: Duration = Duration::from_secs(60);
@@ -146,6 +150,7 @@ impl Broker {
             kafka,
             nodes: Mutex::new(brokers.clone()),
             refresh_requested: Notify::new(),
+            connected_at: Mutex::new(Instant::now()),
         };
         let mut attempts = FuturesUnordered::new();
         for broker in &brokers {
@@ -254,6 +259,7 @@ impl Broker {
             .security(auth)
             .connect_timeout(self.connect_timeout())
             .request_timeout(self.request_timeout())
+            .tcp_keepalive(Some(KEEPALIVE_IDLE))
             .tls_reload_interval(url.tls.then_some(TLS_RELOAD))
             // The library would forget the other brokers. `keep_connected` starts over instead.
             .metadata_recovery_strategy(MetadataRecoveryStrategy::None);

@@ -14,7 +14,7 @@ use krafka::__private::protocol::{
 use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
 use krafka::{KrafkaError, TopicInfo};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use weida_net::SlowStart;
 
 use super::Client;
@@ -30,6 +30,9 @@ const MAX_FETCH_BYTES: usize = 1 << 20;
 const MIN_BATCHES: usize = 8;
 /// How long the broker waits for records.
 const MAX_WAIT_MS: i32 = 1500;
+/// How long fetches get the longest time after a slow one. Each that exceeds the usual time without
+/// it has to start again.
+const SLOW_LINE_LASTS: Duration = Duration::from_secs(600);
 const READ_COMMITTED: i8 = 1;
 /// The first version of `Fetch` with transactions, and the first that names topics by their IDs.
 const MIN_VERSION: i16 = 4;
@@ -73,8 +76,8 @@ pub(crate) struct Fetcher {
     window: SlowStart,
     /// The size of a recent batch.
     batch_bytes: usize,
-    /// The time for the next fetch, if the last one has shown that the usual time may not suffice.
-    timeout: Duration,
+    /// Until when the usual time may not suffice for a fetch.
+    slow_until: Instant,
 }
 
 impl Fetcher {
@@ -84,7 +87,7 @@ impl Fetcher {
             partitions,
             window: SlowStart::new(MIN_FETCH_BYTES, MAX_FETCH_BYTES, Instant::now()),
             batch_bytes: 0,
-            timeout: Duration::ZERO,
+            slow_until: Instant::now(),
         }
     }
 
@@ -162,21 +165,32 @@ impl Fetcher {
             .ok_or_else(|| error(ErrorCode::UnsupportedVersion))?;
         let request = self.request(topics, wanted);
         let (usual, longest) = clients.timeouts;
-        let timeout = self.timeout.clamp(usual, longest);
         let started_at = Instant::now();
-        let response = connection
-            .send_request_with_timeout(ApiKey::Fetch, version, timeout, |out| {
-                request.encode_versioned(version, out)
-            })
-            .await;
-        self.window
-            .record(response.as_ref().map_or(0, Bytes::len), Instant::now());
-        // A batch cannot be fetched in parts, so asking for less may not help.
-        self.timeout = if started_at.elapsed() > usual / 2 {
+        let limit = if started_at < self.slow_until {
             longest
         } else {
             usual
         };
+        // The library cannot give a request less than the client's time, which is the longest.
+        let sending = connection.send_request(ApiKey::Fetch, version, |out| {
+            request.encode_versioned(version, out)
+        });
+        let response = match timeout(limit, sending).await {
+            Ok(response) => response,
+            Err(_) => {
+                connection.close().await;
+                Err(KrafkaError::timeout(format!(
+                    "a fetch from {}",
+                    leader.address()
+                )))
+            }
+        };
+        self.window
+            .record(response.as_ref().map_or(0, Bytes::len), Instant::now());
+        // A batch cannot be fetched in parts, so asking for less may not help.
+        if started_at.elapsed() > usual / 2 {
+            self.slow_until = Instant::now() + SLOW_LINE_LASTS;
+        }
         FetchResponse::decode_versioned(version, &mut response?)
     }
 

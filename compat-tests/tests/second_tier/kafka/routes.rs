@@ -31,7 +31,10 @@ async fn routes_from_and_to_kafka() {
         Box::pin(recipes_work(kafka)),
         Box::pin(record_is_written_to_the_topic_that_was_checked(kafka)),
     );
-    Box::pin(check_copies(kafka, "message.timestamp.before.max.ms")).await;
+    tokio::join!(
+        Box::pin(check_copies(kafka, "message.timestamp.before.max.ms")),
+        Box::pin(source_resumes_after_its_connections_die_silently(kafka)),
+    );
 }
 
 /// Only `compat-tests/long old-kafka` runs this.
@@ -309,6 +312,28 @@ async fn route_is_flowing_while_a_record_crosses_a_slow_line(kafka: &Kafka) {
     let status = api(&gateway, "routes/r").await;
     assert_eq!(status["state"], "flowing", "{status}");
     assert_eq!(status["delivered"], 0);
+}
+
+async fn source_resumes_after_its_connections_die_silently(kafka: &Kafka) {
+    let client = &kafka.client;
+    client.create("dead-in", 1).await;
+    client.create("dead-out", 1).await;
+    let relay = &kafka.relays[0];
+    relay.faults(|faults| faults.line_rate = None);
+    let config =
+        copy(kafka, "r", "dead").replace("from = { broker = 'kafka'", "from = { broker = 'far'");
+    let far = format!("[[broker]]\nname = 'far'\nurl = 'kafka://{}'", relay.addr());
+    let gateway = Gateway::run(&format!("{config}\n{far}")).await;
+    produce(client, "dead-in", &numbered(0..1)).await;
+    expect_values(client, "dead-out", &numbered(0..1)).await;
+
+    relay.half_open();
+    produce(client, "dead-in", &[json!({ "value": "after" })]).await;
+    let read = async || client.read("dead-out").await.unwrap();
+    let has_resumed =
+        |records: &Vec<Value>| records.iter().any(|record| record["value"] == "after");
+    until("the next record", read, has_resumed).await;
+    drop(gateway);
 }
 
 /// The destination is missing for long enough that the route leaves its group. The records are

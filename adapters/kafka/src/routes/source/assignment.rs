@@ -135,6 +135,7 @@ impl<'a, 's> Assignment<'a, 's> {
                     self.idle.push(fetcher);
                 }
                 Ok(()) = self.session.refreshed.changed() => {
+                    self.session.fetch.records.follow_nodes_of(self.session.client);
                     let current = Topics::select(self.session.client, self.session.entries);
                     // A classic group does not rebalance for new topics or partitions by itself.
                     if !current.is_same_as(self.topics) {
