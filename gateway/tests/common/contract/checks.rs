@@ -2,14 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivatePkcs8KeyDer;
+use socket2::{Socket, TcpKeepalive};
 use tokio::task::JoinSet;
 use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
-use weida_testkit::{TestCa, TestCert, free_address};
+use weida_testkit::{TestCa, TestCert, eventually, free_address};
 
 use crate::common::contract::gateway::{InProcessGateway, write_private};
 use crate::common::contract::peers::Peer;
@@ -19,6 +21,8 @@ use crate::common::contract::script::{Answer, Login, Script};
 const MESSAGES: [&str; 6] = ["a1", "b1", "a2", "b2", "a3", "b3"];
 /// More than the route's `dead_letter.max_attempts`.
 const MANY: usize = 5;
+/// How long a route with default settings may need to replace a dead connection.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// A scripted peer that is running.
 struct Server {
@@ -169,6 +173,66 @@ pub(crate) async fn lost_connection(peer: &dyn Peer) {
     gateway.send(&MESSAGES);
     server.expect(&gateway, &MESSAGES, 0).await;
     assert_eq!(server.script.received(Answer::HangUp), ["a2"]);
+}
+
+/// Makes the kernel drop or accept the packets for `socket`. None has the highest time to live.
+#[cfg(target_os = "linux")]
+fn set_dropping(socket: &Socket, is_dropping: bool) {
+    let min_ttl = if is_dropping { 255 } else { 0 };
+    socket.set_min_ttl_v4(min_ttl).unwrap();
+}
+
+#[cfg(not(target_os = "linux"))]
+fn set_dropping(_: &Socket, _: bool) {
+    panic!("this check needs Linux");
+}
+
+/// A firewall forgets the open connections while a message is on its way. The route resumes on a
+/// new one. It has reset the old one, so that message does not arrive after a newer one.
+pub(crate) async fn dead_connection(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    gateway.send(&["c1"]);
+    server.expect(&gateway, &["c1"], 0).await;
+    let forgotten = server.script.sockets();
+    for socket in &forgotten {
+        set_dropping(socket, true);
+    }
+    gateway.send(&["a1"]);
+    let has_reconnected = || {
+        let is_new = |socket| !forgotten.iter().any(|old| Arc::ptr_eq(old, socket));
+        let sockets = server.script.sockets();
+        sockets.iter().any(is_new)
+    };
+    let has_reconnected = eventually(has_reconnected, DEAD_PEER_TIMEOUT).await;
+    assert!(has_reconnected, "{:?}", gateway.status());
+    gateway.send(&["a2"]);
+    server.expect(&gateway, &["a2"], 0).await;
+    if !peer.is_reset_when_given_up() {
+        return;
+    }
+
+    for socket in &forgotten {
+        set_dropping(socket, false);
+        // The reset was dropped too. The gateway's kernel repeats it for a probe.
+        let probe_soon = TcpKeepalive::new().with_time(Duration::from_secs(1));
+        socket.set_tcp_keepalive(&probe_soon).unwrap();
+    }
+    gateway
+        .wait_for("a reset", || server.script.resets() > 0)
+        .await;
+    assert_eq!(server.accepted().last().unwrap(), "a2");
+}
+
+/// A shutdown resets no connection whose messages have arrived.
+pub(crate) async fn orderly_close(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    gateway.send(&MESSAGES);
+    server.expect(&gateway, &MESSAGES, 0).await;
+    let resets = server.script.resets();
+    gateway.shut_down().await;
+    let are_closed = || server.script.sockets().is_empty();
+    assert!(eventually(are_closed, crate::CONTRACT_TIMEOUT).await);
+    assert_eq!(server.script.resets(), resets);
 }
 
 /// A topic's newest message arrives last, even if it has overtaken a refused one. A throttled

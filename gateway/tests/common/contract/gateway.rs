@@ -84,12 +84,17 @@ impl InProcessGateway {
     }
 
     /// Shuts the gateway down, and starts it again with the same data.
-    pub(crate) async fn restart(mut self) -> Self {
+    pub(crate) async fn restart(self) -> Self {
         let text = self.config();
+        Self::run(self.shut_down().await, text).await
+    }
+
+    /// Shuts the gateway down, and returns its folder.
+    pub(crate) async fn shut_down(mut self) -> TempDir {
         drop((self.source, self.route, self.state));
         self.stop.cancel();
         self.task.join_next().await.unwrap().unwrap();
-        Self::run(self.folder, text).await
+        self.folder
     }
 
     async fn run(folder: TempDir, text: String) -> Self {

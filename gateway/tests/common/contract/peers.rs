@@ -10,10 +10,16 @@ pub(crate) mod postgres;
 pub(crate) mod weida;
 pub(crate) mod zmq;
 
+use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use socket2::{SockRef, Socket};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
@@ -40,6 +46,11 @@ pub(crate) trait Peer: Sync {
     /// Returns whether the adapter ignores `reconnect` after every refused connection.
     fn retries_refusals_slowly(&self) -> bool {
         false
+    }
+
+    /// Returns whether the adapter can reset its sockets, which it cannot if a library opens them.
+    fn is_reset_when_given_up(&self) -> bool {
+        true
     }
 
     /// Returns how long the connection of a removed route or broker still takes memory.
@@ -79,8 +90,40 @@ fn listen<F: Future<Output = Option<()>> + Send + 'static>(
     })
 }
 
-async fn accept(mut socket: TcpStream, script: &mut Script) -> Option<Stream> {
+/// The input of a connection that the script knows.
+struct WatchedInput {
+    input: OwnedReadHalf,
+    script: Script,
+    _socket: Arc<Socket>,
+}
+
+impl AsyncRead for WatchedInput {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.input).poll_read(cx, buf);
+        if let Poll::Ready(Err(error)) = &read
+            && error.kind() == io::ErrorKind::ConnectionReset
+        {
+            self.script.on_reset();
+        }
+        read
+    }
+}
+
+async fn accept(socket: TcpStream, script: &mut Script) -> Option<Stream> {
     socket.set_nodelay(true).ok()?;
+    let handle = Arc::new(SockRef::from(&socket).try_clone().ok()?);
+    script.on_connect(&handle);
+    let (input, output) = socket.into_split();
+    let input = WatchedInput {
+        input,
+        script: script.clone(),
+        _socket: handle,
+    };
+    let mut socket = tokio::io::join(input, output);
     let Some(acceptor) = &script.tls else {
         return Some(Box::new(socket));
     };

@@ -1,8 +1,9 @@
 //! What a scripted peer does and what it has received, in terms that no protocol owns.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use socket2::Socket;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
@@ -59,6 +60,8 @@ struct State {
     denied_logins: usize,
     received: Vec<(String, Answer)>,
     connections: CancellationToken,
+    sockets: Vec<Weak<Socket>>,
+    resets: usize,
 }
 
 /// For the checks.
@@ -83,6 +86,17 @@ impl Script {
 
     pub(crate) fn denied_logins(&self) -> usize {
         self.state.lock().denied_logins
+    }
+
+    /// Returns the sockets of the open TCP connections. Holding one keeps it open.
+    pub(crate) fn sockets(&self) -> Vec<Arc<Socket>> {
+        let state = self.state.lock();
+        state.sockets.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns the number of connections that the gateway has reset.
+    pub(crate) fn resets(&self) -> usize {
+        self.state.lock().resets
     }
 
     pub(crate) fn forget_received(&self) {
@@ -116,6 +130,16 @@ impl Script {
         let answer = rule.map_or(Answer::Accept, |rule| rule(payload));
         state.received.push((payload.to_owned(), answer));
         answer
+    }
+
+    pub(crate) fn on_connect(&self, socket: &Arc<Socket>) {
+        let sockets = &mut self.state.lock().sockets;
+        sockets.retain(|socket| socket.strong_count() > 0);
+        sockets.push(Arc::downgrade(socket));
+    }
+
+    pub(crate) fn on_reset(&self) {
+        self.state.lock().resets += 1;
     }
 
     /// Returns a token that is cancelled when a connection that opens now must close.

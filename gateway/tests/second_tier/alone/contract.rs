@@ -1,11 +1,11 @@
 //! The adapter contract: how a route behaves when its destination fails, for every protocol alike.
 //!
 //! Each test runs one function of `checks` in a real gateway, against one scripted peer of `peers`.
-//! Each step must end within [`crate::CONTRACT_TIMEOUT`].
+//! Each step must end within [`crate::CONTRACT_TIMEOUT`], except the wait for a dead peer.
 
 use crate::alone::leaks::renames_leak_nothing;
 use crate::common::contract::checks::*;
-use crate::common::contract::{ALL_URLS, NO_ACKS, NO_LOGIN, ONE_URL, contract};
+use crate::common::contract::{ALL_URLS, NO_ACKS, NO_LOGIN, NO_TCP, ONE_URL, contract};
 
 contract! {
     outage: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq, weida.
@@ -23,6 +23,12 @@ contract! {
     }.
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
+    }.
+    dead_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
+        weida: NO_TCP,
+    }.
+    orderly_close: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
+        weida: NO_TCP,
     }.
     order_after_refusal: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,

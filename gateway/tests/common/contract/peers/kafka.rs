@@ -42,6 +42,10 @@ impl Peer for Scripted {
     fn broker_keys(&self, _: bool) -> Option<&'static str> {
         Some("kafka.mechanism = 'PLAIN'")
     }
+
+    fn is_reset_when_given_up(&self) -> bool {
+        false
+    }
 }
 
 async fn serve(mut stream: Stream, script: Script, address: SocketAddr) -> Option<()> {
