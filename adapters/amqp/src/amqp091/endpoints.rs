@@ -6,7 +6,7 @@ use weida_engine::config::{Diagnostics, Section, list_help};
 use weida_engine::{Route, report};
 
 use super::client::binding::{Binding, required_keys};
-use super::client::topology::{Declarations, Topology};
+use super::client::topology::{Declarations, SINGLE_ACTIVE_CONSUMER, Topology};
 use super::config::{
     Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
     TopologyMode,
@@ -32,6 +32,8 @@ pub struct QueueSource {
     pub binding_keys: Vec<String>,
     /// Whether `queue` has the default name and outlives the connection.
     pub owns_queue: bool,
+    /// Whether `topology` asks for a single active consumer although the configuration does not.
+    pub prefers_single_consumer: bool,
     /// See [`SourceConfig::prefetch`].
     pub prefetch: u16,
     /// See [`SourceConfig::start`].
@@ -65,6 +67,7 @@ impl QueueSource {
             queue: config.queue_name().into(),
             binding_keys: required_keys(config.bindings()),
             owns_queue: false,
+            prefers_single_consumer: config.prefers_single_consumer(),
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),
             start: config
@@ -146,12 +149,25 @@ impl SourceConfig {
         self.exchange.as_deref().map(bind).unwrap_or_default()
     }
 
+    /// Returns whether to add [`SINGLE_ACTIVE_CONSUMER`] to the queue. Without it, the consumer of
+    /// a half-open connection takes every second message, which then arrives late.
+    fn prefers_single_consumer(&self) -> bool {
+        let suits = |queue: &Queue| {
+            !queue.is_stream() && !queue.arguments.contains_key(SINGLE_ACTIVE_CONSUMER)
+        };
+        self.has_default_queue && self.start.is_none() && self.declare.as_ref().is_none_or(suits)
+    }
+
     pub(crate) fn topology(&self) -> Topology {
         let is_stream = self.start.is_some();
         let mut queue = self.declare.clone().unwrap_or_default();
         queue.name = self.queue_name().into();
         if is_stream && self.declare.is_none() {
             queue.kind = QueueKind::Stream;
+        }
+        if self.prefers_single_consumer() {
+            let name = SINGLE_ACTIVE_CONSUMER.into();
+            queue.arguments.insert(name, Argument::Bool(true));
         }
         let default_mode = match (&self.declare, &self.exchange) {
             (Some(_), _) => TopologyMode::Declare,

@@ -2,7 +2,7 @@
 
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::timeout;
-use weida_amqp::amqp091::{ConnectorConfig, ExchangeSink, QueueSource};
+use weida_amqp::amqp091::{ConnectorConfig, ExchangeSink, QueueSource, SourceConfig};
 use weida_amqp::{AMQP, URLS};
 use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_engine::config::Secret;
@@ -16,6 +16,7 @@ pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
     destination_queue_is_declared_whenever_it_is_missing(rabbit, client).await;
     existing_queue_is_used_as_it_is(rabbit, client).await;
     source_binds_a_queue_with_each_key(rabbit).await;
+    default_queue_has_a_single_active_consumer_unless_it_exists(rabbit, client).await;
     probe_reports_each_object_and_declares_nothing(rabbit, client).await;
     probe_explains_a_wrong_login_and_virtual_host(rabbit).await;
 }
@@ -115,6 +116,35 @@ async fn source_binds_a_queue_with_each_key(rabbit: &Rabbit) {
         );
     }
     harness.stop().await;
+}
+
+async fn default_queue_has_a_single_active_consumer_unless_it_exists(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
+    client.queue("own-old").await;
+    for name in ["own-old", "own-new"] {
+        let keys =
+            format!("queue = '{name}'\nexchange = 'amq.topic'\ntopic = '{name}'\ndeclare = {{}}");
+        let config = SourceConfig {
+            has_default_queue: true,
+            ..parse_table(&keys)
+        };
+        let route_table = MemoryRouteTable::new();
+        let arrived = route_table.add_ingress("in", Outcome::Receipt);
+        let sources = vec![QueueSource::from_config(
+            route("in", Pattern::Push),
+            &config,
+        )];
+        let harness = Harness::start(broker(&rabbit.url()), route_table, sources, vec![]).await;
+        client.put(name, "1").await;
+        assert_eq!(timeout(TIMEOUT, arrived.next()).await.unwrap().payload, "1");
+        harness.stop().await;
+    }
+    // This fails unless the queue has the argument.
+    let mut single = FieldTable::default();
+    single.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    client.queue_with("own-new", single).await;
 }
 
 /// Returns the probe's message for each step.

@@ -16,6 +16,8 @@ use crate::arguments::Argument;
 
 /// How long declarations may take. A broker that has lost its quorum responds late or never.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The queue argument with which RabbitMQ delivers only to the oldest consumer.
+pub(crate) const SINGLE_ACTIVE_CONSUMER: &str = "x-single-active-consumer";
 
 /// The setup that a route performs before it uses a channel. See [`TopologyMode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +86,13 @@ impl Queue {
     /// Returns whether a confirmed persistent message in this queue survives a power loss.
     pub(crate) const fn is_durable(&self) -> bool {
         self.durable && !self.exclusive && !matches!(self.kind, QueueKind::Stream)
+    }
+
+    /// Returns whether the queue is a stream, by its `type` or its `arguments`.
+    pub(crate) fn is_stream(&self) -> bool {
+        let named = self.arguments.get("x-queue-type");
+        self.kind == QueueKind::Stream
+            || matches!(named, Some(Argument::Text(kind)) if kind == "stream")
     }
 
     fn arguments(&self) -> Table {
@@ -192,6 +201,15 @@ impl Topology {
     pub(crate) fn queue(&self, name: &str) -> Option<&Queue> {
         let mut queues = self.declared()?.queues.iter();
         queues.find(|queue| name.is_empty() || *queue.name == *name)
+    }
+
+    /// Removes an argument from the declared queues.
+    pub(crate) fn remove_queue_argument(&mut self, name: &str) {
+        if let Self::Declare(declared) | Self::IfMissing(declared) = self {
+            for queue in &mut declared.queues {
+                queue.arguments.remove(name);
+            }
+        }
     }
 
     fn exchange(&self, name: &str) -> Option<&Exchange> {

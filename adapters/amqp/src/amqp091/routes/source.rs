@@ -36,7 +36,7 @@ use self::session::{ConsumeSession, SessionEnd};
 use super::headers::{PropertyMapper, cc_keys};
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
-use crate::amqp091::client::topology::argument_table;
+use crate::amqp091::client::topology::{SINGLE_ACTIVE_CONSUMER, argument_table};
 use crate::amqp091::client::{Body, Pace, ReadWindow, WindowLimits};
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
@@ -279,6 +279,16 @@ impl QueueConsumer {
                 let queue = &self.config.queue;
                 let reason = format!("the broker cancelled the consumer of queue {queue:?}");
                 self.report(ConnectionState::Reconnecting(reason.into()));
+            }
+            // The queue exists without the argument, or the broker does not support it.
+            Err(ClientError::Exception { text, .. })
+                if self.config.prefers_single_consumer && text.contains(SINGLE_ACTIVE_CONSUMER) =>
+            {
+                let route = &self.config.route.name;
+                info!(%route, %text, "queue has no single active consumer");
+                self.config.prefers_single_consumer = false;
+                let topology = &mut self.config.topology;
+                topology.remove_queue_argument(SINGLE_ACTIVE_CONSUMER);
             }
             Err(error) => {
                 if error.code() == Some(404) {

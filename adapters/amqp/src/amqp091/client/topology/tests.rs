@@ -74,3 +74,36 @@ fn binding_is_known_to_match_only_at_an_exchange_of_a_known_type() {
         );
     }
 }
+
+#[test]
+fn only_a_default_queue_that_is_no_stream_gets_a_single_active_consumer() {
+    use weida_engine::config::Diagnostics;
+    use weida_engine::config::testing::section;
+
+    use crate::amqp091::config::SourceConfig;
+
+    for (is_default, keys, expected) in [
+        (true, "", Some(true)),
+        (true, "declare.type = 'quorum'", Some(true)),
+        (
+            true,
+            "declare.arguments.x-single-active-consumer = false",
+            Some(false),
+        ),
+        (true, "declare.type = 'stream'", None),
+        (true, "declare.arguments.x-queue-type = 'stream'", None),
+        (true, "start = 'first'", None),
+        (false, "", None),
+    ] {
+        let table = section(&format!("queue = 'q'\nexchange = 'x'\n{keys}"));
+        let mut source: SourceConfig = table.parse(&mut Diagnostics::default()).unwrap();
+        source.has_default_queue = is_default;
+        let topology = source.topology();
+        let argument = topology
+            .queue("q")
+            .unwrap()
+            .arguments
+            .get(SINGLE_ACTIVE_CONSUMER);
+        assert_eq!(argument, expected.map(Argument::Bool).as_ref(), "{keys}");
+    }
+}
