@@ -8,7 +8,9 @@
 use super::properties::{self, PropertyLocation};
 use super::reader::{DecodeContext, Reader};
 use super::writer::{ByteSink, OptionalProperties};
-use super::{PacketId, PacketType, ReasonCode, UserProperties, Utf8Bytes, Version, Violation};
+use super::{
+    PacketId, PacketType, ReasonCode, Role, UserProperties, Utf8Bytes, Version, Violation,
+};
 
 /// The body of a PUBACK, PUBREC, PUBREL or PUBCOMP packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,20 +129,37 @@ pub(super) fn read_reason(
     context: &DecodeContext,
 ) -> Result<ReasonCode, Violation> {
     let code = reader.u8()?;
-    let reason = ReasonCode::from_code(code);
-    // Brokers send errors that the standard does not list for the packet. Mosquitto rejects a
-    // message above `message_size_limit` with Packet Too Large.
-    if code >= ReasonCode::UnspecifiedError.code()
-        && matches!(
-            packet,
-            PacketType::PubAck | PacketType::PubRec | PacketType::Disconnect
-        )
-        && context.sender() == super::Role::Server
-        && !reader.is_strict()
-    {
-        return Ok(reason.unwrap_or(ReasonCode::UnspecifiedError));
+    decode_reason(code, packet, reader, context)
+}
+
+/// Decodes an MQTT 5 reason code.
+pub(super) fn decode_reason(
+    code: u8,
+    packet: PacketType,
+    reader: &Reader,
+    context: &DecodeContext,
+) -> Result<ReasonCode, Violation> {
+    let sender = context.sender();
+    let listed = ReasonCode::from_code(code).filter(|reason| reason.is_valid_in(packet, sender));
+    let reason = match listed {
+        None if sender == Role::Server && !reader.is_strict() => unlisted_reason(code, packet),
+        listed => listed,
+    };
+    reason.ok_or(Violation::AckCode { packet, code })
+}
+
+/// Interprets a broker's code that the standard does not list for the packet. Every code below 0x80
+/// is a success. [MQTT5 2.4]
+///
+/// mochi-mqtt confirms a publish with 0x01, and Mosquitto rejects a message above
+/// `message_size_limit` with Packet Too Large.
+fn unlisted_reason(code: u8, packet: PacketType) -> Option<ReasonCode> {
+    match (packet, code) {
+        // These are refusals of a 3.1.1 broker, or of one that may not speak MQTT 5.
+        (PacketType::Connack, 1..=5 | 0x80..) | (PacketType::Auth, _) => None,
+        (_, 0x80..) => Some(ReasonCode::from_code(code).unwrap_or(ReasonCode::UnspecifiedError)),
+        // `Success` would mean that the broker has lowered the QoS to 0.
+        (PacketType::Suback, _) => Some(ReasonCode::GrantedQos2),
+        _ => Some(ReasonCode::Success),
     }
-    reason
-        .filter(|reason| reason.is_valid_in(packet, context.sender()))
-        .ok_or(Violation::AckCode { packet, code })
 }

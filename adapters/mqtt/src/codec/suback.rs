@@ -1,6 +1,6 @@
 //! SUBACK: one code per filter, in order. [MQTT5 3.9] [MQTT311 3.9]
 
-use super::ack::AckProperties;
+use super::ack::{AckProperties, decode_reason};
 use super::reader::{DecodeContext, Reader};
 use super::writer::{ByteSink, OptionalProperties};
 use super::{PacketId, PacketType, ReasonCode, Version, Violation};
@@ -60,13 +60,11 @@ pub(super) fn decode_codes(
     }
     codes
         .iter()
-        .map(|&code| {
-            ReasonCode::from_code(code)
-                .filter(|reason| match context.version {
-                    Version::V5 => reason.is_valid_in(packet, context.sender()),
-                    Version::V311 => matches!(code, 0..=2 | 0x80),
-                })
-                .ok_or(Violation::AckCode { packet, code })
+        .map(|&code| match context.version {
+            Version::V5 => decode_reason(code, packet, &reader, context),
+            Version::V311 => ReasonCode::from_code(code)
+                .filter(|_| matches!(code, 0..=2 | 0x80))
+                .ok_or(Violation::AckCode { packet, code }),
         })
         .collect()
 }

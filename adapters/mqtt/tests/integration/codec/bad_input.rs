@@ -1055,6 +1055,46 @@ fn invalid_reason_codes_are_rejected() {
 }
 
 #[test]
+fn every_code_below_0x80_is_a_success_for_the_broker_client() {
+    let limits = Limits {
+        strict_utf8: false,
+        ..Limits::default()
+    };
+    let reason_of = |first, body: String| {
+        let mut bytes = BytesMut::from(&packet(first, &body)[..]);
+        let Ok(Decoded::Packet(packet)) = open_decoder(Role::Client, V5, limits).decode(&mut bytes)
+        else {
+            return None;
+        };
+        Some(match packet {
+            Packet::PubAck(ack)
+            | Packet::PubRec(ack)
+            | Packet::PubRel(ack)
+            | Packet::PubComp(ack) => ack.reason,
+            Packet::Suback(suback) => suback.codes[0],
+            Packet::Unsuback(unsuback) => unsuback.codes[0],
+            Packet::Connack(connack) => connack.reason,
+            other => panic!("{other:?}"),
+        })
+    };
+    for code in 0..=u8::MAX {
+        let acks = [0x40, 0x50, 0x62, 0x70].map(|first| (first, format!("0001 {code:02x}")));
+        let lists = [0x90, 0xb0].map(|first| (first, format!("0001 00 {code:02x}")));
+        for (first, body) in acks.into_iter().chain(lists) {
+            let is_error = reason_of(first, body).map(ReasonCode::is_error);
+            assert_eq!(is_error, Some(code >= 0x80), "{first:x} {code:x}");
+        }
+    }
+    let granted = reason_of(0x90, "0001 00 10".into());
+    assert_eq!(granted, Some(ReasonCode::GrantedQos2));
+    assert_eq!(
+        reason_of(0x20, "00 10 00".into()),
+        Some(ReasonCode::Success)
+    );
+    assert_eq!(reason_of(0x20, "00 01 00".into()), None, "a 3.1.1 refusal");
+}
+
+#[test]
 fn packets_in_the_wrong_direction_are_protocol_errors() {
     for version in [V311, V5] {
         for first in [0x20, 0x90, 0xb0, 0xd0] {
