@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
+use tracing::warn;
 use weida_engine::access::auth::{Admission, AdmitError, Permit};
 
 use super::proxy_header::{self, ProxyHeader};
@@ -70,7 +71,7 @@ pub async fn admit(
     };
     let address = tokio::select! {
         biased;
-        client = read_header(socket) => client?.unwrap_or(peer),
+        client = read_header(socket, peer) => client?.unwrap_or(peer),
         () = permit.evicted() => return Err(ProxyError::Evicted),
         () = sleep_until(deadline) => return Err(ProxyError::TimedOut),
     };
@@ -81,7 +82,10 @@ pub async fn admit(
 }
 
 /// Reads a PROXY header, and returns the client that it names.
-async fn read_header(socket: &mut TcpStream) -> Result<Option<SocketAddr>, ProxyError> {
+async fn read_header(
+    socket: &mut TcpStream,
+    peer: SocketAddr,
+) -> Result<Option<SocketAddr>, ProxyError> {
     // With Nagle's algorithm, the load balancer's next write waits for the ACK of the header.
     #[cfg(target_os = "linux")]
     socket.set_quickack(true).unwrap_or_default();
@@ -98,6 +102,12 @@ async fn read_header(socket: &mut TcpStream) -> Result<Option<SocketAddr>, Proxy
             ProxyHeader::Client(client) => Some(client),
             ProxyHeader::Local => None,
             ProxyHeader::Malformed => {
+                // The bytes are not logged, because without a header they can hold a password.
+                warn!(
+                    %peer,
+                    remedy = "Make the load balancer send one, or remove it from `proxy_protocol`.",
+                    "connection refused: no valid PROXY header"
+                );
                 // Closing a socket with unread input would reset the connection.
                 socket.read_exact(&mut chunk[..length]).await?;
                 return Err(ProxyError::Malformed);

@@ -6,8 +6,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::{Buf, BytesMut};
+use ppp::v2;
 use ppp::v2::Protocol::Stream;
-use ppp::{v1, v2};
 
 /// Maximum size of the addresses and extensions.
 const MAX_BODY_BYTES: usize = 536;
@@ -37,7 +37,6 @@ pub(super) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
 }
 
 fn parse_v1(bytes: &mut BytesMut) -> ProxyHeader {
-    // `ppp` takes some incomplete lines for invalid ones, so it gets only whole lines.
     let start = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
     let Some(end) = start.iter().position(|byte| *byte == b'\n') else {
         let has_signature = start.iter().zip(V1_SIGNATURE).all(|(a, b)| a == b);
@@ -48,11 +47,20 @@ fn parse_v1(bytes: &mut BytesMut) -> ProxyHeader {
         };
     };
     let line = bytes.split_to(end + 1);
-    match v1::Header::try_from(&line[..]).map(|header| header.addresses) {
-        Ok(v1::Addresses::Tcp4(ends)) => client(ends.source_address, ends.source_port),
-        Ok(v1::Addresses::Tcp6(ends)) => client(ends.source_address, ends.source_port),
-        Ok(v1::Addresses::Unknown) => ProxyHeader::Local,
-        Err(_) => ProxyHeader::Malformed,
+    parse_line(&line).unwrap_or(ProxyHeader::Malformed)
+}
+
+/// Unlike `ppp`, this lets the two addresses have different families. Behind another balancer,
+/// nginx writes the client's address from that one's header, and its own as the destination.
+fn parse_line(line: &[u8]) -> Option<ProxyHeader> {
+    let line = line.strip_prefix(V1_SIGNATURE)?.strip_suffix(b"\r\n")?;
+    let fields = Vec::from_iter(str::from_utf8(line).ok()?.split(' '));
+    match fields[..] {
+        ["TCP4" | "TCP6", address, _, port, _] => {
+            Some(client(address.parse::<IpAddr>().ok()?, port.parse().ok()?))
+        }
+        ["UNKNOWN", ..] => Some(ProxyHeader::Local),
+        _ => None,
     }
 }
 
@@ -114,6 +122,14 @@ mod tests {
             (
                 "PROXY TCP6 2001:db8::7 ::1 50000 1883\r\n",
                 client("[2001:db8::7]:50000"),
+            ),
+            (
+                "PROXY TCP6 2001:db8::7 10.0.0.1 50000 1883\r\n",
+                client("[2001:db8::7]:50000"),
+            ),
+            (
+                "PROXY TCP4 192.0.2.7 2001:db8::1 50000 1883\r\n",
+                client("192.0.2.7:50000"),
             ),
             ("PROXY UNKNOWN\r\n", ProxyHeader::Local),
             ("PROXY UNKNOWN ::1 ::1 1 2\r\n", ProxyHeader::Local),
