@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use rustls::crypto::ring;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{Acceptor, ResolvesServerCertUsingSni, WebPkiClientVerifier};
+use rustls::server::{Acceptor, ClientHello, ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256};
@@ -108,7 +108,8 @@ impl ActiveTls {
 }
 
 impl ServerTls {
-    /// Reads the files of `config`. A client that offers no ALPN is accepted.
+    /// Reads the files of `config`. A client that offers none of the names in `alpn` is accepted
+    /// without a name.
     ///
     /// # Errors
     ///
@@ -180,8 +181,9 @@ impl ServerTls {
             return Err(io::Error::other("the listener's TLS files are unusable"));
         }
         let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let config = config_for(&hello.client_hello(), active.config);
         // `into_stream` already signs. Boxed, because each enclosing future would hold a copy.
-        let exchange = Box::pin(async { hello.into_stream(active.config).await });
+        let exchange = Box::pin(async { hello.into_stream(config).await });
         let accepted = match permit {
             Some(permit) => permit.exchange_keys(exchange).await,
             None => exchange.await,
@@ -203,6 +205,16 @@ impl ServerTls {
         }
         Ok((stream, client))
     }
+}
+
+/// Turns ALPN off for a client that offers only other names, which rustls would refuse. A port has
+/// one protocol, and device SDKs offer their vendor's name for it, such as `x-amzn-mqtt-ca`.
+fn config_for(hello: &ClientHello<'_>, mut config: Arc<ServerConfig>) -> Arc<ServerConfig> {
+    let is_known = |name: &[u8]| config.alpn_protocols.iter().any(|own| own == name);
+    if hello.alpn().is_some_and(|mut names| !names.any(is_known)) {
+        Arc::make_mut(&mut config).alpn_protocols.clear();
+    }
+    config
 }
 
 /// Names the system clock in the error for a client certificate that is not valid yet.
