@@ -14,6 +14,7 @@ mod rejection;
 mod restore;
 mod revoked;
 mod shared_limits;
+mod short_records;
 mod stream;
 mod token_bucket;
 mod upgrade;

@@ -9,6 +9,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 use weida_net::WebSocket;
 
+use super::short_records;
+
 /// A byte stream to a client.
 #[derive(Debug)]
 pub(crate) enum Stream {
@@ -71,7 +73,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(tcp) => Pin::new(tcp).poll_write(cx, bytes),
             Self::Unix(unix) => Pin::new(unix).poll_write(cx, bytes),
-            Self::Tls(tls) => Pin::new(&mut **tls).poll_write(cx, bytes),
+            Self::Tls(tls) => short_records::poll_write(tls, cx, bytes),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_write(cx, bytes),
         }
     }

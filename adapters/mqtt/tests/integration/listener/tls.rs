@@ -317,6 +317,73 @@ async fn client_certificate_authenticates_the_client() {
 }
 
 #[tokio::test]
+async fn any_alpn_name_is_accepted() {
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
+    for (offered, selected) in [
+        (&b"x-amzn-mqtt-ca"[..], None),
+        (b"mqtt", Some(&b"mqtt"[..])),
+    ] {
+        let tls = connect_tls_with_alpn(&server, &pki, None, offered).await;
+        let tls = tls.unwrap();
+        assert_eq!(tls.get_ref().1.alpn_protocol(), selected);
+        let (connack, _) = connect_and_publish(tls, None, "x").await;
+        assert_eq!(connack, Some(ReasonCode::Success));
+    }
+}
+
+/// Has the listener echo a large message, and returns the length of its longest encrypted record.
+async fn longest_record(version: &'static rustls::SupportedProtocolVersion) -> usize {
+    const PAYLOAD_BYTES: usize = 200_000;
+    let pki = Pki::new();
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
+    let config = Arc::new(client_config(&pki, None, &[version]));
+    let mut tls = connect_tls_with_config(&server, config).await.unwrap();
+    let connect = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01c";
+    let subscribe = b"\x82\x06\0\x01\0\x01x\0";
+    let payload = Vec::from_iter((0..=250).cycle().take(PAYLOAD_BYTES));
+    let publish = [&b"\x30\xc3\x9a\x0c\0\x01x"[..], &payload].concat();
+    tls.write_all(&[&connect[..], subscribe].concat())
+        .await
+        .unwrap();
+    // CONNACK and SUBACK.
+    tls.read_exact(&mut [0; 9]).await.unwrap();
+    tls.write_all(&publish).await.unwrap();
+    tls.flush().await.unwrap();
+
+    let (mut socket, mut session) = tls.into_inner();
+    let mut longest = 0;
+    let mut echo = Vec::new();
+    while echo.len() < publish.len() {
+        let mut record = vec![0; 5];
+        socket.read_exact(&mut record).await.unwrap();
+        let length = usize::from(u16::from_be_bytes([record[3], record[4]]));
+        longest = longest.max(length);
+        record.resize(5 + length, 0);
+        socket.read_exact(&mut record[5..]).await.unwrap();
+        let mut rest = &record[..];
+        while !rest.is_empty() {
+            session.read_tls(&mut rest).unwrap();
+            session.process_new_packets().unwrap();
+        }
+        // This ends with `WouldBlock`.
+        std::io::Read::read_to_end(&mut session.reader(), &mut echo).unwrap_err();
+    }
+    assert!(echo == publish);
+    longest
+}
+
+#[tokio::test]
+async fn records_are_short_only_on_tls_1_2() {
+    /// The explicit nonce and the tag of AES-GCM.
+    const OVERHEAD_BYTES: usize = 8 + 16;
+    assert!(longest_record(&rustls::version::TLS12).await <= 512 + OVERHEAD_BYTES);
+    assert!(longest_record(&rustls::version::TLS13).await > 16_000);
+}
+
+#[tokio::test]
 async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
     use rustls::version::{TLS12, TLS13};
     let pki = Pki::new();
