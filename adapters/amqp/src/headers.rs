@@ -8,6 +8,7 @@ use weida_core::TraceContext;
 use weida_core::trace::MAX_TRACESTATE_BYTES;
 use weida_engine::message::fields::{self, AMQP_APP_ID, AMQP_TYPE, EXPIRY, TIME, spelling};
 use weida_engine::message::identity::{Spelling, USER_ID_HEADER, identity_headers};
+use weida_engine::message::payload::guess_content_type;
 use weida_engine::message::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_engine::{Envelope, HeaderType, Headers, HeadersError, Trace};
 
@@ -92,6 +93,21 @@ pub(crate) fn is_from_amqp(headers: &Headers) -> bool {
     headers
         .iter()
         .any(|(name, _)| matches!(name, PERSISTENT | DURABLE))
+}
+
+/// Returns the `content-type` to send. Spring and kombu decode only what is labelled, and a sender
+/// of another protocol often cannot state a type.
+pub(crate) fn content_type_for<'a>(
+    declared: Option<&'a str>,
+    headers: &Headers,
+    payload: &[u8],
+) -> Option<&'a str> {
+    if declared.is_some() {
+        return declared;
+    }
+    let guess = guess_content_type(payload)?;
+    let may_guess = !is_from_amqp(headers) && headers.unusual_content_type().is_none();
+    may_guess.then_some(guess)
 }
 
 /// Appends a header that the sender set, as opposed to a property.

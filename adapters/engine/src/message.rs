@@ -16,6 +16,7 @@ pub mod json;
 pub mod limits;
 pub mod names;
 pub mod outcome;
+pub mod payload;
 pub(crate) mod reason;
 pub mod remedy;
 pub mod reserved;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::envelope::Envelope;
 use super::header_value;
 use super::headers::{HeaderType, Headers, HeadersError};
+use super::limits::MAX_CONTENT_TYPE_BYTES;
 
 /// `true` if an empty message deletes the value of its topic or key.
 pub const DELETION: &str = "message-deleted";
@@ -199,6 +200,19 @@ impl Headers {
                 header.field = Some(field);
             }
             header
+        })
+    }
+
+    /// Returns a content type that its source has left among the headers, because it is long or not
+    /// text.
+    #[must_use]
+    pub fn unusual_content_type(&self) -> Option<Header<'_>> {
+        self.outgoing().find(|header| {
+            let is_named = header.name.eq_ignore_ascii_case("content-type")
+                || header.name == LONG_CONTENT_TYPE;
+            let is_unusual = header.text.len() > MAX_CONTENT_TYPE_BYTES
+                || header.value_type == HeaderType::BINARY;
+            is_named && is_unusual
         })
     }
 

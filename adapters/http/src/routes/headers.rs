@@ -4,9 +4,9 @@ use std::borrow::Cow;
 
 use http::header::{CONNECTION, CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use weida_engine::message::fields::LONG_CONTENT_TYPE;
 use weida_engine::message::header_value::{self, fits_line};
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_engine::message::payload::guess_content_type;
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{HeaderType, Headers, HeadersError};
 
@@ -203,28 +203,22 @@ pub(crate) fn content_type(fields: &HeaderMap) -> Option<Box<str>> {
 /// Returns a content type that its source has left among the headers, because it is long or not
 /// text. [`write()`] omits such a header.
 pub(crate) fn unusual_content_type(headers: &Headers) -> Option<Cow<'_, str>> {
-    let found = headers.outgoing().find(|header| {
-        let is_named = header.name.eq_ignore_ascii_case(CONTENT_TYPE.as_str())
-            || header.name == LONG_CONTENT_TYPE;
-        let is_unusual =
-            header.text.len() > MAX_CONTENT_TYPE_BYTES || header.value_type == HeaderType::BINARY;
-        is_named && is_unusual
-    });
+    let found = headers.unusual_content_type();
     found.map(|header| header.to_text(fits_line))
 }
 
-/// Returns the `Content-Type` for a payload. Many protocols have no content type, while most
-/// servers parse JSON only if it is labelled.
+/// Returns the `Content-Type` for a payload.
 pub(crate) fn content_type_for(declared: Option<&str>, payload: &[u8]) -> HeaderValue {
-    match (declared, payload.trim_ascii()) {
-        (Some(declared), _) => value(declared),
-        (None, [b'{', .., b'}'] | [b'[', .., b']']) => HeaderValue::from_static("application/json"),
-        (None, _) => HeaderValue::from_static("application/octet-stream"),
+    if let Some(declared) = declared {
+        return value(declared);
     }
+    HeaderValue::from_static(guess_content_type(payload).unwrap_or("application/octet-stream"))
 }
 
 #[cfg(test)]
 mod tests {
+    use weida_engine::message::fields::LONG_CONTENT_TYPE;
+
     use super::*;
 
     #[test]

@@ -17,7 +17,7 @@ use crate::commands;
 use crate::headers::{
     ANNOTATION_PREFIX, APP_ID, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME, EXCHANGE,
     EXPIRATION, Field, KIND, MESSAGE_ID, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, USER_ID,
-    add_gateway_headers, fields, is_from_amqp, is_in_trace, merge_repeated,
+    add_gateway_headers, content_type_for, fields, is_from_amqp, is_in_trace, merge_repeated,
     push_application_header, push_durability, trace_context,
 };
 use crate::metrics::DroppedHeaders;
@@ -234,7 +234,8 @@ impl PropertyBuilder {
     /// Returns the properties for an envelope, and the number of dropped headers.
     pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
         let envelope = &*envelope.to_binding(Binding::Amqp);
-        let content_type = envelope.content_type.as_deref();
+        let declared = envelope.content_type.as_deref();
+        let content_type = content_type_for(declared, &envelope.headers, &envelope.payload);
         let (mut properties, dropped) = self.for_headers(&envelope.headers, content_type);
         if envelope.dead_letter.is_some() {
             // A dead letter must stay until an operator has seen it.
@@ -258,7 +259,9 @@ impl PropertyBuilder {
     /// Returns the properties of a reply to a 0-9-1 requester.
     pub(super) fn for_reply(self, reply: &Reply) -> Properties {
         let reply = &*reply.to_binding(Binding::Amqp);
-        let (mut properties, _) = self.for_headers(&reply.headers, reply.content_type.as_deref());
+        let declared = reply.content_type.as_deref();
+        let content_type = content_type_for(declared, &reply.headers, &reply.payload);
+        let (mut properties, _) = self.for_headers(&reply.headers, content_type);
         if let Some(peer) = &reply.peer {
             let peer = peer.to_string();
             properties.headers.push((PEER.into(), Value::from(&*peer)));

@@ -355,3 +355,21 @@ fn values_over_which_the_broker_closes_the_channel_are_not_properties() {
     assert_eq!(built.text_header("x-reply-to"), Some(DIRECT_REPLY_TO));
     assert_eq!(built.expiration, None);
 }
+
+#[test]
+fn json_without_a_content_type_is_labelled_unless_it_came_from_amqp() {
+    let content_type = |mut envelope: Envelope, payload: &'static str| {
+        envelope.payload = payload.into();
+        build(&envelope).content_type
+    };
+    let json = content_type(envelope(&[]), "{}");
+    assert_eq!(json.as_deref(), Some("application/json"));
+    assert_eq!(content_type(envelope(&[]), "OPEN"), None);
+    let (from_amqp, _) = convert(Properties::default()).unwrap();
+    assert_eq!(content_type(from_amqp, "{}"), None);
+    let long = envelope(&[("mqtt.content-type", &"x".repeat(300))]);
+    assert_eq!(content_type(long, "{}"), None);
+    let mut declared = envelope(&[]);
+    declared.content_type = Some("text/plain".into());
+    assert_eq!(content_type(declared, "{}").as_deref(), Some("text/plain"));
+}

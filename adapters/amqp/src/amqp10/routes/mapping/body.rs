@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use weida_engine::{Envelope, Headers, HeadersError};
 
 use crate::amqp10::codec::{Message, Section, Value, split_values};
+use crate::headers::content_type_for;
 
 const BODY: &str = "amqp.body";
 /// The sender's content type, if the envelope's is [`ENCODED_CONTENT_TYPE`].
@@ -88,7 +89,7 @@ pub(super) fn write_body(
                 original.or(content_type)
             }
         }
-        _ => content_type,
+        _ => content_type_for(content_type, headers, payload),
     };
     message.properties.content_type = content_type.map(Into::into);
     message.body = sections.unwrap_or_else(|| vec![Section::Data(payload.clone())]);

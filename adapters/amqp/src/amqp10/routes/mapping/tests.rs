@@ -269,3 +269,15 @@ fn value_that_is_too_long_for_a_0_9_1_consumer_stays_a_header() {
         }
     }
 }
+
+#[test]
+fn json_without_a_content_type_is_labelled_unless_it_came_from_amqp() {
+    for (headers, payload, expected) in [
+        (&[][..], "[1]", Some("application/json")),
+        (&[], "OPEN", None),
+        (&[("amqp.durable", "1")], "[1]", None),
+    ] {
+        let message = from_headers(&envelope(headers).headers, &payload.into(), None);
+        assert_eq!(message.properties.content_type.as_deref(), expected);
+    }
+}
