@@ -17,6 +17,7 @@ use serde::de::{
 use serde::{Deserialize, Deserializer};
 use weida_engine::message::form::to_json;
 use weida_engine::message::json::{replace_non_finite, text};
+use weida_engine::message::payload::compression;
 
 use crate::error::{EvalProblem, shorten};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
@@ -145,11 +146,11 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
 }
 
 pub(crate) fn invalid(format: &'static str, payload: &[u8], reason: &str) -> EvalProblem {
-    let reason = shorten(if payload.is_empty() {
-        "it is empty"
-    } else {
-        reason
-    });
+    let reason = match compression(payload) {
+        Some(name) => format!("it is compressed with {name}"),
+        None if payload.is_empty() => "it is empty".to_owned(),
+        None => shorten(reason),
+    };
     EvalProblem::Payload { format, reason }
 }
 

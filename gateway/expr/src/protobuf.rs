@@ -17,7 +17,7 @@ use prost_reflect::{
     ReflectMessage as _, Value,
 };
 
-use crate::document::Document;
+use crate::document::{Document, invalid};
 use crate::error::{EvalProblem, shorten};
 use crate::library::{double, integer, unsigned, widen};
 use crate::output::unwrap_optional;
@@ -69,10 +69,7 @@ impl MessageType {
             let message = DynamicMessage::decode(self.0.clone(), payload);
             Ok(read_message(&message.map_err(|error| error.to_string())?))
         };
-        decode().map_err(|reason: String| EvalProblem::Payload {
-            format: "Protobuf",
-            reason: shorten(&reason),
-        })
+        decode().map_err(|reason: String| invalid("Protobuf", payload, &reason))
     }
 
     pub(crate) fn encode(&self, value: &dyn Val) -> Result<Vec<u8>, EvalProblem> {

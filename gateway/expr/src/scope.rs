@@ -8,6 +8,7 @@ use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError};
 use weida_engine::message::envelope::Claims;
+use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{Envelope, Principal};
 
@@ -122,7 +123,9 @@ impl<'a> Scope<'a> {
                 Some(self.form.get_or_init(|| {
                     if is_deletion(self.envelope) {
                         Err(document::invalid("a form", payload, ""))
-                    } else if is_other_format(payload.trim_ascii()) {
+                    } else if is_other_format(payload.trim_ascii())
+                        || compression(payload).is_some()
+                    {
                         let reason = "it is not URL-encoded (`a=1&b=2`); for JSON, use `json`";
                         Err(document::invalid("a form", payload, reason))
                     } else {

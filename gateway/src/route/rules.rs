@@ -17,13 +17,14 @@ use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
     EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
+use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
-use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE};
+use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, SEND_UNCOMPRESSED};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, RetainPolicy, Route, RouteId, SourceMode, Template,
 };
-use weida_expr::{Changes, Parts, Pipeline, Step, Verdict};
+use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
 use crate::config::{RouteConfig, paths};
@@ -527,7 +528,13 @@ fn evaluate<'a>(
         }
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
         Err(error) => {
-            let reason = Reason::from(error.to_string()).with_remedy(CORRECT_EXPRESSION);
+            let is_unreadable = matches!(error.problem, EvalProblem::Payload { .. });
+            let remedy = if is_unreadable && compression(&envelope.payload).is_some() {
+                SEND_UNCOMPRESSED
+            } else {
+                CORRECT_EXPRESSION
+            };
+            let reason = Reason::from(error.to_string()).with_remedy(remedy);
             Err((Outcome::Dropped(error.cause()), reason))
         }
     }

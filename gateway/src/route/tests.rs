@@ -301,6 +301,22 @@ async fn timeout_expression_and_template_have_a_remedy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compressed_payload_at_an_expression_has_its_own_remedy() {
+    for keys in ["transform = 'json.a'", "when = 'form.a == \"1\"'"] {
+        let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", keys);
+        let gzip = vec![0x1f, 0x8b, 8, 0].into();
+        let mut envelope = Envelope::new(Topic::new(&WEIDA, "t"), gzip, Instant::now());
+        envelope.source_mode = SourceMode::Redelivers;
+        route.source.push(Some(1), envelope);
+        route.unacknowledged().await;
+        let failure = route.handle.engine().failure(Instant::now()).unwrap();
+        assert!(failure.contains("compressed with gzip"), "{failure}");
+        let remedy = weida_engine::remedy::SEND_UNCOMPRESSED;
+        assert_eq!(failure.remedy(), Some(remedy), "{keys}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn explicit_timeout_counts_an_outage() {
     let persistence = open_persistence(&FaultyStore::new()).await;
     let mut route = TestRoute::new(&persistence, "r", &format!("{SPILL}\ntimeout = '30s'"));

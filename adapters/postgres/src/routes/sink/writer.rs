@@ -14,8 +14,9 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::{Incident, IncidentKind, RouteEndSpec};
+use weida_engine::message::payload::compression;
 use weida_engine::metrics::Gauge;
-use weida_engine::remedy::CORRECT_EXPRESSION;
+use weida_engine::remedy::{CORRECT_EXPRESSION, SEND_UNCOMPRESSED};
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Reason, Refusal, Route,
     SinkHandle,
@@ -272,7 +273,14 @@ impl Writer {
             self.refresh(connection).await?;
         }
         for (delivery, error) in self.outbox.unfit.drain(..) {
-            let advice = matches!(error, RowError::Expression(_)).then_some(CORRECT_EXPRESSION);
+            let is_compressed = compression(&delivery.envelope.payload).is_some();
+            let advice = match error {
+                RowError::Expression(_) | RowError::NotObject if is_compressed => {
+                    Some(SEND_UNCOMPRESSED)
+                }
+                RowError::Expression(_) => Some(CORRECT_EXPRESSION),
+                _ => None,
+            };
             let NameRejected { cause, reason } = error.into();
             let reason = Reason::from(reason).or_remedy(advice);
             self.handle
