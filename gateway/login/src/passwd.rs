@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use weida_engine::config::GIB;
-use weida_engine::config::files::{self, read_small};
+use weida_engine::config::files::{LockedFile, committed, read_small};
 use zeroize::Zeroizing;
 
 use self::argon2_pool::Argon2Pool;
@@ -99,7 +99,8 @@ impl PasswordFile {
     ///
     /// Fails if the file cannot be read, or has an invalid line.
     pub fn read(path: &Path) -> Result<Self, PasswdError> {
-        Self::parse(read_small(path, GIB).map_err(PasswdError::Read)?)
+        let bytes = read_small(path, GIB).map_err(PasswdError::Read)?;
+        Self::parse(committed(bytes))
     }
 
     /// Parses a password file. Empty lines and lines that start with `#` are comments.
@@ -273,27 +274,22 @@ impl PasswordFile {
         self.hash(name).is_some_and(matches)
     }
 
-    /// Waits until no other process edits a password file in the folder of `path`.
-    ///
-    /// Hold the lock from reading until saving. It is on the folder, because saving replaces the
-    /// file.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the folder cannot be opened.
-    pub fn lock(path: &Path) -> io::Result<PasswordFileLock> {
-        let folder = std::fs::File::open(files::folder_of(&files::link_target(path)))?;
-        folder.lock()?;
-        Ok(PasswordFileLock { _folder: folder })
-    }
-
-    /// Replaces the file. It keeps its owner, group and mode, and a new file gets mode 0600.
+    /// Replaces the content of the file in place. A new file gets mode 0600.
     ///
     /// # Errors
     ///
     /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), PasswdError> {
-        Ok(files::replace(path, self.text.as_bytes(), 0o600)?)
+        self.save_locked(LockedFile::open(path)?)
+    }
+
+    /// Like [`save`](Self::save), for a file that has been locked since it was read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written.
+    pub fn save_locked(&self, file: LockedFile) -> Result<(), PasswdError> {
+        Ok(file.save(self.text.as_bytes(), 0o600)?)
     }
 }
 
@@ -303,12 +299,6 @@ impl fmt::Debug for PasswordFile {
             .field("users", &self.names.len())
             .finish_non_exhaustive()
     }
-}
-
-/// An exclusive lock on the password files of a folder, released on drop.
-#[derive(Debug)]
-pub struct PasswordFileLock {
-    _folder: std::fs::File,
 }
 
 fn check_name(name: &str) -> Result<(), PasswdError> {

@@ -4,6 +4,7 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use weida_engine::config::files::LockedFile;
 use weida_login::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 use zeroize::Zeroizing;
 
@@ -135,19 +136,11 @@ fn existing(path: &Path) -> Result<PasswordFile, Exit> {
             path.display()
         )));
     }
-    read(path)
+    PasswordFile::read(path).map_err(|error| fail_at(path, &error))
 }
 
-/// Reads a password file. A missing one has no users.
-fn read(path: &Path) -> Result<PasswordFile, Exit> {
-    let fail = |error: &dyn std::fmt::Display| {
-        Err(terminal::fail_with(format!("{}: {error}", path.display())))
-    };
-    match std::fs::read(path) {
-        Ok(bytes) => PasswordFile::parse(bytes).or_else(|error| fail(&error)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PasswordFile::default()),
-        Err(error) => fail(&error),
-    }
+fn fail_at(path: &Path, error: &dyn std::fmt::Display) -> Exit {
+    terminal::fail_with(format!("{}: {error}", path.display()))
 }
 
 /// Reads, changes and saves the file under a lock.
@@ -155,11 +148,11 @@ fn edit(
     path: &Path,
     change: impl FnOnce(&mut PasswordFile) -> Result<(), Exit>,
 ) -> Result<Exit, Exit> {
-    let _lock = PasswordFile::lock(path)
-        .map_err(|error| terminal::fail_with(format!("{}: {error}", path.display())))?;
-    let mut file = read(path)?;
+    let locked = LockedFile::open(path).map_err(|error| fail_at(path, &error))?;
+    let mut file = PasswordFile::parse(locked.content()).map_err(|error| fail_at(path, &error))?;
     change(&mut file)?;
-    file.save(path).map_err(|error| terminal::fail(&error))?;
+    file.save_locked(locked)
+        .map_err(|error| terminal::fail(&error))?;
     Ok(Exit::Success)
 }
 

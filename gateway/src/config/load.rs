@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use weida_engine::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
-use weida_engine::config::files::FileSnapshot;
+use weida_engine::config::files::{FileSnapshot, committed, lock_for_reading};
 use weida_engine::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
 use weida_engine::report;
 
@@ -443,13 +443,16 @@ type ReadError = (String, &'static str);
 
 fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    let read = File::open(path).and_then(|file| {
+        lock_for_reading(&file)?;
+        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
+    });
     if let Err(error) = read {
         let help = match error.kind() {
             io::ErrorKind::NotFound => {
                 "run `weida-gateway init` to create it, or name another file with `--config FILE`"
             }
+            io::ErrorKind::TimedOut => "end the process that holds the lock",
             _ => "let the user that runs the gateway read the file",
         };
         return Err((error.to_string(), help));
@@ -458,7 +461,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
         let help = "split it into files in `conf.d`";
         return Err(("it is larger than 1 MiB".to_owned(), help));
     }
-    Ok(bytes)
+    Ok(committed(bytes))
 }
 
 /// Lists the `*.toml` files of `folder`, sorted by name.

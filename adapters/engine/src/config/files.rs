@@ -1,5 +1,6 @@
 //! Reads and edits the files that a configuration refers to, such as secrets and certificates.
 
+mod edit;
 mod replace;
 mod snapshot;
 
@@ -12,7 +13,8 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-pub use self::replace::{folder_of, link_target, replace, successor};
+pub use self::edit::{LockedFile, committed, lock_for_reading};
+pub use self::replace::{folder_of, link_target, successor};
 pub use self::snapshot::{FileSnapshot, is_in_snapshot, is_in_snapshot_scope};
 use super::{Diagnostics, Location, MIB};
 use crate::report;
@@ -42,12 +44,14 @@ pub fn open_regular(path: &Path) -> io::Result<fs::File> {
 ///
 /// # Errors
 ///
-/// Fails like [`open_regular`], and with [`io::ErrorKind::FileTooLarge`] if the file is longer.
+/// Fails like [`open_regular`] and [`lock_for_reading`], and with [`io::ErrorKind::FileTooLarge`]
+/// if the file is longer.
 pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     if let Some(saved) = snapshot::get(path) {
         return Ok(saved.bytes.clone());
     }
     let file = open_regular(path)?;
+    lock_for_reading(&file)?;
     let mut bytes = Vec::with_capacity(file.metadata()?.len().min(max) as usize);
     file.take(max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > max {

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
-use weida_engine::config::{NamedPeer, files};
+use weida_engine::config::NamedPeer;
+use weida_engine::config::files::{LockedFile, folder_of};
 
 const NAME: &str = "added-sites.toml";
 const HEADER: &str = "# `weida-gateway sites` rewrites this file, and does not keep comments.\n\n";
@@ -20,8 +21,10 @@ pub(super) struct SitesFile {
 impl SitesFile {
     /// Locks the file that belongs to the configuration in `main_file`.
     pub(super) fn lock(main_file: &Path) -> Self {
-        // Loading reports a missing main file, and some file systems have no locks.
-        let lock = File::open(main_file).and_then(|file| file.lock().map(|()| file));
+        // Loading reports a missing folder, and some file systems have no locks. The command reads
+        // the files while it has this lock, so it cannot be on one of them.
+        let lock =
+            File::open(folder_of(main_file)).and_then(|folder| folder.lock().map(|()| folder));
         Self {
             folder: main_file.with_file_name("conf.d"),
             _lock: lock.ok(),
@@ -38,10 +41,13 @@ impl SitesFile {
         old: Option<&NamedPeer>,
         new: Option<&NamedPeer>,
     ) -> io::Result<()> {
-        let text = match fs::read_to_string(self.path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-            read => read?,
-        };
+        // The gateway may run as another user, and keys are public.
+        if !self.folder.exists() {
+            fs::create_dir(&self.folder)?;
+            fs::set_permissions(&self.folder, Permissions::from_mode(0o755))?;
+        }
+        let file = LockedFile::open(&self.path())?;
+        let text = str::from_utf8(file.content()).map_err(io::Error::other)?;
         let mut document: Table = text.parse().map_err(io::Error::other)?;
         let mut peers = match document.remove("peer") {
             Some(Value::Array(peers)) => peers,
@@ -56,16 +62,7 @@ impl SitesFile {
             document.insert("peer".to_owned(), peers.into());
         }
         let added = new.map(entry).unwrap_or_default();
-        self.write(&format!("{HEADER}{document}\n{added}"))
-    }
-
-    /// Replaces the file. The gateway may run as another user, and keys are public.
-    fn write(&self, text: &str) -> io::Result<()> {
-        if !self.folder.exists() {
-            fs::create_dir(&self.folder)?;
-            fs::set_permissions(&self.folder, Permissions::from_mode(0o755))?;
-        }
-        files::replace(&self.path(), text.as_bytes(), 0o644)
+        file.save(format!("{HEADER}{document}\n{added}").as_bytes(), 0o644)
     }
 }
 
