@@ -201,7 +201,8 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         without_peers(current) == without_peers(next)
     }
 
-    /// Returns the most memory, in bytes, that clients can make the component hold.
+    /// Returns the most memory, in bytes, that clients can make the component hold, if nothing
+    /// else limits them.
     fn max_memory(_spec: &ComponentSpec<Self>) -> u64 {
         0
     }

@@ -62,7 +62,7 @@ impl MqttServer {
         config: &Config,
         cx: &ComponentContext,
     ) -> Result<(Self, ServerTask), ComponentError> {
-        // The gateway activates the limits only after the sessions are restored.
+        // The gateway measures its memory only after the sessions are restored.
         let accounts = cx.security().accounts();
         accounts.set_max_memory(config.limits.session_memory);
         let stored = lease_listeners(cx).await?;

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_engine::adapter::{AnyInstance, AnySpec, RouteEnd};
+use weida_engine::adapter::{AnyInstance, RoleKind, RouteEnd};
 use weida_engine::config::{
     Count, Diagnostics, GIB, KIB, Limits, MIB, Section, Size, format_size, parse_size,
 };
@@ -91,7 +91,7 @@ fn fit_defaults(limits: &mut Limits, memory_high: u64, section: &Section) {
         let fitting = (memory_high / 3).max(MIN_HELD_BYTES);
         limits.max_held_bytes = Size::new(limits.max_held_bytes.as_u64().min(fitting));
     }
-    let session_memory = (memory_high / 2).max(MIN_SESSION_MEMORY);
+    let session_memory = memory_high.max(MIN_SESSION_MEMORY);
     limits.session_memory = usize::try_from(session_memory).unwrap_or(usize::MAX);
     let retained_bytes = (memory_high / 8).max(MIN_RETAINED_BYTES);
     if !section.has("max_retained_bytes") {
@@ -248,9 +248,21 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
 
 /// Returns the maximum memory use of sessions and of route buffers, in bytes.
 fn worst_case_memory(config: &Config) -> (u64, u64) {
-    let sessions = config.components.iter().map(AnySpec::max_memory);
-    let sessions = sessions.fold(0, u64::saturating_add);
-    (sessions, budget::max_bytes(&config.routes))
+    let routes = budget::max_bytes(&config.routes);
+    let mut clients = 0_u64;
+    let mut brokers = 0_u64;
+    for component in &config.components {
+        let sum = if component.adapter.role == RoleKind::Listener {
+            &mut clients
+        } else {
+            &mut brokers
+        };
+        *sum = sum.saturating_add(component.max_memory());
+    }
+    // Clients are refused before they take the process above `memory_high`.
+    let high = config.memory.map_or(u64::MAX, |memory| memory.high);
+    let sessions = clients.min(high.saturating_sub(routes).max(high / 4));
+    (sessions.saturating_add(brokers), routes)
 }
 
 fn rounded_size(bytes: u64) -> String {

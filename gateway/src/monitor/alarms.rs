@@ -526,14 +526,9 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             let message = format!("clients are refused: {}", causes.join("; "));
             current.push(alarm(AlarmCode::LimitReached, &listener, message));
         }
-        let refusals = registry.process().security.accounts().refusals();
-        for refusals in refusals.chunk_by(|a, b| a.0 == b.0) {
-            let login = refusals[0].0.as_str();
-            let limits = Vec::from_iter(refusals.iter().map(|(_, resource)| resource.limit()));
-            let limits = limits.join(", and of ");
-            let name = weida_engine::Untrusted(login);
-            let message = format!("the login {name:?} has used its share of {limits}");
-            current.push(alarm(AlarmCode::LimitReached, login, message));
+        for (login, problems) in registry.process().security.accounts().problems() {
+            let message = problems.join("; ");
+            current.push(alarm(AlarmCode::LimitReached, login.as_str(), message));
         }
     }
     if state.pressure() != PressureLevel::None {

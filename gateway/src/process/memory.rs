@@ -1,4 +1,5 @@
-//! Sheds load when memory runs short, before the kernel kills the process.
+//! Sheds load when memory runs short, before the kernel kills the process. Also measures the free
+//! memory for the accounts of the logins.
 //!
 //! | Level | Entered at | Left below | Effect |
 //! | --- | --- | --- | --- |
@@ -26,6 +27,12 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The throughput of a 10 Gbit/s network.
 const BYTES_PER_MILLI: u64 = 1_250_000;
+/// This part of the room below `memory_max` counts as free even above `memory_high`.
+const RESERVE_DIVISOR: u64 = 16;
+/// The memory that always counts as free, so that a login that holds little loses no messages.
+const MIN_FREE_BYTES: u64 = 1 << 20;
+/// The kept bytes that stop counting as free for each byte by which the process grows.
+const GROWTH_WEIGHT: u64 = 4;
 /// A size that no address space has room for.
 const IMPOSSIBLE_BYTES: usize = usize::MAX / 4;
 
@@ -38,6 +45,44 @@ fn release_free_memory() {
     let mut block = Vec::<u8>::new();
     let _: Result<(), _> = block.try_reserve_exact(IMPOSSIBLE_BYTES);
     black_box(block);
+}
+
+/// An estimate of the memory that clients have freed and the allocator has kept.
+///
+/// The allocator returns only whole pages, and an idle thread keeps its own. The rest is resident,
+/// but the next client can use it.
+#[derive(Debug, Default)]
+struct KeptMemory {
+    /// The lowest resident size since nothing was kept.
+    resident: u64,
+    /// The bytes of clients that this size has room for.
+    capacity: u64,
+}
+
+impl KeptMemory {
+    /// Returns the kept bytes, given the resident bytes and those that clients hold.
+    fn update(&mut self, resident: u64, held: u64) -> u64 {
+        let returned = self.resident.saturating_sub(resident);
+        self.resident -= returned;
+        self.capacity = self.capacity.saturating_sub(returned);
+        // Growth shows that the allocator cannot use what it has kept.
+        let growth = resident - self.resident;
+        let kept = self.capacity.saturating_sub(held + GROWTH_WEIGHT * growth);
+        if kept == 0 {
+            self.resident = resident;
+            self.capacity = held.min(resident);
+        }
+        kept
+    }
+}
+
+/// Returns the memory that logins can still take.
+fn free_bytes(used: u64, limits: MemoryLimits) -> usize {
+    // Full routes must not cost the sessions that exist their messages at once.
+    let reserve = limits.max.saturating_sub(used) / RESERVE_DIVISOR;
+    let free = limits.high.saturating_sub(used).max(reserve);
+    let free = free.max(MIN_FREE_BYTES);
+    usize::try_from(free).unwrap_or(usize::MAX)
 }
 
 /// Returns the time in which a fast network can fill half of the remaining memory.
@@ -80,6 +125,8 @@ fn sample(
     stopped: &Receiver<()>,
 ) {
     let mut until_next = Duration::ZERO;
+    let mut kept = KeptMemory::default();
+    let accounts = state.bans().security().accounts();
     let set_route_pressure = |level| {
         for route in state.routes().iter() {
             route.set_pressure(level);
@@ -87,12 +134,20 @@ fn sample(
     };
     while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {
         release_free_memory();
-        let Some(used) = anonymous_bytes() else {
+        let Some(resident) = anonymous_bytes() else {
             until_next = MAX_INTERVAL;
             continue;
         };
         let limits = **limits.load();
-        until_next = sample_interval(used, limits);
+        until_next = sample_interval(resident, limits);
+        let kept = kept.update(resident, accounts.unshared_memory() as u64);
+        // The kernel counts kept memory too.
+        let used = if resident < limits.max {
+            resident.saturating_sub(kept)
+        } else {
+            resident
+        };
+        accounts.set_free_memory(free_bytes(used, limits));
         let before = pressure.level();
         let level = next_level(before, used, limits);
         if level != before {
@@ -142,6 +197,24 @@ mod tests {
         release_free_memory();
         let released = full.saturating_sub(anonymous_bytes().unwrap());
         assert!(released > 60 << 20, "{released}");
+    }
+
+    #[test]
+    fn memory_that_clients_have_freed_is_free_until_it_is_returned_or_used() {
+        let mut kept = KeptMemory::default();
+        for (resident, held, expected) in [
+            (30, 0, 0),
+            (130, 100, 0),
+            (130, 10, 90),
+            (110, 10, 70),
+            (111, 10, 66),
+            (110, 50, 30),
+            (120, 50, 0),
+            (60, 0, 0),
+            (150, 0, 0),
+        ] {
+            assert_eq!(kept.update(resident, held), expected, "{resident} {held}");
+        }
     }
 
     #[test]

@@ -8,7 +8,6 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `accept`, `socket` | admits a connection |
-//! | `uploads` | limits the incomplete large messages of a principal |
 //! | `shared` | the state that all connections of a listener share |
 //! | `connection` | the event loop of one connection |
 //! | `login`, `registration` | SASL, and the client's entry in the admin API |
@@ -27,7 +26,6 @@ mod pending_attach;
 mod registration;
 mod shared;
 mod socket;
-mod uploads;
 
 pub(crate) use accept::accept;
 pub(crate) use shared::ListenerShared;

@@ -1,16 +1,17 @@
 //! Divides what the clients of all listeners hold among their logins.
 //!
-//! There is one rule: **a login may hold three quarters of what the other logins leave.** A fleet
-//! that shares a login can therefore use most of a limit, but never all of it. Anonymous clients are
-//! one login. Of the store, the share is seven eighths.
+//! Memory has one rule: **a login is refused more only while it holds more than is free.** A thief
+//! therefore stops at half of what was free, and a login that holds less is served. Anonymous clients
+//! are one login. [`Priority`] has the claims that pass for longer, and a login that is refused can
+//! still finish the message that has its [`Turn`].
 //!
-//! The devices of a full account must still be able to connect and drain their queues, so
-//! [`Priority::Essential`] may use half of the rest.
+//! A limit with a fixed total would stop all logins when one has filled it. So a login may hold three
+//! quarters of what the others leave of it, or seven eighths of the store.
 //!
 //! Checking and adding are separate steps. Concurrent clients may exceed a share by one claim each.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,12 +20,18 @@ use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::Principal;
 use crate::store::StoreSpace;
+use crate::{Principal, Untrusted};
 
-/// A login that holds fewer bytes of memory or of the store is never refused. Others may exceed their
-/// shares, for example after a limit was lowered.
-const MIN_BYTES: usize = 64 << 10;
+/// The bytes that a session may hold with [`Priority::Essential`].
+pub const ESSENTIAL_BYTES: usize = 16 << 10;
+/// The subscriptions that a session may have with [`Priority::Essential`].
+pub const ESSENTIAL_SUBSCRIPTIONS: usize = 16;
+/// The memory of a TLS connection: its keys, and one record that is being received.
+pub const TLS_BYTES: usize = 24 << 10;
+/// A login with fewer bytes in the store is never refused. Others may exceed their shares, for
+/// example after the limit was lowered.
+const MIN_STORE_BYTES: usize = 64 << 10;
 /// The part of the store that sessions can fill. Beyond it, the store itself refuses their writes.
 const USABLE_STORE_PERCENT: u64 = 96;
 /// A login leaves only an eighth of the store. Its longest queues stop at 70%, and the rest of its
@@ -38,13 +45,16 @@ const REFUSED_FOR: Duration = Duration::from_mins(1);
 /// Something that logins hold, and that has a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Bytes of sessions, subscriptions and wills, of the indexes of stored queues, and of the buffers
-    /// of other protocols than MQTT.
+    /// Bytes of connections, sessions, subscriptions and wills, of the indexes of stored queues, and of
+    /// the buffers that no other resource counts. In a refusal, the login's whole
+    /// [sum](Account::memory).
     Memory,
     /// Bytes of queued MQTT messages and buffers.
     Buffers,
     /// The part of `Buffers` that belongs to packets that are still being received.
     Uploads,
+    /// Bytes of the messages in the send queues of ZeroMQ peers.
+    SendQueues,
     /// Bytes in the store.
     Store,
     /// The number of sessions. Listeners count them themselves.
@@ -61,10 +71,9 @@ impl Resource {
     const COUNT: usize = Self::RetainedBytes as usize + 1;
 
     /// Describes the limit, with the key that raises it.
-    #[must_use]
-    pub const fn limit(self) -> &'static str {
+    const fn limit(self) -> &'static str {
         match self {
-            Self::Memory => "the memory for sessions (half of `limits.memory_high`)",
+            Self::Memory | Self::SendQueues => "`limits.memory_high`",
             Self::Buffers | Self::Uploads => "`limits.max_held_bytes`",
             Self::Store => "the store (`store.max_bytes`)",
             Self::Sessions => "the sessions (`limits.max_sessions_per_principal`)",
@@ -78,10 +87,62 @@ impl Resource {
 /// How much of the free room a claim may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// The login's share.
+    /// Passes until the login holds as much memory as is free, or its share of a limit.
     Normal,
-    /// Half of the rest too: for a session, or for a message to a client that is reading.
+    /// For a connection, and a session's first subscriptions and bytes. Passes until the login holds
+    /// three times the free memory, and may use half of the rest of a limit.
     Essential,
+    /// For the connection of a stored session. Passes until memory is all but exhausted.
+    Resume,
+}
+
+impl Priority {
+    /// Returns the priority of a claim after which a session holds `bytes`.
+    #[must_use]
+    pub const fn of_bytes(bytes: usize) -> Self {
+        if bytes <= ESSENTIAL_BYTES {
+            Self::Essential
+        } else {
+            Self::Normal
+        }
+    }
+
+    /// Returns the priority of a session's next subscription, if it has `count`.
+    #[must_use]
+    pub const fn of_subscription(count: usize) -> Self {
+        if count < ESSENTIAL_SUBSCRIPTIONS {
+            Self::Essential
+        } else {
+            Self::Normal
+        }
+    }
+}
+
+/// What a client needs memory for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// A connection, with its session and will.
+    Connection,
+    /// A subscription or an AMQP link.
+    Subscription,
+    /// A message from a client.
+    Upload,
+    /// A message for a client.
+    Delivery,
+    /// A retained message.
+    Retained,
+}
+
+impl Claim {
+    const fn description(self) -> &'static str {
+        match self {
+            Self::Connection => "connections",
+            Self::Subscription => "subscriptions",
+            Self::Upload => "messages from clients",
+            Self::Delivery => "messages for clients",
+            Self::Retained => "retained messages",
+        }
+    }
 }
 
 /// Returns how much a login may add to its `own` part of the `used` part of `limit`.
@@ -95,7 +156,7 @@ fn room_leaving(parts: usize, own: usize, used: usize, limit: usize, priority: P
     let left = limit.saturating_sub(used.saturating_sub(own));
     let kept = match priority {
         Priority::Normal => left.div_ceil(parts),
-        Priority::Essential => left / (2 * parts),
+        Priority::Essential | Priority::Resume => left / (2 * parts),
     };
     // A limit of one is not divided.
     let share = (left - kept).max(left.min(1));
@@ -106,10 +167,14 @@ fn room_leaving(parts: usize, own: usize, used: usize, limit: usize, priority: P
 #[derive(Debug, SmartDefault)]
 pub struct Accounts {
     by_login: Mutex<HashMap<Principal, Weak<Account>>>,
+    /// The value of `memory` at which no memory is free.
     #[default(AtomicUsize::new(usize::MAX))]
     max_memory: AtomicUsize,
-    /// The sum of [`Resource::Memory`].
+    /// The memory that counts as free until the next measurement, whatever is charged.
+    min_free: AtomicUsize,
+    /// See [`Self::unshared_memory`].
     memory: AtomicUsize,
+    refused_claims: Mutex<BTreeMap<Claim, Instant>>,
     refused: Mutex<BTreeMap<(Principal, Resource), Instant>>,
     /// The stored sessions bound its length.
     lasting: Mutex<Vec<Weak<Principal>>>,
@@ -118,9 +183,30 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// Sets the limit of [`Resource::Memory`]. What the logins hold is kept, even above it.
+    /// Sets the bytes of memory for all logins, until the free memory is
+    /// [measured](Self::set_free_memory).
     pub fn set_max_memory(&self, bytes: usize) {
         self.max_memory.store(bytes, Relaxed);
+    }
+
+    /// Records that `bytes` are free. Until the next call, charges take away up to half of that, and
+    /// refunds add to it.
+    pub fn set_free_memory(&self, bytes: usize) {
+        self.set_max_memory(self.unshared_memory().saturating_add(bytes));
+        // Charges are estimates, and a burst of high ones must not stop the other logins.
+        self.min_free.store(bytes / 2, Relaxed);
+    }
+
+    /// Returns the bytes that all logins hold, without the queued messages that they may share.
+    #[must_use]
+    pub fn unshared_memory(&self) -> usize {
+        self.memory.load(Relaxed)
+    }
+
+    fn free_memory(&self) -> usize {
+        let max = self.max_memory.load(Relaxed);
+        let free = max.saturating_sub(self.unshared_memory());
+        free.max(self.min_free.load(Relaxed))
     }
 
     /// Returns the account of a login. It exists for as long as a handle does.
@@ -133,6 +219,8 @@ impl Accounts {
             accounts: Arc::clone(self),
             login: login.clone(),
             held: Default::default(),
+            is_turn_taken: AtomicBool::new(false),
+            is_turn_wanted: AtomicBool::new(false),
         });
         by_login.insert(login.clone(), Arc::downgrade(&account));
         account
@@ -162,6 +250,55 @@ impl Accounts {
         all.into_iter().collect()
     }
 
+    /// Describes the refusals of the last minute, by the login that is their cause. For memory, that
+    /// is the login that holds most.
+    pub fn problems(&self) -> BTreeMap<Principal, Vec<String>> {
+        let mut problems = BTreeMap::<Principal, Vec<String>>::new();
+        let mut short_of_memory = Vec::new();
+        for (login, resource) in self.refusals() {
+            let name = format!("{:?}", Untrusted(login.as_str()));
+            if resource == Resource::Memory {
+                short_of_memory.push(name);
+            } else {
+                let limit = resource.limit();
+                let problem = format!("the login {name} has used its share of {limit}");
+                problems.entry(login).or_default().push(problem);
+            }
+        }
+        if !short_of_memory.is_empty()
+            && let Some(largest) = self.largest()
+        {
+            let problem = format!(
+                "the login {:?} holds the most memory, {} MiB, and {} MiB are free below \
+                 `limits.memory_high`; refused {} of {}",
+                Untrusted(largest.login.as_str()),
+                largest.memory() >> 20,
+                self.free_memory() >> 20,
+                self.refused_claims().join(", "),
+                short_of_memory.join(", "),
+            );
+            let login = largest.login.clone();
+            problems.entry(login).or_default().push(problem);
+        }
+        problems
+    }
+
+    fn largest(&self) -> Option<Arc<Account>> {
+        // Dropping an account takes the lock.
+        let all = Vec::from_iter(self.by_login.lock().values().filter_map(Weak::upgrade));
+        all.into_iter().max_by_key(|account| account.memory())
+    }
+
+    fn refused_claims(&self) -> Vec<&'static str> {
+        let mut refused = self.refused_claims.lock();
+        refused.retain(|_, at| at.elapsed() < REFUSED_FOR);
+        let mut claims = BTreeSet::from_iter(refused.keys().copied());
+        if !self.lasting.lock().is_empty() {
+            claims.insert(Claim::Subscription);
+        }
+        claims.into_iter().map(Claim::description).collect()
+    }
+
     /// Waits until logins have [reported a shortage](Account::report_shortage), and returns them.
     ///
     /// # Cancel safety
@@ -178,6 +315,8 @@ pub struct Account {
     accounts: Arc<Accounts>,
     login: Principal,
     held: [AtomicUsize; Resource::COUNT],
+    is_turn_taken: AtomicBool,
+    is_turn_wanted: AtomicBool,
 }
 
 impl Account {
@@ -202,29 +341,54 @@ impl Account {
         // The sum wraps too, which subtracts.
         let change = new.wrapping_sub(old);
         self.held[resource as usize].fetch_add(change, Relaxed);
-        if resource == Resource::Memory {
+        if matches!(resource, Resource::Memory | Resource::RetainedBytes) {
             self.accounts.memory.fetch_add(change, Relaxed);
         }
     }
 
-    /// Returns how many bytes of [`Resource::Memory`] the login may add.
+    /// Returns the bytes of memory that the login holds at all listeners.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        self.held(Resource::Memory)
+            + self.held(Resource::Buffers)
+            + self.held(Resource::SendQueues)
+            + self.held(Resource::RetainedBytes)
+    }
+
+    /// Returns how many bytes of memory the login may add.
     #[must_use]
     pub fn memory_room(&self, priority: Priority) -> usize {
-        let own = self.held(Resource::Memory);
-        if own < MIN_BYTES {
-            return usize::MAX;
+        let free = self.accounts.free_memory();
+        let factor = match priority {
+            Priority::Normal => 1,
+            Priority::Essential => 3,
+            Priority::Resume => 15,
+        };
+        let max = free.saturating_mul(factor);
+        max.saturating_sub(self.memory()).min(free)
+    }
+
+    /// Returns whether a client may read more of an incomplete message, of which it has `bytes`.
+    /// If the login has no room, one of its clients gets the `turn`, and the others have to ask again
+    /// later. Drop the turn at the end of the message.
+    pub fn admit_upload(self: &Arc<Self>, bytes: usize, turn: &mut Option<Turn>) -> bool {
+        if self.memory_room(Priority::of_bytes(bytes)) > 0 {
+            *turn = None;
+            return true;
         }
-        let used = self.accounts.memory.load(Relaxed);
-        room(own, used, self.accounts.max_memory.load(Relaxed), priority)
+        if turn.is_none() {
+            let is_taken = self.is_turn_taken.swap(true, Relaxed);
+            self.is_turn_wanted.store(is_taken, Relaxed);
+            if is_taken {
+                self.record_memory_refusal(Claim::Upload);
+                return false;
+            }
+            *turn = Some(Turn(Arc::clone(self)));
+        }
+        true
     }
 
-    /// Returns whether the login has used less than half of its share of [`Resource::Memory`].
-    #[must_use]
-    pub fn has_spare_memory(&self) -> bool {
-        self.memory_room(Priority::Normal) > self.held(Resource::Memory)
-    }
-
-    /// Reports a refusal of [`Resource::Memory`] for as long as the result is kept.
+    /// Reports a refusal of memory for subscriptions for as long as the result is kept.
     #[must_use]
     pub fn record_lasting_refusal(&self) -> Arc<Principal> {
         let login = Arc::new(self.login().clone());
@@ -241,7 +405,7 @@ impl Account {
         priority: Priority,
     ) -> usize {
         let own = self.held(Resource::Store);
-        if own < MIN_BYTES {
+        if own < MIN_STORE_BYTES {
             return usize::MAX;
         }
         let Some(space) = space() else {
@@ -270,9 +434,13 @@ impl Account {
         amount <= room
     }
 
-    /// Like [`admit`](Self::admit), for `bytes` of [`Resource::Memory`].
-    pub fn admit_memory(&self, bytes: usize, priority: Priority) -> bool {
-        self.admit(Resource::Memory, bytes, self.memory_room(priority))
+    /// Like [`admit`](Self::admit), for `bytes` of memory.
+    pub fn admit_memory(&self, claim: Claim, bytes: usize, priority: Priority) -> bool {
+        let fits = self.admit(Resource::Memory, bytes, self.memory_room(priority));
+        if !fits {
+            self.record_memory_refusal(claim);
+        }
+        fits
     }
 
     /// Returns a charge of `amount`, even above the login's share.
@@ -288,7 +456,7 @@ impl Account {
     /// Charges the memory of a new connection. Returns `None` and records the refusal if the login
     /// has no room for it.
     pub fn charge_connection(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        let has_room = self.admit_memory(bytes, Priority::Essential);
+        let has_room = self.admit_memory(Claim::Connection, bytes, Priority::Essential);
         has_room.then(|| self.charge(Resource::Memory, bytes))
     }
 
@@ -306,6 +474,14 @@ impl Account {
     pub fn record_refusal(&self, resource: Resource) {
         self.accounts.record_refusal(self.login(), resource);
     }
+
+    /// Records for the alarm that the login was refused memory. This never waits.
+    pub fn record_memory_refusal(&self, claim: Claim) {
+        if let Some(mut refused) = self.accounts.refused_claims.try_lock() {
+            refused.insert(claim, Instant::now());
+        }
+        self.record_refusal(Resource::Memory);
+    }
 }
 
 impl Drop for Account {
@@ -316,6 +492,24 @@ impl Drop for Account {
         if by_login.get(&self.login).is_some_and(is_dropped) {
             by_login.remove(&self.login);
         }
+    }
+}
+
+/// The right to finish one message, although its login has no room. It ends on drop.
+#[derive(Debug)]
+pub struct Turn(Arc<Account>);
+
+impl Turn {
+    /// Returns whether another client has had to wait for this turn.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.0.is_turn_wanted.load(Relaxed)
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.is_turn_taken.store(false, Relaxed);
     }
 }
 
@@ -361,29 +555,59 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn fill(account: &Account, priority: Priority) -> usize {
-        while account.memory_room(priority) >= MIB {
+        while account.admit_memory(Claim::Connection, MIB, priority) {
             account.resize(Resource::Memory, 0, MIB);
         }
         account.held(Resource::Memory) / MIB
     }
 
     #[test]
-    fn each_login_gets_three_quarters_of_what_the_others_leave() {
+    fn login_stops_when_it_holds_as_much_as_is_free() {
         let accounts = Arc::<Accounts>::default();
         accounts.set_max_memory(64 * MIB);
         let logins = ["a", "b", "c"].map(|name| accounts.get(&Principal::user(name)));
         let held = logins.each_ref().map(|login| fill(login, Priority::Normal));
-        assert_eq!(held, [48, 12, 3]);
-        logins[1].resize(Resource::Memory, 12 * MIB, 0);
-        logins[2].resize(Resource::Memory, 3 * MIB, 0);
-        assert_eq!(fill(&logins[0], Priority::Essential), 56);
-
-        accounts.set_max_memory(MIB);
-        assert_eq!(fill(&logins[1], Priority::Normal), 1, "the minimum");
-        let same = accounts.get(&Principal::user("a"));
-        assert!(Arc::ptr_eq(&same, &logins[0]));
-        drop((logins, same));
+        assert_eq!(held, [32, 16, 8]);
+        logins[1].resize(Resource::Memory, 16 * MIB, 0);
+        logins[2].resize(Resource::Memory, 8 * MIB, 0);
+        assert_eq!(fill(&logins[0], Priority::Essential), 48);
+        assert_eq!(fill(&logins[0], Priority::Resume), 60);
+        drop(logins);
         assert!(accounts.by_login.lock().is_empty());
+    }
+
+    #[test]
+    fn only_measured_memory_is_scarce_and_the_largest_login_is_named() {
+        let accounts = Arc::<Accounts>::default();
+        let [fleet, office] = ["fleet", "office"].map(|name| accounts.get(&Principal::user(name)));
+        accounts.set_free_memory(64 * MIB);
+        let _estimate = fleet.charge(Resource::Memory, 500 * MIB);
+        assert_eq!(office.memory_room(Priority::Normal), 32 * MIB);
+        accounts.set_free_memory(60 * MIB);
+        let _queued = office.charge(Resource::Buffers, 59 * MIB);
+        assert!(office.admit_memory(Claim::Delivery, MIB, Priority::Normal));
+        assert!(accounts.problems().is_empty());
+
+        let _retained = office.charge(Resource::RetainedBytes, MIB);
+        assert!(!office.admit_memory(Claim::Subscription, 1, Priority::Normal));
+        let problem = "the login \"user:fleet\" holds the most memory, 500 MiB, and 59 MiB are free \
+                       below `limits.memory_high`; refused subscriptions of \"user:office\"";
+        let expected = [(Principal::user("fleet"), vec![problem.to_owned()])];
+        assert_eq!(accounts.problems(), BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn login_without_room_finishes_one_message_at_a_time() {
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_max_memory(0);
+        let account = accounts.get(&Principal::anonymous());
+        let [mut first, mut second] = [None, None];
+        assert!(account.admit_upload(MIB, &mut first));
+        assert!(!first.as_ref().unwrap().is_wanted());
+        assert!(!account.admit_upload(MIB, &mut second));
+        assert!(account.admit_upload(2 * MIB, &mut first));
+        assert!(first.take().unwrap().is_wanted());
+        assert!(account.admit_upload(MIB, &mut second));
     }
 
     #[test]

@@ -102,8 +102,7 @@ pub struct ListenerConfig {
     /// Accepts passwords from other machines without TLS.
     #[serde(default)]
     pub allow_plaintext_password: bool,
-    /// The most sessions. The default is 10,000, or `limits.max_sessions` if that is lower. For
-    /// AMQP and ZeroMQ, the memory may lower it.
+    /// The most sessions. The default is 10,000, or `limits.max_sessions` if that is lower.
     pub max_sessions: Option<Count<1, 1_000_000>>,
     /// The largest payload. The default is the largest of `limits.max_message_bytes` and the limits
     /// of the listener's routes. For MQTT it is at least 16 MiB unless `[limits]` sets the key.
@@ -199,7 +198,7 @@ pub struct Limits {
     /// The most subscriptions of one session.
     #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
-    /// The most subscriptions of all sessions. They must also fit into half of `memory_high`.
+    /// The most subscriptions of all sessions.
     #[default(Count::new(1_000_000))]
     pub max_filters_total: Count<1, 10_000_000>,
     /// MQTT: the most topics with a retained message.
@@ -236,8 +235,8 @@ pub struct Limits {
     #[default(Count::new(60))]
     #[serde(skip)]
     pub takeovers_per_minute: Count<1, 1_000_000>,
-    /// The bytes of memory for the sessions, subscriptions and wills of all logins. Not a key: it
-    /// follows `memory_high`.
+    /// The bytes of memory for all logins, until the free memory is measured. Not a key: it follows
+    /// `memory_high`.
     #[default(1 << 30)]
     #[serde(skip)]
     pub session_memory: usize,

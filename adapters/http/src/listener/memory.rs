@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_engine::Principal;
-use weida_engine::access::account::{Account, Charge, Priority, Resource};
+use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource};
 use weida_engine::access::auth::address_group;
 
 /// The time without a byte after which an upload gives way to any other.
@@ -102,8 +102,10 @@ impl BodyReservation<'_> {
             let charge = &state.bodies.get(&self.number)?.bytes;
             // A single body must be able to reach the listener's `max_message_bytes`.
             let is_only_body = state.used_by(&owner) == charge.amount();
-            let fits_account =
-                is_only_body || charge.account().admit_memory(bytes, Priority::Normal);
+            let fits_account = is_only_body
+                || charge
+                    .account()
+                    .admit_memory(Claim::Upload, bytes, Priority::Normal);
             let exceeds_share = needed > memory.share || !fits_account;
             if !exceeds_share && state.used + bytes <= memory.limit {
                 break;
@@ -177,9 +179,9 @@ mod tests {
             }))
         };
         let ann = fill("ann");
-        assert_eq!((ann.len(), fill("bob").len()), (12, 3));
+        assert_eq!((ann.len(), fill("bob").len()), (8, 4));
         drop(ann);
-        assert_eq!(fill("bob").len(), 12);
+        assert_eq!(fill("bob").len(), 8);
     }
 
     #[test]

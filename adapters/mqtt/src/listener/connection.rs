@@ -37,6 +37,7 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
+use weida_engine::access::account::Turn;
 
 use super::context::ServerContext;
 use super::login_watch::LoginWatch;
@@ -144,6 +145,8 @@ pub(crate) struct ConnectionDriver {
     /// This connection's share of the memory budget.
     share: Reservation,
     unfinished: Option<UnfinishedPacket>,
+    /// Lets that packet grow while the login has no room.
+    turn: Option<Turn>,
     /// Whether reading is paused because the memory budget is exceeded and this connection
     /// contributes to it, or because it has no room for the rest of a large packet.
     is_over_budget: bool,

@@ -196,6 +196,7 @@ impl<'a> Handshake<'a> {
             session_guard,
             assigned_id: assigned,
             registration,
+            transport,
         } = admitted;
         let access = session_guard.client_handle.access();
         let mut response_information = None;
@@ -232,7 +233,12 @@ impl<'a> Handshake<'a> {
             self.read,
             self.connection,
             Arc::clone(&session_guard.client_handle),
-            LoginWatch::new(&session_guard.client_handle, permit, registration),
+            LoginWatch::new(
+                &session_guard.client_handle,
+                permit,
+                registration,
+                transport,
+            ),
         );
         let connected = AdmittedClient {
             session_guard,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tracing::warn;
-use weida_engine::access::account::{Account, Resource};
+use weida_engine::access::account::{Account, Claim, Resource};
 use weida_engine::access::auth::ClientInfo;
 use weida_engine::{Principal, Untrusted};
 
@@ -28,6 +28,9 @@ const EVICTION_PAUSE: Duration = Duration::from_millis(100);
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 /// Ending a session with fewer bytes in the store does not help the store.
 const MIN_STORED_BYTES: usize = 1 << 10;
+/// The most sessions that one claim evicts for memory, which may show as free only when it is
+/// measured again.
+const MAX_MEMORY_EVICTIONS: usize = 16;
 /// Each round evicts this fraction of the candidates, so that few more go than is necessary.
 const ROUNDS: usize = 16;
 
@@ -60,13 +63,21 @@ impl ServerContext {
     pub(super) fn make_room(
         &self,
         account: &Account,
+        claim: Claim,
         check: impl Fn() -> Result<(), Resource>,
     ) -> bool {
+        let mut evicted = 0;
         while let Err(resource) = check() {
-            if !self.evict_revoked(|session| holds(session, resource)) {
+            let may_evict = resource != Resource::Memory || evicted < MAX_MEMORY_EVICTIONS;
+            evicted += 1;
+            if !may_evict || !self.evict_revoked(|session| holds(session, resource)) {
                 // Another listener group may have such sessions.
                 account.report_shortage(resource);
-                account.record_refusal(resource);
+                if resource == Resource::Memory {
+                    account.record_memory_refusal(claim);
+                } else {
+                    account.record_refusal(resource);
+                }
                 return false;
             }
         }
@@ -101,7 +112,9 @@ fn holds(session: &Session, resource: Resource) -> bool {
         Resource::Store => session.stored_bytes() > MIN_STORED_BYTES,
         Resource::Buffers => session.outbound().backlog().0 > 0,
         Resource::Subscriptions => session.subscriptions().len() > 0,
-        Resource::Uploads | Resource::Retained | Resource::RetainedBytes => false,
+        Resource::Uploads | Resource::SendQueues | Resource::Retained | Resource::RetainedBytes => {
+            false
+        }
     }
 }
 

@@ -42,31 +42,31 @@ impl SessionLimits {
     }
 }
 
-/// A count of open sessions. The sessions of one principal share a `T`.
+/// A count of open sessions.
 #[derive(Debug, Default)]
-pub struct SessionCounter<T = ()>(Arc<Shared<T>>);
+pub struct SessionCounter(Arc<Shared>);
 
 /// A guard that counts one session.
 #[derive(Debug)]
-pub struct SessionPermit<T = ()> {
-    shared: Arc<Shared<T>>,
+pub struct SessionPermit {
+    shared: Arc<Shared>,
     principal: Principal,
 }
 
 #[derive(Debug, Default)]
-struct Shared<T> {
-    counts: Mutex<Counts<T>>,
+struct Shared {
+    counts: Mutex<Counts>,
     released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Counts<T> {
+struct Counts {
     total: usize,
     /// Has no entry with a count of zero.
-    by_principal: HashMap<Principal, (usize, T)>,
+    by_principal: HashMap<Principal, usize>,
 }
 
-impl<T: Default> SessionCounter<T> {
+impl SessionCounter {
     /// Counts a session.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl<T: Default> SessionCounter<T> {
         &self,
         principal: &Principal,
         limits: SessionLimits,
-    ) -> Result<SessionPermit<T>, LimitReached> {
+    ) -> Result<SessionPermit, LimitReached> {
         let mut counts = self.0.counts.lock();
         if counts.total >= limits.total {
             return Err(LimitReached::Sessions);
@@ -86,7 +86,7 @@ impl<T: Default> SessionCounter<T> {
         } else {
             (limits.per_principal, LimitReached::Principal)
         };
-        let (own, _) = counts.by_principal.entry(principal.clone()).or_default();
+        let own = counts.by_principal.entry(principal.clone()).or_default();
         if *own >= max.max(1) {
             return Err(limit);
         }
@@ -120,30 +120,19 @@ impl<T: Default> SessionCounter<T> {
     }
 }
 
-impl<T: Clone> SessionPermit<T> {
+impl SessionPermit {
     /// Returns the session's principal.
     #[must_use]
     pub const fn principal(&self) -> &Principal {
         &self.principal
     }
-
-    /// Returns the value that the principal's sessions share, or `None` for an anonymous client.
-    #[must_use]
-    pub fn shared_value(&self) -> Option<T> {
-        if self.principal.is_anonymous() {
-            return None;
-        }
-        let counts = self.shared.counts.lock();
-        let (_, value) = counts.by_principal.get(&self.principal)?;
-        Some(value.clone())
-    }
 }
 
-impl<T> Drop for SessionPermit<T> {
+impl Drop for SessionPermit {
     fn drop(&mut self) {
         let mut counts = self.shared.counts.lock();
         counts.total -= 1;
-        if let Some((own, _)) = counts.by_principal.get_mut(&self.principal) {
+        if let Some(own) = counts.by_principal.get_mut(&self.principal) {
             *own -= 1;
             if *own == 0 {
                 counts.by_principal.remove(&self.principal);

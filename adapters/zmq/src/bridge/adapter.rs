@@ -31,8 +31,6 @@ use super::framing::topic::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, RenewSecurity, Security, SocketOptions};
 
-/// The lower bound of a listener's default `max_sessions`.
-const MIN_PEERS: usize = 16;
 /// The memory that a peer uses apart from its queues.
 const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
 
@@ -97,19 +95,14 @@ impl SocketRole for ListenerConfig {
 
     fn check(
         instance: &mut Instance<ZmqAdapter<Self>>,
-        settings: &GatewaySettings,
+        _settings: &GatewaySettings,
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let common = &instance.common;
         let options = &mut instance.options;
         let section = &instance.section;
         let mut caps = TableChecker { section, out }.check_listener(common, options);
-        let limit = common.max_message_bytes();
-        let limit = limit.unwrap_or_else(|| settings.limits.max_message_bytes.get());
-        let budget = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
-        let peers = usize::try_from(budget / peer_bytes(options, limit)).unwrap_or(usize::MAX);
-        let peers = peers.clamp(MIN_PEERS, DEFAULT_MAX_SESSIONS);
-        caps.default_max_sessions = Some(peers.min(settings.limits.max_sessions.get()));
+        caps.default_max_sessions = Some(DEFAULT_MAX_SESSIONS);
         caps
     }
 

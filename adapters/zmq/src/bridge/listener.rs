@@ -4,3 +4,4 @@ pub(crate) mod acl;
 pub(crate) mod auth;
 pub(crate) mod client;
 pub(crate) mod gate;
+mod memory;

@@ -48,7 +48,7 @@ impl SocketCore {
         let counts = if blocks_when_full && !targets.is_empty() && targets.iter().all(is_full) {
             Err(Error::Again)
         } else {
-            let queued = self.queue_with_overflow(&targets, frames);
+            let queued = self.queue_copies(&targets, frames, blocks_when_full);
             let dropped = targets.len() - queued;
             Ok(PublishCounts { queued, dropped })
         };

@@ -4,8 +4,11 @@
 //! share the same message buffers, and keep only what lies within a window of the most recent
 //! overflow. The memory of all peers together is therefore bounded by the size of that window.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use super::SocketCore;
-use super::pipe::cost;
+use super::pipe::{Pipe, cost};
 use crate::zmtp::Frames;
 
 /// The number of overflow bytes after which messages outside the window are removed.
@@ -25,23 +28,45 @@ impl SocketCore {
     /// Queues a message for each of these pipes that is below its message limit, and returns their
     /// number.
     pub(super) fn queue_with_overflow(&mut self, pipes: &[u64], frames: &Frames) -> usize {
+        self.queue_copies(pipes, frames, false)
+    }
+
+    /// Like [`queue_with_overflow`](Self::queue_with_overflow). If the sender `waits` for full pipes,
+    /// a pipe whose account has no room takes this message and is then full.
+    pub(super) fn queue_copies(&mut self, pipes: &[u64], frames: &Frames, waits: bool) -> usize {
         let limits = self.options.send_limits();
         let hwm = self.options.send_hwm;
         let mut queued = 0;
         let mut overflowed = false;
+        let mut charged = BTreeMap::new();
         for id in pipes {
             let Some(pipe) = self.pipes.get_mut(id) else {
                 continue;
             };
-            if !pipe.out_full {
-                pipe.push_out(frames.clone(), limits);
-            } else if self.burst.max_bytes > 0 && pipe.out.len() + pipe.overflow.len() < hwm {
-                pipe.overflow.push_back((self.burst.end, frames.clone()));
-                overflowed = true;
+            let may_overflow =
+                self.burst.max_bytes > 0 && pipe.out.len() + pipe.overflow.len() < hwm;
+            let copy = if !pipe.out_full || may_overflow {
+                charged_copy(pipe, frames, &mut charged)
             } else {
+                None
+            };
+            if copy.is_none() && waits && !pipe.out_full {
+                let mut copy = frames.clone();
+                pipe.charge_out(&mut copy);
+                pipe.push_out(copy, limits);
+                queued += 1;
+                continue;
+            }
+            let Some(copy) = copy else {
                 self.counters.dropped_hwm += 1;
                 pipe.traffic.dropped_hwm += 1;
                 continue;
+            };
+            if pipe.out_full {
+                pipe.overflow.push_back((self.burst.end, copy));
+                overflowed = true;
+            } else {
+                pipe.push_out(copy, limits);
             }
             queued += 1;
         }
@@ -65,6 +90,30 @@ impl SocketCore {
             pipe.overflow.drain(..expired);
             self.counters.dropped_hwm += expired as u64;
             pipe.traffic.dropped_hwm += expired as u64;
+        }
+    }
+}
+
+/// Returns a copy of a message for `pipe`, unless its account has no room. The peers of one account
+/// share a copy in `charged`, so that the account pays once.
+fn charged_copy(
+    pipe: &Pipe,
+    frames: &Frames,
+    charged: &mut BTreeMap<usize, Frames>,
+) -> Option<Frames> {
+    let Some(account) = pipe.account_for(frames) else {
+        return Some(frames.clone());
+    };
+    match charged.entry(account.id()) {
+        Entry::Occupied(copy) => Some(copy.get().clone()),
+        Entry::Vacant(entry) => {
+            let bytes = cost(frames);
+            if !account.has_room(bytes, pipe.out.len()) {
+                return None;
+            }
+            let copy = entry.insert(frames.clone());
+            account.charge(copy, bytes);
+            Some(copy.clone())
         }
     }
 }

@@ -2,10 +2,11 @@
 //! connection drivers in batches.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::pipe::{CloseAction, Control};
+use super::pipe::{CloseAction, Control, SendAccount};
 use super::{PeerKey, PendingRequest, SocketCore};
 use crate::error::Error;
 use crate::zmtp::{Frames, SocketType};
@@ -72,6 +73,8 @@ impl SocketCore {
                 if let Some(error) = pipe.check_size(|| frames.bytes()) {
                     return Err((error, frames));
                 }
+                let mut frames = frames;
+                pipe.charge_out(&mut frames);
                 pipe.queue_out(frames, self.options.send_limits());
                 if self.kind != SocketType::Req {
                     pipe.wake_writer();
@@ -291,6 +294,13 @@ impl SocketCore {
             self.writable.notify_waiters();
         }
         OutboundStatus::Ready
+    }
+
+    /// Charges the messages that are queued for one peer from now on.
+    pub(crate) fn set_send_account(&mut self, key: PeerKey, account: Arc<dyn SendAccount>) {
+        if let Some(pipe) = self.connected_pipe(key) {
+            pipe.account = Some(account);
+        }
     }
 
     /// Queues a command for one peer.

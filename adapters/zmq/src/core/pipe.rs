@@ -26,6 +26,22 @@ pub(super) fn cost(frames: &Frames) -> usize {
     frames.bytes() + FRAME_COST * frames.len()
 }
 
+/// A send queue of fewer bytes is not charged to its account.
+const FREE_SEND_BYTES: usize = 4 << 10;
+
+/// The account that pays for the messages in a peer's send queue.
+pub(crate) trait SendAccount: Debug + Send + Sync {
+    /// Returns a number that is equal for peers with the same account.
+    #[cfg(feature = "bridge")]
+    fn id(&self) -> usize;
+
+    /// Returns whether the account has room for a message of `bytes`, behind `queued` others.
+    fn has_room(&self, bytes: usize, queued: usize) -> bool;
+
+    /// Charges `bytes` until the last clone of `frames` is dropped, even without room.
+    fn charge(&self, frames: &mut Frames, bytes: usize);
+}
+
 /// The high-water marks of one queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueLimits {
@@ -124,6 +140,7 @@ pub(crate) struct Pipe {
     pub(crate) out_full: bool,
     /// Messages that wait for room in `out`, with their position in the socket's burst window.
     pub(crate) overflow: VecDeque<(u64, Frames)>,
+    pub(crate) account: Option<Arc<dyn SendAccount>>,
     pub(crate) control: VecDeque<Control>,
     pub(crate) pongs: usize,
     pub(crate) inbox: VecDeque<Inbound>,
@@ -224,6 +241,25 @@ impl Pipe {
         !self.closed
             && self.close_action.is_none()
             && (self.conn.is_some() || (self.is_outbound && !immediate))
+    }
+
+    /// Returns the account that has to pay for queuing `frames`, if any.
+    #[inline]
+    pub(super) fn account_for(&self, frames: &Frames) -> Option<&dyn SendAccount> {
+        let account = self.account.as_deref()?;
+        let is_free = !self.out_full && self.out_cost + cost(frames) < FREE_SEND_BYTES;
+        (!is_free).then_some(account)
+    }
+
+    /// Charges a message that is about to be queued. Without room, the queue is full after it.
+    #[inline]
+    pub(super) fn charge_out(&mut self, frames: &mut Frames) {
+        if let Some(account) = self.account_for(frames) {
+            let bytes = cost(frames);
+            let has_room = account.has_room(bytes, self.out.len() + 1);
+            account.charge(frames, bytes);
+            self.out_full |= !has_room;
+        }
     }
 
     #[inline]

@@ -181,6 +181,9 @@ impl Connection {
         let Some(signals) = self.shared.core.lock().signals(key) else {
             return ConnectionOutcome::Stopped;
         };
+        if let Some(account) = gated.and_then(GatedConnection::send_account) {
+            self.shared.core.lock().set_send_account(key, account);
+        }
         if direct_writes {
             let direct_writer: Arc<dyn DirectWriter> = Arc::<Stream>::clone(&self.stream);
             self.shared
@@ -452,7 +455,7 @@ async fn close_timeout(signals: &PipeSignals) {
 /// The size from which one frame can keep a slow line busy for seconds.
 const LARGE_FRAME_BYTES: usize = 16 << 10;
 /// A connection with less input than this is not charged for it.
-const FREE_INPUT_BYTES: usize = 16 << 10;
+const FREE_INPUT_BYTES: usize = 4 << 10;
 /// How often a connection updates that charge while it does not read.
 const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -515,12 +518,12 @@ impl Reader<'_> {
     /// connection can read more.
     async fn charge_input(&self, gated: &dyn GatedConnection, incomplete: usize) {
         loop {
-            let bytes = incomplete + self.shared.core.lock().inbound_bytes(self.key);
-            if bytes < FREE_INPUT_BYTES {
-                gated.charge_input(0);
+            let queued = self.shared.core.lock().inbound_bytes(self.key);
+            if incomplete + queued < FREE_INPUT_BYTES {
+                gated.charge_input(0, 0);
                 return;
             }
-            if gated.charge_input(bytes) {
+            if gated.charge_input(incomplete, queued) {
                 let readable = poll_fn(|context| self.stream.poll_readable(context));
                 if timeout(CHARGE_INTERVAL, readable).await.is_ok() {
                     return;
@@ -548,6 +551,9 @@ impl Reader<'_> {
             ready
         })
         .await?;
+        if buffer.is_empty() && self.gated.is_some_and(GatedConnection::is_short_of_memory) {
+            *size = FIRST_READ_BYTES.min(max_size);
+        }
         reserve_for_read(buffer, *size);
         let count = self.stream.try_read_all(buffer)?;
         if count >= *size {

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::core::pipe::SendAccount;
 use crate::zap::ZapHandler;
 
 /// A step of a connection.
@@ -47,8 +48,15 @@ pub(crate) trait GatedConnection: ZapHandler + Debug {
     /// Returns the size of the largest message that the peer may send, if it is below the socket's.
     fn max_message_bytes(&self) -> Option<u64>;
 
-    /// Records that the connection holds `bytes` of input, and returns whether it may read more.
-    fn charge_input(&self, bytes: usize) -> bool;
+    /// Records that the connection holds the bytes of an `incomplete` message and of `queued` ones,
+    /// and returns whether it may read more.
+    fn charge_input(&self, incomplete: usize, queued: usize) -> bool;
+
+    /// Returns whether the connection must read in small steps, because memory is scarce.
+    fn is_short_of_memory(&self) -> bool;
+
+    /// Returns the account for the messages that are queued for the peer.
+    fn send_account(&self) -> Option<Arc<dyn SendAccount>>;
 }
 
 /// Like [`GatedConnection::ended`], but never completes without a gate.

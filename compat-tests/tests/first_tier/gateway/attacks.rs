@@ -229,7 +229,7 @@ async fn ban_outlives_a_restore_of_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn amqp_uploads_beyond_a_users_slots_take_turns() {
+async fn concurrent_amqp_uploads_of_one_user_are_all_served() {
     let mut fixture = Fixture::start(Listener::Amqp, Login::Secret, Direction::Publish).await;
     let mut wires = Vec::new();
     for _ in 0..12 {

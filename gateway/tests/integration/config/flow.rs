@@ -94,7 +94,7 @@ fn memory_thresholds_are_ordered_sizes_or_percentages() {
 
 #[test]
 fn memory_for_sessions_grows_with_the_memory_limit() {
-    for (memory, expected) in [("1MiB", 8 << 20), ("96MiB", 48 << 20), ("4GiB", 2 << 30)] {
+    for (memory, expected) in [("1MiB", 8 << 20), ("96MiB", 96 << 20), ("4GiB", 4 << 30)] {
         let text = format!("{BASE}[limits]\nmemory_high = '{memory}'\nmemory_max = '64GiB'\n");
         let (config, _) = load_with(&text, &[]).unwrap();
         assert_eq!(config.settings.limits.session_memory, expected);

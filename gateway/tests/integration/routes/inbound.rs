@@ -166,7 +166,7 @@ publish = ["*"]
 async fn connections_of_one_peer_count_against_its_account() {
     let gateway = TestTopology::start(&pull_route("")).await;
     let accounts = gateway.process.security.accounts();
-    accounts.set_max_memory(100 << 10);
+    accounts.set_max_memory(80 << 10);
     let stolen = Peer::new();
     let url = gateway.url("/to-mqtt");
     let mut connections = Vec::new();

@@ -14,7 +14,7 @@ use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Task,
 };
-use weida_engine::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig, Section};
+use weida_engine::config::{AuthMethod, Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
 use weida_engine::{Adapter, ComponentContext, Level, report};
 
@@ -28,8 +28,6 @@ use crate::amqp10::config::listener::{
 use crate::amqp10::termini::TerminusRegistry;
 use crate::{AMQP, check};
 
-/// The lower bound for the default `max_sessions`.
-const MIN_SESSIONS: u64 = 16;
 const MAX_ADDRESS: usize = 511;
 
 /// `[[listener]]` with `protocol = "amqp10"`.
@@ -89,7 +87,7 @@ impl Adapter for Amqp10Listener {
         InstanceCaps {
             addresses: Vec::from_iter(bind),
             principals,
-            default_max_sessions: Some(sessions_for_memory(instance, settings).get()),
+            default_max_sessions: Some(DEFAULT_MAX_SESSIONS),
             ..InstanceCaps::default()
         }
     }
@@ -163,14 +161,6 @@ impl Adapter for Amqp10Listener {
         for spec in specs {
             check_unique(&spec.sources, |source| &source.address, out);
             check_unique(&spec.sinks, |sink| &sink.address, out);
-            // The routes may have raised `max_message_bytes`, and with it the cost of a session.
-            let memory_limit = sessions_for_memory(spec.instance(), &spec.settings);
-            let instance = &mut spec.instances[0];
-            if !instance.section.has("max_sessions") {
-                let sessions = &mut instance.common.max_sessions;
-                let lower = sessions.filter(|sessions| sessions.get() < memory_limit.get());
-                *sessions = lower.or(Some(memory_limit));
-            }
         }
     }
 
@@ -269,16 +259,6 @@ fn server_config(
         drain_timeout: spec.settings.drain_timeout,
         termini,
     }
-}
-
-/// Returns how many sessions fit into an eighth of the machine's memory.
-fn sessions_for_memory(
-    instance: &Instance<Amqp10Listener>,
-    settings: &GatewaySettings,
-) -> Count<1, 1_000_000> {
-    let share = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 8);
-    let sessions = share / listener_settings(instance, settings).session_bytes();
-    Count::new(sessions.clamp(MIN_SESSIONS, DEFAULT_MAX_SESSIONS as u64))
 }
 
 fn check_durable_links(

@@ -15,13 +15,12 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_engine::BoxFuture;
-use weida_engine::access::account::{Charge, Priority};
+use weida_engine::access::account::{Charge, Claim, Priority, Turn};
 use weida_engine::access::auth::{self, Identity, Permit};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
@@ -29,6 +28,7 @@ use weida_net::accept::SessionPermit;
 use weida_net::{DeadlineTimer, TlsClient};
 
 use self::admission::Interrupt;
+use self::memory::STEP_BYTES;
 use self::unrouted::UnroutedLink;
 use super::attach::LinkAccess;
 use super::login::{self, FailedLogin};
@@ -36,7 +36,6 @@ use super::outgoing::OutgoingLinks;
 use super::pending_attach::AttachTracker;
 use super::registration::Registration;
 use super::shared::ListenerShared;
-use super::uploads::UploadSlots;
 use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, SaslFrame};
 use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
@@ -50,7 +49,7 @@ use crate::metrics::add;
 const READ_AHEAD_BYTES: usize = MAX_FRAME_BYTES as usize;
 /// The size of unwritten output at which a connection without permissions is no longer read.
 const UNPERMITTED_OUTPUT_BYTES: usize = 16 << 10;
-/// The size of incomplete messages above which a connection needs an upload slot.
+/// The size of incomplete messages above which a connection must keep sending them.
 const UPLOAD_BYTES: usize = 64 << 10;
 /// How long a closing connection waits for the client to read its output, and for routes to admit
 /// its last messages.
@@ -72,11 +71,11 @@ pub(super) struct Driver<S> {
     container_id: Option<Box<str>>,
     permit: Arc<Permit>,
     /// Set while the client has a permission.
-    session: Option<SessionPermit<UploadSlots>>,
+    session: Option<SessionPermit>,
     /// The charge to the login's account, from the first permission on.
     memory: Option<Charge>,
-    /// The principal's upload slot that the connection holds, and whether it waits for one.
-    upload: Option<OwnedSemaphorePermit>,
+    /// The login's turn to finish a message, and whether the connection waits for it.
+    upload: Option<Turn>,
     awaits_upload: bool,
     /// The size of the incomplete messages, and since when the client has left it unchanged.
     upload_progress: (usize, Instant),
@@ -195,7 +194,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.shared.metrics.sessions.inc();
             }
             self.receive();
-            self.limit_upload();
             self.charge_account();
             self.connection.set_full(self.is_full());
             let pending_bytes = self.connection.output().len();
@@ -334,26 +332,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         close_reason
     }
 
-    /// Requests or releases an upload slot, so that the stalled messages of one principal cannot use
-    /// up the gateway's memory.
-    fn update_upload(&mut self) {
-        let bytes = self.connection.partial_bytes();
-        if bytes != self.upload_progress.0 || bytes > 0 && (!self.is_reading || self.is_full()) {
-            self.upload_progress = (bytes, Instant::now());
-        }
-        if bytes <= UPLOAD_BYTES {
-            self.upload = None;
-        } else if self.upload.is_none()
-            && !self.awaits_upload
-            && let Some(UploadSlots(slots)) =
-                self.session.as_ref().and_then(SessionPermit::shared_value)
-        {
-            self.awaits_upload = true;
-            let slot = slots.acquire_owned().map(Result::ok);
-            self.interrupts.push(slot.map(Interrupt::Upload).boxed());
-        }
-    }
-
     /// Returns whether the buffers have room. A client without permissions gets small ones.
     fn can_read(&self, pending_bytes: usize) -> bool {
         let (max_input, max_output) = match (&self.session, self.open_deadline) {
@@ -365,7 +343,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         pending_bytes < max_output
             && self.input.bytes.len() < max_input
             && buffered < MAX_BUFFERED_BYTES
-            && (buffered < READ_AHEAD_BYTES || !self.is_account_full(Priority::Essential))
+            && (buffered + pending_bytes < STEP_BYTES
+                || !self.is_account_full(Claim::Upload, Priority::Essential))
             && !self.connection.is_closed()
     }
 
@@ -382,14 +361,16 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let granted = self.connection.window_bytes(None);
         buffered >= CREDIT_PAUSE_BYTES
             || (buffered > 0 && buffered.saturating_add(granted) >= MAX_BUFFERED_BYTES)
-            || (buffered > 0 && self.is_account_full(Priority::Normal))
+            || (buffered > 0 && self.is_account_full(Claim::Upload, Priority::Normal))
     }
 
-    /// Returns the deadline for a client that holds an upload slot and sends nothing more of it.
+    /// Returns the deadline for a client that sends nothing more of an incomplete message.
     fn upload_deadline(&self) -> Option<Instant> {
         let idle = self.shared.config.options.amqp.idle_timeout.get();
-        let is_due = self.upload.is_some() && self.is_reading && !self.is_full();
-        is_due.then(|| self.upload_progress.1 + idle)
+        let (bytes, since) = self.upload_progress;
+        let is_large = bytes > UPLOAD_BYTES || (bytes > 0 && self.upload.is_some());
+        let is_due = is_large && self.is_reading && !self.is_full();
+        is_due.then(|| since + idle)
     }
 
     /// Returns the deadline for a client that reads none of its pending output.

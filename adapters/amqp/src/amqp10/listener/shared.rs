@@ -12,7 +12,6 @@ use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{ComponentContext, Principal, Reason, Rejection};
 use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
-use super::uploads::UploadSlots;
 use crate::amqp10::Permissions;
 use crate::amqp10::codec::Role;
 use crate::amqp10::config::listener::{ListenerSettings, strip_slash};
@@ -33,7 +32,7 @@ pub(crate) struct ListenerShared {
     pub(crate) cx: ComponentContext,
     pub(crate) acl: watch::Sender<Vec<AclRule>>,
     pub(crate) admission: Arc<Admission>,
-    pub(crate) sessions: SessionCounter<UploadSlots>,
+    pub(crate) sessions: SessionCounter,
     pub(crate) incoming: Vec<Arc<IncomingAddress>>,
     pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
     /// The requests that wait for a reply from a client.
@@ -52,7 +51,7 @@ impl ListenerShared {
     }
 
     /// Counts a session, unless the listener or the principal is at its limit.
-    pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit<UploadSlots>> {
+    pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit> {
         let own_limit = self.config.options.amqp.max_connections_per_principal;
         let limits = SessionLimits::new(
             self.config.max_sessions(),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
-use weida_engine::access::account::{Account, Charge, Priority, Resource};
+use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource};
 use weida_engine::store::{Batch, Write};
 use weida_engine::{Store, StoreError};
 
@@ -127,17 +127,14 @@ impl TerminusStore {
     ) -> Result<StoredRow, StoreError> {
         let bytes = value.len() as u64;
         let in_store = account.store_room(|| self.store.space(), Priority::Normal);
-        // Half of the login's memory stays free, so that its clients can connect and settle.
-        let in_memory = account.memory_room(Priority::Normal);
-        let in_memory = in_memory.saturating_sub(account.held(Resource::Memory));
-        for (resource, room) in [(Resource::Store, in_store), (Resource::Memory, in_memory)] {
-            if !account.admit(resource, value.len(), room) {
-                return Err(StoreError::Full {
-                    needed: bytes,
-                    bound: room as u64,
-                    unit: "bytes",
-                });
-            }
+        let fits = account.admit(Resource::Store, value.len(), in_store)
+            && account.admit_memory(Claim::Delivery, value.len(), Priority::Normal);
+        if !fits {
+            return Err(StoreError::Full {
+                needed: bytes,
+                bound: in_store.min(account.memory_room(Priority::Normal)) as u64,
+                unit: "bytes",
+            });
         }
         self.add_to_totals(&key, bytes);
         if let Some(id) = TerminusId::from_row(&key) {

@@ -128,7 +128,7 @@ async fn links_and_uploads_of_one_login_leave_memory_for_another() {
     config.listener.common.auth.push(AuthMethod::Anonymous);
     let harness = Harness::start(route_table(), config).await;
     let accounts = Arc::clone(harness.security.accounts());
-    accounts.set_max_memory(128 << 10);
+    accounts.set_max_memory(160 << 10);
     let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
     let mut first = ann().await.unwrap();
     for handle in 0..20 {
@@ -136,8 +136,8 @@ async fn links_and_uploads_of_one_login_leave_memory_for_another() {
     }
     let mut second = ann().await.unwrap();
     second.sender(20, "in").await.unwrap();
-    assert_eq!(second.sender(21, "in").await.err().as_deref(), OVER_LIMIT);
-    let _third = ann().await.unwrap();
+    assert_eq!(first.sender(21, "in").await.err().as_deref(), OVER_LIMIT);
+    let _more = [ann().await.unwrap(), ann().await.unwrap()];
     assert_eq!(ann().await.err().as_deref(), OVER_LIMIT);
     let login = Principal::user("ann");
     assert_eq!(accounts.refusals(), [(login.clone(), Resource::Memory)]);
@@ -148,8 +148,11 @@ async fn links_and_uploads_of_one_login_leave_memory_for_another() {
     assert_eq!(other.outcome(id).await, DeliveryState::Accepted);
 
     accounts.set_max_memory(64 << 10);
-    second.send_large(20, 12).await;
-    assert!(second.wait_for_disconnect().await);
+    // A login without room can still finish a message.
+    let id = second.send_large(20, 12).await;
+    // Its zeros are malformed, which shows only at its end.
+    let outcome = second.outcome(id).await;
+    assert!(matches!(outcome, DeliveryState::Rejected(_)), "{outcome:?}");
     let account = accounts.get(&login);
     harness.stop().await;
     assert_eq!(account.held(Resource::Memory), 0);

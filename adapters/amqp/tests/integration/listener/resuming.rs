@@ -287,7 +287,7 @@ async fn durable_links_of_one_login_leave_room_also_after_a_restart() {
     let large = "x".repeat(50_000);
     for (resource, memory, expected) in [
         (Resource::Store, 1 << 30, 17),
-        (Resource::Memory, 1 << 20, 7),
+        (Resource::Memory, 1 << 20, 10),
     ] {
         let store = store();
         for (name, expected) in [("first", expected), ("second", 0)] {

@@ -98,11 +98,9 @@ impl Security {
         *self.authenticator.write() = authenticator;
     }
 
-    /// Applies `login_failures_per_user` and `login_ban` to future failures, and sets the memory for
-    /// sessions.
+    /// Applies `login_failures_per_user` and `login_ban` to future failures.
     pub fn set_limits(&self, limits: &Limits) {
         self.limits.write().clone_from(limits);
-        self.accounts.set_max_memory(limits.session_memory);
     }
 
     /// Returns what each login holds.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_engine::access::account::{Account, Accounts, Priority, Resource};
+use weida_engine::access::account::{Account, Accounts, Claim, Priority, Resource};
 
 use crate::broker::auth::{ClientLogin, session_owner};
 use crate::broker::quota::Quota;
@@ -214,7 +214,11 @@ impl RetainedMessages {
             }
             let Some(withheld) = index.withheld.first().cloned() else {
                 if let Some((account, resource)) = full {
-                    account.record_refusal(resource);
+                    if resource == Resource::Memory {
+                        account.record_memory_refusal(Claim::Retained);
+                    } else {
+                        account.record_refusal(resource);
+                    }
                     account.report_shortage(resource);
                 }
                 return Err(RetainedQuotaExceeded);
@@ -244,6 +248,8 @@ impl RetainedMessages {
             Resource::Retained
         } else if exceeds(&self.quota.bytes, Resource::RetainedBytes, growth) {
             Resource::RetainedBytes
+        } else if growth > account.memory_room(Priority::of_bytes(entry.cost())) {
+            Resource::Memory
         } else if growth > 0
             && growth > account.store_room(|| self.journal.space(), Priority::Essential)
         {

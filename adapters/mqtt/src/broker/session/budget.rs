@@ -4,8 +4,8 @@
 //! everything a session buffers beyond its allowance (queued messages, messages waiting for a full
 //! route, a partly read packet) is charged to one budget, and to the [`Account`] of its login.
 //!
-//! The allowance is [`SMALL_BYTES`]. While the login has memory to spare, a busy session borrows
-//! [`FREE_BYTES`] from it instead, which keeps small messages away from the shared counters.
+//! The allowance is [`FREE_BYTES`], or [`SMALL_BYTES`] while the login has no memory even for that.
+//! What a session uses of it counts only against the login's memory.
 //!
 //! All copies of a message share its payload, so a large payload is charged once and released with
 //! its last copy. It counts against each login for as long as that login has a copy. Each copy adds
@@ -25,14 +25,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_engine::access::account::{Account, Charge, Resource};
+use weida_engine::access::account::{Account, Charge, Claim, ESSENTIAL_BYTES, Priority, Resource};
 use weida_engine::adapter::pressure::{Pressure, PressureLevel};
 
 use crate::broker::quota::Quota;
 
 /// The allowance that a [`Reservation`] can borrow from its login's memory. A session has one for
 /// its queue and one for its buffers.
-pub(crate) const FREE_BYTES: usize = 16 << 10;
+pub(crate) const FREE_BYTES: usize = ESSENTIAL_BYTES;
+
+/// The granularity of that loan, which keeps small messages away from the shared counters.
+const BORROW_STEP_BYTES: usize = 4 << 10;
 
 /// Messages up to this size are charged in full to each copy, because sharing would save little.
 /// It is also the allowance of every [`Reservation`].
@@ -147,7 +150,7 @@ impl MemoryBudget {
             unfinished: 0,
             admitted: 0,
             is_waiting: false,
-            has_borrowed: false,
+            borrowed: 0,
         }
     }
 
@@ -202,14 +205,22 @@ impl MemoryBudget {
         // A payload that another login holds too must not count twice.
         let login_limit = limit + payload.in_account - payload.in_budget;
         // A login that holds next to nothing may take the largest message that fits the budget.
-        if let (own @ FREE_BYTES.., Some(room)) = self.login_room(login_limit) {
+        let (own, room) = self.login_room(login_limit);
+        let priority = if is_only_message {
+            Priority::Essential
+        } else {
+            Priority::Normal
+        };
+        let growth = overhead + payload.in_account;
+        if own >= FREE_BYTES && !self.account.admit_memory(Claim::Delivery, growth, priority) {
+            return false;
+        }
+        if let (FREE_BYTES.., Some(room)) = (own, room) {
             if room < own / 4 {
                 self.account.report_shortage(Resource::Buffers);
             }
             // A sixth of the login's room is an eighth of the free space while it holds little.
-            if !self
-                .account
-                .admit(Resource::Buffers, overhead + payload.in_account, room)
+            if !self.account.admit(Resource::Buffers, growth, room)
                 || (!is_only_message && referenced > room / 6)
             {
                 return false;
@@ -239,11 +250,16 @@ pub(crate) struct Reservation {
     /// This owner's part of the budget's `admitted`.
     admitted: usize,
     is_waiting: bool,
-    /// Whether the allowance is [`FREE_BYTES`].
-    has_borrowed: bool,
+    /// What the login is charged for the allowance. It is 0 if that is [`SMALL_BYTES`].
+    borrowed: u16,
 }
 
 impl Reservation {
+    /// Returns the account of the owner's login.
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        self.budget.account()
+    }
+
     /// Returns whether no bytes are in use, not even within the allowance.
     pub(crate) const fn is_unused(&self) -> bool {
         self.bytes == 0
@@ -318,7 +334,7 @@ impl Reservation {
     pub(crate) fn set(&mut self, bytes: usize) {
         self.borrow_for(bytes);
         self.resize(bytes);
-        self.repay_if_small(bytes);
+        self.repay(bytes);
     }
 
     /// Like [`set`](Self::set), without changing the allowance.
@@ -330,25 +346,36 @@ impl Reservation {
 
     /// Borrows the larger allowance if `bytes` need it. It changes only while nothing is charged.
     pub(super) fn borrow_for(&mut self, bytes: usize) {
-        let account = self.budget.account();
-        let may_change = !self.has_borrowed && self.bytes <= SMALL_BYTES;
-        if bytes > SMALL_BYTES && may_change && account.has_spare_memory() {
-            account.resize(Resource::Memory, 0, FREE_BYTES);
-            self.has_borrowed = true;
+        if bytes <= SMALL_BYTES.max(self.borrowed.into()) {
+            return;
+        }
+        let has_room = || self.budget.account.memory_room(Priority::Essential) > 0;
+        if self.borrowed > 0 || (self.bytes <= SMALL_BYTES && has_room()) {
+            self.set_borrowed(bytes);
         }
     }
 
-    /// Returns the larger allowance if `bytes` no longer need it.
-    pub(super) fn repay_if_small(&mut self, bytes: usize) {
-        if self.has_borrowed && bytes.max(self.bytes) <= SMALL_BYTES {
-            self.budget.account.resize(Resource::Memory, FREE_BYTES, 0);
-            self.has_borrowed = false;
+    /// Returns the part of the larger allowance that `bytes` no longer need.
+    pub(super) fn repay(&mut self, bytes: usize) {
+        if self.borrowed > 0 {
+            self.set_borrowed(bytes.max(self.bytes));
         }
+    }
+
+    fn set_borrowed(&mut self, bytes: usize) {
+        let new = if bytes <= SMALL_BYTES {
+            0
+        } else {
+            bytes.min(FREE_BYTES).next_multiple_of(BORROW_STEP_BYTES)
+        };
+        let account = &self.budget.account;
+        account.resize(Resource::Memory, self.borrowed.into(), new);
+        self.borrowed = u16::try_from(new).expect("the allowance is small");
     }
 
     /// Returns the bytes that are not charged.
     pub(crate) const fn allowance(&self) -> usize {
-        if self.has_borrowed {
+        if self.borrowed > 0 {
             FREE_BYTES
         } else {
             SMALL_BYTES

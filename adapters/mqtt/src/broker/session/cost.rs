@@ -3,9 +3,9 @@
 //! The sizes are estimates from above. For example, filters with a common prefix share its nodes in
 //! the trie, but each is charged for all its levels.
 
-use weida_engine::access::account::{Account, Priority, Resource};
+use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
-use super::{Journal, Session, message, will_to_publish};
+use super::{Journal, SMALL_BYTES, Session, message, will_to_publish};
 use crate::codec::Will;
 
 /// The memory of an idle connection and its session, with their allowances.
@@ -43,17 +43,26 @@ impl Cost {
         store: 2 * SESSION_ROW_BYTES,
     };
 
-    /// Returns what a CONNECT adds. `old_will` is the size of the will of an existing session.
-    pub(crate) fn of_connect(will: Option<&Will>, old_will: Option<usize>) -> Self {
-        let growth = will_bytes(will).saturating_sub(old_will.unwrap_or(0));
-        let session = match old_will {
-            Some(_) => Self::default(),
-            None => Self::SESSION,
+    /// Returns what a CONNECT adds, and its priority. `old_will` is the size of the will of an
+    /// existing session, and `transport` the memory of the connection's TLS.
+    pub(crate) fn of_connect(
+        will: Option<&Will>,
+        old_will: Option<usize>,
+        transport: usize,
+    ) -> (Self, Priority) {
+        let will = will_bytes(will);
+        let growth = will.saturating_sub(old_will.unwrap_or(0));
+        let (session, priority) = match old_will {
+            // After a restart, the will that a session had before is not known.
+            Some(_) if growth == 0 || will <= SMALL_BYTES => (Self::default(), Priority::Resume),
+            Some(_) => (Self::default(), Priority::of_bytes(will)),
+            None => (Self::SESSION, Priority::of_bytes(will)),
         };
-        Self {
-            memory: session.memory + growth,
+        let cost = Self {
+            memory: session.memory + transport + growth,
             store: session.store + growth,
-        }
+        };
+        (cost, priority)
     }
 
     pub(crate) fn of_filter(filter: &[u8]) -> Self {
@@ -78,11 +87,12 @@ impl Cost {
         account: &Account,
         journal: Option<&dyn Journal>,
         priority: Priority,
+        store_priority: Priority,
     ) -> Result<(), Resource> {
         if self.memory > account.memory_room(priority) {
             return Err(Resource::Memory);
         }
-        if self.store > account.store_room(|| journal?.space(), priority) {
+        if self.store > account.store_room(|| journal?.space(), store_priority) {
             return Err(Resource::Store);
         }
         Ok(())
@@ -152,7 +162,10 @@ impl Session {
         if growth == 0 {
             return true;
         }
-        if !self.account().admit_memory(growth, Priority::Essential) {
+        if !self
+            .account()
+            .admit_memory(Claim::Upload, growth, Priority::Essential)
+        {
             return false;
         }
         self.charges.lock().alias_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use weida_engine::access::account::{Account, Priority, Resource};
+use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
 use super::budget::{
     COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reservation,
@@ -48,7 +48,7 @@ impl QueueReservation {
             let share = overhead.charge(self.referenced + message.cost().min(LARGE_BYTES));
             let reserve = |payload| budget.reserve(extra, payload, share, is_only_message);
             let Some(reserved) = message.charge.acquire(budget, content, reserve) else {
-                self.overhead.repay_if_small(self.referenced);
+                self.overhead.repay(self.referenced);
                 return None;
             };
             payload_reservation = reserved;
@@ -65,7 +65,8 @@ impl QueueReservation {
         let budget = &self.overhead.budget;
         let quota = &budget.shared.quota;
         let is_spare = quota.used() + message.cost() <= quota.limit() / 2 && !budget.is_exhausted();
-        is_spare.then(|| self.force_reserve(message))
+        let has_room = budget.account().memory_room(Priority::Essential) >= message.cost();
+        (is_spare && has_room).then(|| self.force_reserve(message))
     }
 
     /// Reserves memory for copies that are being read from the store, within the queue's fair share.
@@ -75,15 +76,20 @@ impl QueueReservation {
         let account = budget.account();
         let limit = budget.queue_limit();
         let free = limit.saturating_sub(budget.shared.quota.used());
-        let room = budget.login_room(limit).1.unwrap_or(free);
-        let allowance = if account.has_spare_memory() {
+        let (own, room) = budget.login_room(limit);
+        let room = room.unwrap_or(free);
+        let allowance = if account.memory_room(Priority::Essential) > 0 {
             FREE_BYTES
         } else {
             SMALL_BYTES
         };
         let fits = if is_needed {
-            bytes <= allowance || account.admit(Resource::Buffers, 1, room)
+            let has_memory = || {
+                own < FREE_BYTES || account.admit_memory(Claim::Delivery, 1, Priority::Essential)
+            };
+            bytes <= allowance || (account.admit(Resource::Buffers, 1, room) && has_memory())
         } else {
+            let room = room.min(account.memory_room(Priority::Normal));
             self.referenced + bytes <= allowance + room / 6
         };
         fits.then(|| {
@@ -116,7 +122,7 @@ impl QueueReservation {
     ) -> bool {
         let account = self.account();
         let in_store = account.store_room(|| journal.space(), priority);
-        account.admit_memory(INDEX_ENTRY_BYTES, priority)
+        account.admit_memory(Claim::Delivery, INDEX_ENTRY_BYTES, priority)
             && account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
     }
 
@@ -164,7 +170,7 @@ impl QueueReservation {
         self.referenced = self.referenced.saturating_sub(message.cost());
         let remaining = self.overhead.bytes.saturating_sub(split_cost(message).0);
         self.overhead.resize(remaining);
-        self.overhead.repay_if_small(self.referenced);
+        self.overhead.repay(self.referenced);
     }
 
     /// Releases the per-copy costs of all copies.

@@ -133,6 +133,7 @@ impl IdleConnection {
             stalled_since: None,
             should_yield: false,
             unfinished: None,
+            turn: None,
             is_over_budget: false,
             has_backlog: false,
         }

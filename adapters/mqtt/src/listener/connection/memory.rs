@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::info;
+use weida_engine::access::account::Turn;
 
 use super::{BATCH_BYTES, BUDGET_POLL_INTERVAL, CloseReason, ConnectionDriver};
 use crate::broker::session::{FREE_BYTES, SMALL_BYTES};
@@ -83,7 +84,7 @@ impl ConnectionDriver {
         } else {
             0
         };
-        self.share.admit_packet(read, total);
+        let is_waiting = !self.admit_packet(read, total);
         // A pause that the client did not cause must not count as a stall. But if the budget stays
         // exhausted, the unfinished packets themselves may occupy it.
         let was_over_budget = std::mem::take(&mut self.is_over_budget);
@@ -91,14 +92,14 @@ impl ConnectionDriver {
         let is_held_back = if is_starved {
             self.is_paused() || !was_over_budget
         } else {
-            self.is_paused() || self.share.is_waiting()
+            self.is_paused() || is_waiting
         };
-        self.is_over_budget = is_starved || self.share.is_waiting();
+        self.is_over_budget = is_starved || is_waiting;
         if !is_unfinished {
             self.unfinished = None;
             return Ok(());
         }
-        let waiting_since = self.check_wait_for_room()?;
+        let waiting_since = self.check_wait_for_room(is_waiting)?;
         let previous = self
             .unfinished
             .as_ref()
@@ -124,9 +125,21 @@ impl ConnectionDriver {
         self.authorize_unfinished()
     }
 
+    /// Returns whether the rest of a packet of `total` bytes may be read. That needs room in the
+    /// budget, and either room in the login's account or its turn.
+    fn admit_packet(&mut self, received: usize, total: usize) -> bool {
+        self.share.admit_packet(received, total);
+        // A packet that waits for the budget must not keep the turn from the one that has room.
+        if total == 0 || self.share.is_waiting() {
+            self.turn = None;
+            return !self.share.is_waiting();
+        }
+        self.share.account().admit_upload(received, &mut self.turn)
+    }
+
     /// Returns when the unfinished packet began to wait for room, or fails after [`ROOM_TIMEOUT`].
-    fn check_wait_for_room(&self) -> Result<Option<Instant>, CloseReason> {
-        if !self.share.is_waiting() {
+    fn check_wait_for_room(&self, is_waiting: bool) -> Result<Option<Instant>, CloseReason> {
+        if !is_waiting {
             return Ok(None);
         }
         let packet = self.unfinished.as_ref();
@@ -171,7 +184,8 @@ impl ConnectionDriver {
     /// Closes a connection whose packet has stalled, if other clients need the memory. Waiting
     /// cannot free it.
     fn close_if_memory_is_scarce(&mut self) -> Result<(), CloseReason> {
-        if !self.share.crowds_out_others() {
+        let keeps_turn_from_others = self.turn.as_ref().is_some_and(Turn::is_wanted);
+        if !keeps_turn_from_others && !self.share.crowds_out_others() {
             return Ok(());
         }
         info!(
@@ -180,7 +194,7 @@ impl ConnectionDriver {
             "closing connection: an unfinished packet has stalled and memory is scarce"
         );
         // Release it now, so that the next stalled connection is closed only if that is necessary.
-        self.share.admit_packet(0, 0);
+        self.admit_packet(0, 0);
         self.share.set_unfinished(0);
         self.share.set(0);
         Err(CloseReason::with_code(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tracing::{debug, info};
 use weida_engine::Untrusted;
-use weida_engine::access::account::{Priority, Resource, room};
+use weida_engine::access::account::{Claim, Priority, Resource, room};
 use weida_engine::access::auth::LimitReached;
 use weida_engine::metrics::RefusedOp;
 
@@ -148,7 +148,8 @@ impl ConnectionDriver {
             return Err(at_limit("limits.max_filters_per_session"));
         }
         let check = || self.check_account(filter);
-        if !exists && !self.server.make_room(self.session.account(), check) {
+        let account = self.session.account();
+        if !exists && !self.server.make_room(account, Claim::Subscription, check) {
             return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
         }
         let mut options = subscription.options;
@@ -201,7 +202,8 @@ impl ConnectionDriver {
         }
         let is_durable = self.session.persister().is_durable();
         let journal = is_durable.then(|| self.session.journal());
-        Cost::of_filter(filter.as_bytes()).check(account, journal, Priority::Normal)
+        let priority = Priority::of_subscription(self.session.subscriptions().len());
+        Cost::of_filter(filter.as_bytes()).check(account, journal, priority, Priority::Normal)
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), CloseReason> {

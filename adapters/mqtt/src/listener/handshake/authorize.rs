@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::Untrusted;
-use weida_engine::access::account::{Account, Priority, Resource};
+use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource, TLS_BYTES};
 use weida_engine::access::auth::{Identity, LimitReached, Permit, Registration};
 use weida_net::TlsClient;
 
@@ -33,6 +33,8 @@ pub(super) struct AcquiredSession {
     pub(super) session_guard: SessionGuard,
     pub(super) assigned_id: Option<String>,
     pub(super) registration: Registration,
+    /// The memory of the connection's TLS, if it has any.
+    pub(super) transport: Option<Box<Charge>>,
 }
 
 impl Handshake<'_> {
@@ -118,13 +120,14 @@ impl Handshake<'_> {
         check_store()?;
         let settings = server.session_settings(&login.identity);
         let is_stored = expiry_secs > 0 && settings.durable;
-        if !self.make_room(
-            settings.budget.account(),
-            Cost::of_connect(will, old_will),
-            is_stored,
-        ) {
+        let account = settings.budget.account();
+        let tls_bytes = if self.tls.is_some() { TLS_BYTES } else { 0 };
+        let (cost, priority) = Cost::of_connect(will, old_will, tls_bytes);
+        if !self.make_room(account, cost, priority, is_stored) {
             return Err(Some(ConnectRejection::LIMIT));
         }
+        let charge = || Box::new(account.charge(Resource::Memory, tls_bytes));
+        let transport = self.tls.is_some().then(charge);
         let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
@@ -168,15 +171,29 @@ impl Handshake<'_> {
             session_guard,
             assigned_id,
             registration,
+            transport,
         })
     }
 
     /// Returns whether `account` has room for `cost`, if necessary after evicting sessions.
-    fn make_room(&self, account: &Account, cost: Cost, is_stored: bool) -> bool {
+    fn make_room(
+        &self,
+        account: &Account,
+        cost: Cost,
+        priority: Priority,
+        is_stored: bool,
+    ) -> bool {
         let journal = &**self.server.sessions.journal();
-        let check = || cost.check(account, is_stored.then_some(journal), Priority::Essential);
+        let check = || {
+            cost.check(
+                account,
+                is_stored.then_some(journal),
+                priority,
+                Priority::Essential,
+            )
+        };
         let _batch = journal.atomic_batch();
-        self.server.make_room(account, check)
+        self.server.make_room(account, Claim::Connection, check)
     }
 
     /// Frees a session for a client with permissions. The sessions of removed and banned logins are

@@ -73,11 +73,11 @@ async fn assert_bob_is_served(server: &TestServer) {
     assert_eq!(device.next_message().await.payload.len(), 100_000);
 }
 
-/// A limit on subscriptions, and its resource. Each allows about 400.
+/// A limit on subscriptions, and its resource. Each allows one login about 300.
 type SubscriptionLimit = (fn(&mut Config), Resource);
 const SUBSCRIPTION_LIMITS: [SubscriptionLimit; 2] = [
     (
-        |config| config.limits.session_memory = 480_000,
+        |config| config.limits.session_memory = 715_000,
         Resource::Memory,
     ),
     (
@@ -104,7 +104,8 @@ async fn subscriptions_of_one_login_leave_room_also_after_a_restart() {
 
         let server = TestServer::with_disk(limited(limit), &disk).await;
         let mut thief = log_in(&server, "ann", "second").await;
-        assert_eq!(subscribe_until_refused(&mut thief).await, 0);
+        let first = if resource == Resource::Memory { 16 } else { 0 };
+        assert_eq!(subscribe_until_refused(&mut thief).await, first);
         assert_bob_is_served(&server).await;
     }
 }
@@ -128,6 +129,7 @@ async fn subscriptions_beyond_a_lowered_memory_limit_stay_until_their_client_con
     let server = TestServer::with_disk(lowered, &disk).await;
     advance_clock(Duration::from_secs(61)).await;
     assert_refused(&server, "ann", Resource::Memory);
+    server.security.accounts().set_max_memory(1 << 20);
     let mut client = log_in(&server, "ann", "told").await;
     assert!(!client.session_present());
     client.subscribe("t", QOS1).await;
@@ -153,20 +155,46 @@ async fn wills_of_one_login_leave_room() {
         let client = Client::try_connect(server.addr, options.will("w", &will, Some(600))).await;
         client.connack_reason().unwrap()
     };
-    for number in 0..14 {
+    for number in 0..8 {
         assert_eq!(connect(number).await, ReasonCode::Success);
     }
-    assert_eq!(connect(14).await, ReasonCode::QuotaExceeded);
+    assert_eq!(connect(8).await, ReasonCode::QuotaExceeded);
     assert_refused(&server, "ann", Resource::Memory);
     assert_eq!(connect(0).await, ReasonCode::Success, "an existing session");
-    server.wait_offline(14).await;
+    server.wait_offline(8).await;
     assert_bob_is_served(&server).await;
+}
+
+#[tokio::test]
+async fn login_without_room_resumes_its_sessions_and_finishes_large_messages() {
+    let config = limited(|config| config.limits.session_memory = 4 << 20);
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let mut office = log_in(&server, "bob", "office").await;
+    office.subscribe("t", QOS1).await;
+    for id in ["a", "b", "c"] {
+        drop(log_in(&server, "ann", id).await);
+    }
+    server.wait_offline(3).await;
+    let account = server.security.accounts().get(&Principal::user("ann"));
+    let _held = account.charge(Resource::Memory, 3 << 20);
+    let new = Client::try_connect(server.addr, persistent_options("d").login("ann", "ann")).await;
+    assert_eq!(new.connack_reason(), Some(ReasonCode::QuotaExceeded));
+    let publish = async |id| {
+        let mut client = log_in(&server, "ann", id).await;
+        assert!(client.session_present());
+        let code = client.publish_acked("t", &vec![0; 150_000]).await;
+        assert_eq!(code, ReasonCode::Success);
+    };
+    futures_util::future::join_all(["a", "b", "c"].map(publish)).await;
+    for _ in 0..3 {
+        assert_eq!(office.next_message().await.payload.len(), 150_000);
+    }
 }
 
 #[tokio::test]
 async fn retained_messages_of_one_login_leave_room() {
     type Limit = fn(&mut Config);
-    let limits: [(Limit, _, _); 3] = [
+    let limits: [(Limit, _, _); 4] = [
         (
             |config| config.limits.max_retained = Count::new(8),
             Resource::Retained,
@@ -176,6 +204,11 @@ async fn retained_messages_of_one_login_leave_room() {
             |config| config.limits.max_retained_bytes = Size::new(810_000),
             Resource::RetainedBytes,
             6,
+        ),
+        (
+            |config| config.limits.session_memory = 1 << 20,
+            Resource::Memory,
+            4,
         ),
         (|_| {}, Resource::Store, 18),
     ];
@@ -313,8 +346,10 @@ async fn stored_queues_of_one_login_are_read_within_its_share() {
 
 #[tokio::test]
 async fn unreleased_qos2_messages_of_one_login_leave_room() {
-    let config = limited(|config| config.limits.session_memory = 80_000);
+    let config = limited(|config| config.limits.session_memory = 1 << 20);
     let server = TestServer::with_disk(config, &Disk::new()).await;
+    let account = server.security.accounts().get(&Principal::user("ann"));
+    let _held = account.charge(Resource::Memory, 740_000);
     let options = ConnectOptions::v4("thief").not_clean().login("ann", "ann");
     let mut thief = Client::connect(server.addr, options).await;
     for count in 0.. {

@@ -8,10 +8,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
-use weida_engine::access::account::{Charge, Priority, Resource};
+use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
     ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
@@ -20,8 +19,10 @@ use weida_engine::{BoxFuture, Principal, Reason, Rejection, Untrusted};
 
 use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};
+use super::memory::PeerMemory;
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{ListenerAuth, Side};
+use crate::core::pipe::SendAccount;
 use crate::engine::gate::{Gate, GatedConnection};
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
@@ -31,9 +32,6 @@ use crate::zmtp::Credentials;
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest message of a subscriber without permissions. It has room for any subscription.
 const UNPERMITTED_MESSAGE_BYTES: u64 = 8 << 10;
-/// The least charge for input: the default size of a queue and of a message. A connection with more
-/// input reserves room for the largest message.
-const RESERVED_INPUT_BYTES: usize = 1 << 20;
 
 /// The gate's state for one connection.
 #[derive(Debug)]
@@ -45,7 +43,8 @@ pub(crate) struct PeerAuthenticator {
     pub(crate) end: Arc<EndSignal>,
     login: OnceLock<Arc<PeerLogin>>,
     registration: OnceLock<Registration>,
-    input: Mutex<Option<Charge>>,
+    /// Set if the peer had a permission when it logged in. Strangers can make any number of keys.
+    memory: OnceLock<Arc<PeerMemory>>,
 }
 
 /// The reason for rejecting a peer in the handshake.
@@ -105,7 +104,7 @@ impl PeerAuthenticator {
             end: Arc::default(),
             login: OnceLock::new(),
             registration: OnceLock::new(),
-            input: Mutex::default(),
+            memory: OnceLock::new(),
         }
     }
 
@@ -146,6 +145,11 @@ impl PeerAuthenticator {
         self.login
             .get_or_init(|| gate.enter(self, identity.clone()));
         if self.has_permission() {
+            let account = gate.security.accounts().get(&principal);
+            let memory = PeerMemory::open(account, gate.pressure.clone(), Arc::clone(&self.end));
+            let reason = "the principal holds more memory than is free";
+            let memory = memory.ok_or_else(|| Denial::new(RefusedCause::Limit, reason))?;
+            self.memory.get_or_init(|| memory);
             self.make_room().await;
         } else if matches!(
             gate.settings.pattern,
@@ -327,29 +331,17 @@ impl GatedConnection for PeerAuthenticator {
         (!self.has_permission()).then_some(UNPERMITTED_MESSAGE_BYTES)
     }
 
-    fn charge_input(&self, bytes: usize) -> bool {
-        let mut input = self.input.lock();
-        let least = if bytes > RESERVED_INPUT_BYTES {
-            self.gate.settings.max_message_bytes
-        } else {
-            RESERVED_INPUT_BYTES
-        };
-        // A peer that needs more gives up what it has, so that two never wait for each other.
-        input.take_if(|charge| bytes == 0 || charge.amount() < least);
-        if bytes == 0 {
-            return true;
-        }
-        let reserved = bytes.max(least);
-        if let Some(charge) = &mut *input {
-            charge.set(reserved);
-        } else if let Some(identity) = self.login.get().and_then(|login| login.identity.as_ref()) {
-            let account = self.gate.security.accounts().get(identity.principal());
-            if !account.admit_memory(reserved, Priority::Essential) {
-                return false;
-            }
-            *input = Some(account.charge(Resource::Memory, reserved));
-        }
-        true
+    fn charge_input(&self, incomplete: usize, queued: usize) -> bool {
+        let memory = self.memory.get();
+        memory.is_none_or(|memory| memory.charge_input(incomplete, queued))
+    }
+
+    fn is_short_of_memory(&self) -> bool {
+        self.memory.get().is_some_and(|memory| memory.is_short())
+    }
+
+    fn send_account(&self) -> Option<Arc<dyn SendAccount>> {
+        Some(Arc::<PeerMemory>::clone(self.memory.get()?))
     }
 }
 

@@ -68,7 +68,7 @@ async fn full_route_applies_backpressure_without_loss() {
 }
 
 #[tokio::test]
-async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
+async fn incomplete_messages_of_one_login_take_turns_when_it_has_no_room() {
     const HALF: usize = 20 << 10;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
@@ -80,7 +80,7 @@ async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
     );
     let adapter = TestAdapter::start(config, &route_table).await;
     let accounts = adapter.security.accounts();
-    accounts.set_max_memory(4 << 20);
+    accounts.set_max_memory(400 << 10);
     let account = accounts.get(&Principal::anonymous());
     let mut peers = Vec::new();
     for _ in 0..8 {
@@ -90,18 +90,18 @@ async fn incomplete_messages_of_one_login_take_turns_within_its_share() {
         peers.push(peer);
     }
     wait_for("a peer waits", || !accounts.refusals().is_empty()).await;
-    assert_eq!(account.held(Resource::Memory), 3 << 20);
     for peer in &mut peers {
         peer.send(&[0; HALF]).await;
     }
     for _ in &peers {
         assert_eq!(with_timeout(probe.next()).await.payload.len(), 2 * HALF);
     }
-    wait_for("the memory is free", || account.held(Resource::Memory) == 0).await;
+    drop(peers);
+    wait_for("the memory is free", || account.memory() == 0).await;
 }
 
 #[tokio::test]
-async fn large_incomplete_message_reserves_the_size_limit() {
+async fn incomplete_message_is_charged_with_the_bytes_that_have_arrived() {
     const LIMIT: usize = 4 << 20;
     let route_table = MemoryRouteTable::new();
     route_table.add_ingress("in", SENT);
@@ -118,8 +118,8 @@ async fn large_incomplete_message_reserves_the_size_limit() {
     let mut peer = RawPeer::connect(&adapter.endpoint, "PUSH").await;
     let head = [&[0x02][..], &(LIMIT as u64).to_be_bytes()].concat();
     peer.send(&[head, vec![0; LIMIT / 2]].concat()).await;
-    let is_reserved = || account.held(Resource::Memory) == LIMIT;
-    wait_for("the peer has reserved the limit", is_reserved).await;
+    let is_charged = || account.held(Resource::Memory) >> 20 == 2;
+    wait_for("half of the message is charged", is_charged).await;
 }
 
 #[tokio::test]

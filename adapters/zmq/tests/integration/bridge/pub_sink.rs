@@ -84,6 +84,35 @@ async fn subscription_takes_effect_immediately() {
 }
 
 #[tokio::test]
+async fn stalled_subscribers_of_one_login_pay_once_and_stop_at_the_free_memory() {
+    const MIB: usize = 1 << 20;
+    let route_table = MemoryRouteTable::new();
+    let source = route_table.add_egress("out", 16);
+    let mut config = publisher();
+    config.socket.options.queue_bytes = 64 * MIB;
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let accounts = adapter.security.accounts();
+    accounts.set_max_memory(4 * MIB);
+    let account = accounts.get(&weida_engine::Principal::anonymous());
+    let mut peers = Vec::new();
+    for _ in 0..4 {
+        let mut peer = RawPeer::connect(&adapter.endpoint, "SUB").await;
+        peer.send(&subscribe("eu.")).await;
+        peers.push(peer);
+    }
+    wait_for("applied", || adapter.metrics.subscriptions.get() == 4).await;
+    let mut sent = 0;
+    while accounts.refusals().is_empty() {
+        with_timeout(source.push(envelope("eu.de", &vec![0; MIB / 4]))).await;
+        sent += 1;
+        assert!(sent < 200, "no message was refused");
+    }
+    assert!(sent > 8 && account.memory() <= 4 * MIB + MIB / 2, "{sent}");
+    drop(peers);
+    wait_for("the memory is free", || account.memory() == 0).await;
+}
+
+#[tokio::test]
 async fn unauthorized_subscription_gets_error_with_reason() {
     let route_table = MemoryRouteTable::new();
     let source = route_table.add_egress("out", 16);

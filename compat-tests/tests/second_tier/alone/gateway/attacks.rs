@@ -86,7 +86,7 @@ async fn amqp_upload_that_stalls_is_closed_despite_heartbeats() {
     wire.write(&start).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while wire.write(&[0, 0, 0, 8, 2, 0, 0, 0]).await.is_some() {
-        assert!(Instant::now() < deadline, "the upload keeps its slot");
+        assert!(Instant::now() < deadline, "the upload keeps its memory");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

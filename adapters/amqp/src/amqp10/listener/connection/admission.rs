@@ -27,8 +27,8 @@ pub(super) enum Interrupt {
     Certificate(CertificateRejected),
     Revoked(Revocation),
     AclChanged,
-    /// The connection has got one of its principal's upload slots.
-    Upload(Option<tokio::sync::OwnedSemaphorePermit>),
+    /// The connection asks again for its login's turn to finish a message.
+    Upload,
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
@@ -143,7 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 self.close_unauthorized(reason.reason(), CloseReason::Admin)
             }
             Interrupt::AclChanged => self.apply_acl(),
-            Interrupt::Upload(slot) => (self.upload, self.awaits_upload) = (slot, false),
+            Interrupt::Upload => self.awaits_upload = false,
         }
         // Before `open`, the protocol has no frame for the reason.
         let is_opening = self.open_deadline.is_some();

@@ -3,17 +3,23 @@
 //! While the account is full, new links are refused, and a client whose messages wait for a route
 //! gets no further window. Beyond the essential share, reading stops too.
 
-use tokio::io::{AsyncRead, AsyncWrite};
-use weida_engine::access::account::Priority;
+use std::time::Duration;
 
-use super::{Driver, UPLOAD_BYTES};
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, sleep};
+use weida_engine::access::account::{Charge, Claim, Priority, TLS_BYTES};
+
+use super::{Driver, Interrupt};
 
 /// The memory of an idle connection.
 const CONNECTION_BYTES: usize = 16 << 10;
 /// The memory of a link with the longest name.
 const LINK_BYTES: usize = 3 << 10;
 /// The granularity of the charge for buffers, so that it does not change with every frame.
-const STEP_BYTES: usize = 8 << 10;
+pub(super) const STEP_BYTES: usize = 8 << 10;
+/// How often a connection asks for its turn to finish a message.
+const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     /// Starts to charge the connection. Returns `false` if its login has no room for it.
@@ -25,9 +31,16 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let account = self
             .shared
             .account(subject.as_ref().unwrap_or_else(|| client.principal()));
-        self.memory = account.charge_connection(CONNECTION_BYTES);
+        self.memory = account.charge_connection(self.idle_bytes());
         self.outgoing.set_account(account);
         self.memory.is_some()
+    }
+
+    fn idle_bytes(&self) -> usize {
+        match self.shared.config.common.tls {
+            Some(_) => CONNECTION_BYTES + TLS_BYTES,
+            None => CONNECTION_BYTES,
+        }
     }
 
     /// Updates the charge, even above the login's share.
@@ -37,41 +50,51 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             + self.buffered_bytes()
             + self.connection.output().len();
         let links = self.links.len() * LINK_BYTES;
+        let idle = self.idle_bytes();
         if let Some(memory) = &mut self.memory {
-            memory.set(CONNECTION_BYTES + links + buffers / STEP_BYTES * STEP_BYTES);
+            memory.set(idle + links + buffers / STEP_BYTES * STEP_BYTES);
         }
     }
 
     /// Returns whether the login has room for another link.
     pub(super) fn admit_link(&mut self) -> bool {
         self.charge_account();
-        let priority = if self.links.is_empty() {
-            Priority::Essential
-        } else {
-            Priority::Normal
-        };
-        let memory = self.memory.as_ref();
-        memory.is_none_or(|memory| memory.account().admit_memory(LINK_BYTES, priority))
+        let priority = Priority::of_subscription(self.links.len());
+        let account = self.memory.as_ref().map(Charge::account);
+        account
+            .is_none_or(|account| account.admit_memory(Claim::Subscription, LINK_BYTES, priority))
     }
 
     /// Returns whether the login has used its share, and records that for the alarm.
-    pub(super) fn is_account_full(&self, priority: Priority) -> bool {
+    pub(super) fn is_account_full(&self, claim: Claim, priority: Priority) -> bool {
         let memory = self.memory.as_ref();
-        memory.is_some_and(|memory| !memory.account().admit_memory(1, priority))
+        memory.is_some_and(|memory| !memory.account().admit_memory(claim, 1, priority))
     }
 
-    /// Closes the connection if the rest of its login leaves no room for its incomplete messages.
-    /// Waiting would not help, because such messages can fill the account themselves.
-    pub(super) fn limit_upload(&mut self) {
-        if self.connection.partial_bytes() <= UPLOAD_BYTES || self.connection.is_closed() {
-            return;
+    /// Stops reading an incomplete message while the login has no room and another of its connections
+    /// has the turn.
+    pub(super) fn update_upload(&mut self) {
+        let partial = self.connection.partial_bytes();
+        let bytes = partial + self.input.bytes.len();
+        // Heartbeats are no progress, but the bytes of a large frame are.
+        let progress = partial + self.input.bytes.len() / STEP_BYTES * STEP_BYTES;
+        let is_held_back = progress > 0 && (!self.is_reading || self.is_full());
+        if progress != self.upload_progress.0 || is_held_back {
+            self.upload_progress = (progress, Instant::now());
         }
-        // This connection does not count, so that a single client can always finish its message.
-        if let Some(memory) = &mut self.memory {
-            memory.set(0);
-        }
-        if self.is_account_full(Priority::Essential) {
-            self.reject_over_limit("this user has used its share of the gateway's memory");
+        if bytes <= STEP_BYTES {
+            // A finished message keeps the turn until it is settled. Otherwise each connection
+            // could add one while its route is full.
+            if self.upload.is_some() && self.buffered_bytes() == 0 {
+                self.upload = None;
+            }
+        } else if !self.awaits_upload
+            && let Some(memory) = &self.memory
+            && !memory.account().admit_upload(bytes, &mut self.upload)
+        {
+            self.awaits_upload = true;
+            let retry = sleep(TURN_INTERVAL).map(|()| Interrupt::Upload);
+            self.interrupts.push(retry.boxed());
         }
     }
 }

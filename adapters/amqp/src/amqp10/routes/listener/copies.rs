@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use tokio::sync::mpsc;
-use weida_engine::access::account::{Account, Priority, Resource};
+use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
 use super::unsettled::UnsettledDelivery;
 use crate::amqp10::Permissions;
@@ -47,7 +47,7 @@ impl ByteBudget {
         } else {
             Priority::Normal
         };
-        let fits = account.admit_memory(bytes, priority)
+        let fits = account.admit_memory(Claim::Delivery, bytes, priority)
             && self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
         if fits {
             account.resize(Resource::Memory, 0, bytes);
@@ -223,7 +223,7 @@ mod tests {
             }
             reserved
         };
-        assert_eq!(clients.each_ref().map(fill), [8, 4, 1]);
+        assert_eq!(clients.each_ref().map(fill), [8, 1, 1]);
         drop(clients);
         assert_eq!(account.held(Resource::Memory), 0);
     }

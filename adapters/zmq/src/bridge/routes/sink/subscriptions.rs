@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use weida_core::Filter;
-use weida_engine::access::account::{Account, Charge, Priority, Resource, room};
+use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource, room};
 use weida_engine::config::Limits;
 use weida_engine::{Route, TopicSyntax, WEIDA};
 
@@ -43,8 +43,9 @@ impl Charges {
         } else {
             room(own, total, max, Priority::Normal)
         };
+        let priority = Priority::of_subscription(self.subscriptions.amount());
         account.admit(Resource::Subscriptions, 1, count)
-            && account.admit_memory(Self::cost(prefix), Priority::Normal)
+            && account.admit_memory(Claim::Subscription, Self::cost(prefix), priority)
     }
 
     fn add(&mut self, prefix: &[u8]) {
@@ -376,7 +377,7 @@ mod tests {
     fn one_login_leaves_subscriptions_and_memory_for_another() {
         let accounts = Arc::<weida_engine::access::account::Accounts>::default();
         for (max_filters, memory, expected) in
-            [(400, 1 << 30, [300, 75]), (9999, 532_000, [750, 187])]
+            [(400, 1 << 30, [300, 75]), (9999, 532_000, [500, 250])]
         {
             accounts.set_max_memory(memory);
             let limits = Limits {
