@@ -191,7 +191,8 @@ impl ProxyControl {
 /// # Errors
 ///
 /// Returns the error that stopped the proxy: usually [`Error::Terminated`], or [`Error::Refused`]
-/// if either socket was refused for another reason.
+/// if either socket was refused for another reason. Fails at once with [`Error::InvalidOption`] for
+/// a socket from [`XPubSocket::with_admission`], whose subscriptions nothing would admit.
 ///
 /// # Cancel safety
 ///
@@ -323,6 +324,17 @@ async fn run(
     capture: Option<&SocketHandle>,
     mut requests: mpsc::Receiver<ControlRequest>,
 ) -> Result<(), Error> {
+    if [frontend, backend]
+        .into_iter()
+        .chain(capture)
+        .any(|socket| socket.core().admission)
+    {
+        return Err(Error::InvalidOption {
+            option: "with_admission",
+            reason: "a proxy admits no subscription, so this socket would deliver nothing; use \
+                     `XPubSocket::new`, or forward the messages in a loop that calls `admit`",
+        });
+    }
     let mut stats = ProxyStatistics::default();
     let mut paused = false;
     // The message in each direction that was received but not sent yet.

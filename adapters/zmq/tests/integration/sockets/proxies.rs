@@ -294,3 +294,19 @@ async fn refused_subscription_ends_only_its_own_subscriber() {
         }
     }
 }
+
+#[tokio::test]
+async fn proxy_refuses_a_socket_that_waits_for_admissions() {
+    let context = Context::new();
+    let publishers = XSubSocket::new(&context).unwrap();
+    let subscribers = XPubSocket::with_admission(&context, SocketOptions::new()).unwrap();
+    for result in [
+        with_timeout(proxy(&publishers, &subscribers, None)).await,
+        with_timeout(proxy(&subscribers, &publishers, None)).await,
+    ] {
+        assert!(
+            matches!(result, Err(Error::InvalidOption { .. })),
+            "{result:?}"
+        );
+    }
+}
